@@ -12,10 +12,12 @@ use system::{
     ActiveState, Error, EventReporter, FileDrift, Host, Result, WrittenFile, written_files,
 };
 use tokio_util::sync::CancellationToken;
+use updates_api::api::Overview;
 
 use crate::apply_status::read_apply_status;
 use crate::doctor::on_link_vip;
 use crate::membership::Membership;
+use crate::operator_install::overview::read_overview;
 use crate::table::format_table;
 
 /// The complete status of the host and its cluster, in the format of `-o json`.
@@ -35,6 +37,9 @@ pub struct StatusReport {
     /// or if `apply --watch` is not in use.
     #[serde(skip_serializing_if = "Option::is_none")]
     apply: Option<MaybeKnown<ApplyStatus>>,
+    /// The operator's verdict on the patch status. `None` on an agent node, or without the operator.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    updates: Option<MaybeKnown<Overview>>,
 }
 
 impl StatusReport {
@@ -147,7 +152,7 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
     let kubeconfig = &k3s::paths::kubeconfig(k3s, membership.role);
     let uses_sqlite = k3s.uses_sqlite()?;
 
-    let (nodes, api, etcd, apply, firewall, holder) = tokio::join!(
+    let (nodes, api, etcd, apply, updates, firewall, holder) = tokio::join!(
         async { k3s::list_nodes(&k3s::api_client(k3s, kubeconfig, None).await?).await },
         k3s::check_api(k3s, kubeconfig, &url),
         async {
@@ -165,6 +170,7 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
                 Role::Agent => Ok(None),
             }
         },
+        update_overview(k3s, &membership),
         rule_reports(&host, &membership),
         async {
             match on_link_vip(&membership, &host.facts) {
@@ -241,7 +247,17 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
         nodes: MaybeKnown::of(nodes),
         etcd: etcd.map(MaybeKnown::of),
         apply: apply.transpose().map(MaybeKnown::of),
+        updates: updates.transpose().map(MaybeKnown::of),
     })
+}
+
+async fn update_overview(k3s: &K3sHost, membership: &Membership) -> Result<Option<Overview>> {
+    if membership.role == Role::Agent {
+        return Ok(None);
+    }
+    let kubeconfig = k3s::paths::kubeconfig(k3s, membership.role);
+    let client = k3s::api_client(k3s, &kubeconfig, None).await?;
+    read_overview(&client, k3s.now()).await
 }
 
 async fn rule_reports(host: &Host, membership: &Membership) -> Result<Vec<RuleReport>> {
@@ -272,13 +288,18 @@ pub fn format_cluster(report: &StatusReport) -> String {
         nodes,
         etcd,
         apply,
+        updates,
         ..
     } = report;
 
-    let mut text = vec![match &api.error {
+    let mut text = Vec::from_iter(updates.as_ref().map(|updates| match updates {
+        MaybeKnown::Yes(overview) => format!("{}\n", overview.headline()),
+        MaybeKnown::No { unknown } => format!("The patch status is unknown: {unknown}\n"),
+    }));
+    text.push(match &api.error {
         None => format!("API     {} is reachable", api.url),
         Some(reason) => format!("API     {} is UNREACHABLE: {reason}", api.url),
-    }];
+    });
     text.extend(vip.as_ref().map(|vip| match (&vip.node_ip, &vip.node) {
         (MaybeKnown::Yes(Some(_)), Some(node)) => {
             format!("VIP     {} is held by {node}", vip.address)

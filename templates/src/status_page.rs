@@ -15,6 +15,10 @@ pub const SCRIPT: &str = include_str!("../status_page/page.js");
 pub struct StatusPage {
     /// The formatted time at which the status page was generated.
     pub generated_at: String,
+    /// The name of the cluster.
+    pub cluster: String,
+    /// The answer to the question whether the cluster is patched.
+    pub verdict: PageVerdict,
     /// The cards of the health overview at the top of the status page.
     pub cards: Vec<HealthCard>,
     /// The tables of current activity, shown above the maintenance windows.
@@ -23,6 +27,19 @@ pub struct StatusPage {
     pub timeline: WindowTimeline,
     /// The inventory and history tables, shown below the maintenance windows.
     pub inventory: Vec<PageTable>,
+}
+
+/// The verdict at the top of the status page.
+#[derive(Debug, Serialize)]
+pub struct PageVerdict {
+    /// `Critical` if an administrator must act.
+    pub severity: Severity,
+    /// The sentences that the commands and the notifications also start with.
+    pub text: String,
+    /// The instructions for the most urgent cause. Empty if no action is needed.
+    pub action: String,
+    /// The causes that hold up updates, each with its remedy.
+    pub findings: Vec<String>,
 }
 
 /// The severity of a health card. The page shows the severity as a word and as a color.
@@ -60,7 +77,7 @@ pub struct PageTable {
     /// The heading of the table's section on the status page.
     pub title: &'static str,
     /// The column headings of the table on the status page.
-    pub columns: &'static [&'static str],
+    pub columns: Vec<&'static str>,
     /// The rows of the table on the status page, with one cell per column. The first cell is the
     /// row header.
     pub rows: Vec<Vec<String>>,

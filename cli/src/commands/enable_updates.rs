@@ -140,6 +140,9 @@ impl EnableUpdatesCommand {
 
         let request = EnableRequest {
             notify_url: self.notify_url(&*hosts)?,
+            cluster_name: hosts
+                .config()
+                .and_then(|c| Some(c.cluster.name.as_ref()?.to_string())),
             ..self.request(hosts.config().and_then(|r| r.cluster.updates.as_ref()))?
         };
         if !dry_run && !self.confirm.yes {
@@ -181,6 +184,7 @@ impl EnableUpdatesCommand {
                 .iana_name()
                 .and_then(|name| name.parse().ok()),
             notify_url: None,
+            cluster_name: None,
         })
     }
 

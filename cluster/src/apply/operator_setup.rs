@@ -152,6 +152,7 @@ pub async fn enable_from_config(
     let request = EnableRequest {
         update_manager: Some(manager_manifest(spec)),
         notify_url: remote.notify_url.clone(),
+        cluster_name: remote.cluster.name.as_ref().map(ToString::to_string),
         ..EnableRequest::default()
     };
 

@@ -1,20 +1,19 @@
 //! Adds, removes and lists the bans of packages and live patches, and releases suspects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use config::InvalidInput;
 use config::json::spec_of;
-use host::format_table;
-use jiff::Timestamp;
+use host::table_with_notes;
 use jiff::tz::TimeZone;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
 use system::{Error, Result};
 use updates_api::api::{CanaryStatus, NodeUpdate, UpdateManagerSpec, Version};
 use updates_api::edit::ManagerEdit;
 use updates_api::names::{INSTANCE, RELEASE_ANNOTATION};
-use updates_api::{BanLists, BannedPackages, UpdateItem, ban_notes, suggest_item, time_format};
+use updates_api::{BanLists, BanNote, BannedPackages, UpdateItem, suggest_item, time_format};
 
 use super::client::{UpdateObjects, missing_manager};
 use super::edits::patch_manager;
@@ -144,23 +143,6 @@ fn ban_entries(manager: &Value) -> impl Iterator<Item = (&'static str, String)> 
     packages.chain(patches.into_iter().map(|text| ("live patch", text)))
 }
 
-/// The time, node and reason of an automatic ban or of a suspect.
-#[derive(Debug, Deserialize, Serialize)]
-struct BanNote {
-    at: Timestamp,
-    node: String,
-    reason: String,
-}
-
-/// Returns the notes on automatic bans, keyed by the banned item. Skips notes that cannot be
-/// parsed.
-fn read_notes(manager: &Value) -> BTreeMap<String, BanNote> {
-    ban_notes(manager)
-        .into_iter()
-        .filter_map(|(item, note)| Some((item, BanNote::deserialize(note).ok()?)))
-        .collect()
-}
-
 /// A banned or suspect version, as the ban list prints it with `-o`.
 #[derive(Debug, Serialize)]
 pub struct ListedBan {
@@ -186,7 +168,7 @@ pub fn list_bans(manager: &StoredManager) -> Result<Vec<ListedBan>> {
 }
 
 fn list_withheld(manager: &Value, canary: &CanaryStatus) -> Vec<ListedBan> {
-    let mut notes = read_notes(manager);
+    let mut notes = BanNote::all_of(manager);
     let bans = ban_entries(manager).map(|(kind, item)| ListedBan {
         note: notes.remove(&item),
         item,
@@ -225,22 +207,18 @@ pub fn describe_bans(bans: &[ListedBan], zone: &TimeZone) -> String {
         return "No bans found.".into();
     }
     let rows = bans.iter().map(|ban| ban_row(ban, zone)).collect();
-    format_table(&["item", "kind", "state", "since", "reason"], rows)
+    table_with_notes(&["item", "kind", "state", "since"], rows)
 }
 
-/// Returns the table row for a ban. The row includes the time and the reason if the ban has a note.
-fn ban_row(ban: &ListedBan, zone: &TimeZone) -> Vec<String> {
-    let note = ban.note.as_ref().map(|note| {
-        (
-            time_format::local_and_utc(note.at, zone),
-            format!("{}: {}", note.node, note.reason),
-        )
-    });
-    let (since, reason) = note.unwrap_or_else(|| ("-".into(), "-".into()));
-
-    // A node chooses the name of its kernel.
-    let item = ban.item.replace(char::is_control, " ");
-    vec![item, ban.kind.into(), ban.state.into(), since, reason]
+/// Returns the table row for a ban, and the evidence if the ban has a note.
+fn ban_row(ban: &ListedBan, zone: &TimeZone) -> (Vec<String>, Option<String>) {
+    let note = ban.note.as_ref();
+    let since = note.map_or("-".into(), |note| time_format::in_zone(note.at, zone));
+    let cells = vec![ban.item.clone(), ban.kind.into(), ban.state.into(), since];
+    (
+        cells,
+        note.map(|note| format!("{}: {}", note.node, note.reason)),
+    )
 }
 
 /// Parses an item or a version. The hint of an error suggests the most similar item in `known`.
@@ -405,11 +383,13 @@ mod tests {
             "metadata": { "annotations": { BANS_ANNOTATION: notes.to_string() } },
             "spec": { "bannedPackages": ["bash-4.2.46-34.vl7.x86_64", "not a package"], "bannedPatches": ["123-4-r5"] },
         })), @"
-        ITEM                        KIND         STATE     SINCE                      REASON
-        bash-4.2.46-34.vl7.x86_64   package      banned    Sat 2026-11-21 12:00 UTC   h4: the host rebooted
-        not a package               package      banned    -                          -
-        123-4-r5                    live patch   banned    -                          -
-        kernel/6.2                  kernel       suspect   Sun 2026-11-22 12:00 UTC   h1: the installation failed
+        ITEM                        KIND         STATE     SINCE
+        bash-4.2.46-34.vl7.x86_64   package      banned    Sat 2026-11-21 12:00 UTC
+          h4: the host rebooted
+        not a package               package      banned    -
+        123-4-r5                    live patch   banned    -
+        kernel/6.2                  kernel       suspect   Sun 2026-11-22 12:00 UTC
+          h1: the installation failed
         ");
     }
 }

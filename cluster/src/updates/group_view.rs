@@ -1,7 +1,7 @@
 //! Formats the rollout status of node groups and upstream clusters.
 
 use host::format_table;
-use jiff::Zoned;
+use jiff::Timestamp;
 use updates_api::api::{GroupStatus, UpdateManagerStatus};
 use updates_api::{NodeGroup, NodeGroups, time_format};
 
@@ -10,7 +10,7 @@ use updates_api::{NodeGroup, NodeGroups, time_format};
 pub fn groups_table(
     groups: &NodeGroups,
     status: &UpdateManagerStatus,
-    now: &Zoned,
+    now: Timestamp,
 ) -> Option<String> {
     let clusters = status.standings.upstream_clusters.iter();
     let rows: Vec<_> = clusters
@@ -22,11 +22,11 @@ pub fn groups_table(
         )
         .collect();
     let head = ["group", "nodes", "rollout status"];
-    (!rows.is_empty()).then(|| format!("\n{}", format_table(&head, rows)))
+    (!rows.is_empty()).then(|| format_table(&head, rows))
 }
 
 /// Returns the table row for a node group of this cluster.
-fn group_row(group: &NodeGroup, status: &UpdateManagerStatus, now: &Zoned) -> Vec<String> {
+fn group_row(group: &NodeGroup, status: &UpdateManagerStatus, now: Timestamp) -> Vec<String> {
     let name = Some(&group.name);
     let nodes = status.nodes.iter().filter(|n| n.group.as_ref() == name);
     let rollout = status
@@ -42,7 +42,7 @@ fn group_row(group: &NodeGroup, status: &UpdateManagerStatus, now: &Zoned) -> Ve
 }
 
 /// Returns the table row for an upstream cluster.
-fn cluster_row(status: &GroupStatus, now: &Zoned) -> Vec<String> {
+fn cluster_row(status: &GroupStatus, now: Timestamp) -> Vec<String> {
     let name = status.name.as_ref().map_or("-", |name| name.as_str());
     vec![
         format!("upstream cluster {name}"),
@@ -51,7 +51,7 @@ fn cluster_row(status: &GroupStatus, now: &Zoned) -> Vec<String> {
     ]
 }
 
-fn describe(status: &GroupStatus, now: &Zoned) -> String {
+fn describe(status: &GroupStatus, now: Timestamp) -> String {
     if status.nodes == 0 {
         return "no nodes (suspended nodes are excluded)".into();
     }
@@ -59,7 +59,7 @@ fn describe(status: &GroupStatus, now: &Zoned) -> String {
     let health = match (&status.unhealthy_reason, &status.healthy_since) {
         (Some(reason), _) => format!("unhealthy: {reason}"),
         (None, Some(since)) => {
-            let since = now.timestamp().duration_since(since.0);
+            let since = now.duration_since(since.0);
             format!("healthy for {}", time_format::duration_text(since))
         }
         (None, None) => "health unknown".into(),

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use host::format_table;
+use host::{format_table, table_with_notes};
 use jiff::tz::TimeZone;
 use serde::Serialize;
 use updates_agent::UpdateRecord;
-use updates_api::api::RollbackOutcome;
+use updates_api::api::{Rollback, RollbackOutcome};
 use updates_api::{PackageName, time_format};
 
 use super::audit::NodeRecords;
@@ -26,9 +26,17 @@ impl PastUpdate {
         let build = |name: Option<&PackageName>| name.map_or("-".into(), ToString::to_string);
         self.record.changes().iter().map(move |change| {
             vec![
-                time_format::local_and_utc(change.at.0, zone),
+                change
+                    .at
+                    .0
+                    .to_zoned(zone.clone())
+                    .strftime("%m-%d %H:%M")
+                    .to_string(),
                 self.node.clone(),
-                build(change.from.as_ref()),
+                match (&change.from, &change.to) {
+                    (Some(from), Some(to)) if from.is_same_package(to) => from.version(),
+                    (from, _) => build(from.as_ref()),
+                },
                 build(change.to.as_ref()),
                 change.outcome.to_string(),
             ]
@@ -43,65 +51,55 @@ impl PastUpdate {
         Some(format!(
             "Last output of the package manager on {}, {}:\n  {}",
             self.node,
-            time_format::local_and_utc(self.record.time(), zone),
+            time_format::in_zone(self.record.time(), zone),
             lines.join("\n  ")
         ))
     }
 
-    /// Returns the cells of the update's row in the history table.
-    fn table_cells(&self, zone: &TimeZone) -> Vec<String> {
+    /// Returns the cells of the update's row in the history table, and the details below the row.
+    fn table_row(&self, zone: &TimeZone) -> (Vec<String>, Option<String>) {
         let Self { node, record } = self;
         let Some(run) = record.run() else {
             let packages = record.changes().len().to_string();
             let cells = ["-", node, "-", &packages, "-", "-", "not finished"];
-            return cells.map(str::to_owned).into();
+            return (cells.map(str::to_owned).into(), None);
         };
 
-        let duration = run.finished_at.0.duration_since(run.started_at.0);
+        let failure = run.failure.as_ref();
+        let rollback = run.rollback.as_ref();
+        let finished_rollback =
+            rollback.filter(|r| failure.is_some() && r.outcome != RollbackOutcome::Pending);
+        let details = [
+            run.operation.clone(),
+            failure.map(|failure| failure.message.clone()),
+            finished_rollback.map(Rollback::describe),
+            run.skipped_checks
+                .as_ref()
+                .map(|checks| format!("skipped checks: {checks}")),
+            run.package_names
+                .as_ref()
+                .map(|names| format!("packages: {names}")),
+        ];
+        let details: Vec<_> = details.into_iter().flatten().collect();
 
-        let outcome = match &run.failure {
-            Some(failure) => format!("{}: {}", failure.reason, failure.message),
-            None => "succeeded".into(),
-        };
-        let outcome = match &run.rollback {
-            Some(rollback)
-                if run.failure.is_some() && rollback.outcome != RollbackOutcome::Pending =>
-            {
-                format!("{outcome}; {}", rollback.describe())
-            }
-            _ => outcome,
-        };
-        let outcome = match &run.skipped_checks {
-            Some(checks) => format!("{outcome}; skipped checks: {checks}"),
-            None => outcome,
-        };
-        let outcome = match &run.operation {
-            Some(operation) => format!("{operation}: {outcome}"),
-            None => outcome,
-        };
-        let outcome = match &run.package_names {
-            Some(names) => format!("{outcome} (packages: {names})"),
-            None => outcome,
-        };
-
-        let rebooted = if run.rebooted { "yes" } else { "no" };
         // A requested rollback does not record how many packages it has restored.
-        let is_rollback = run.rollback.as_ref().is_some_and(|r| r.request.is_some());
-        let packages = match run.packages {
-            0 if is_rollback => "-".to_owned(),
-            count => count.to_string(),
+        let count = |count: u32| {
+            if count == 0 {
+                "-".to_owned()
+            } else {
+                count.to_string()
+            }
         };
-        let numbers = [packages, run.patches.to_string(), rebooted.to_owned()];
-        [
-            vec![
-                time_format::local_and_utc(run.finished_at.0, zone),
-                node.clone(),
-                time_format::duration_text(duration),
-            ],
-            numbers.to_vec(),
-            vec![outcome],
-        ]
-        .concat()
+        let cells = vec![
+            time_format::in_zone(run.finished_at.0, zone),
+            node.clone(),
+            time_format::duration_text(run.finished_at.0.duration_since(run.started_at.0)),
+            count(run.packages),
+            count(run.patches),
+            if run.rebooted { "yes" } else { "no" }.to_owned(),
+            failure.map_or("succeeded".into(), |failure| failure.reason.to_string()),
+        ];
+        (cells, (!details.is_empty()).then(|| details.join("; ")))
     }
 }
 
@@ -128,7 +126,7 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
         nodes => return format!("No updates have finished on {} yet.", nodes.join(", ")),
     }
 
-    let mut sections = vec![format_table(
+    let mut sections = vec![table_with_notes(
         &[
             "finished",
             "node",
@@ -138,7 +136,7 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
             "rebooted",
             "result",
         ],
-        all.iter().map(|past| past.table_cells(zone)).collect(),
+        all.iter().map(|past| past.table_row(zone)).collect(),
     )];
 
     let changes: Vec<_> = all.iter().flat_map(|past| past.change_rows(zone)).collect();
@@ -209,14 +207,16 @@ mod tests {
             update("h3", json!([])),
         ];
         insta::assert_snapshot!(format_history(&past_updates(all), &[], &TimeZone::UTC), @"
-        FINISHED                   NODE   DURATION    PACKAGES   LIVE PATCHES   REBOOTED   RESULT
-        Sat 2026-11-21 03:12 UTC   h2     2 h 1 min   3          0              no         InstallFailed: postinst: exit code 1
-        Sat 2026-11-21 01:10 UTC   h1     10 min      3          0              yes        succeeded
-        Sun 2026-11-01 01:00 UTC   h2     40 s        0          0              yes        command clean-images: succeeded
+        FINISHED                   NODE   DURATION    PACKAGES   REBOOTED   RESULT
+        Sat 2026-11-21 03:12 UTC   h2     2 h 1 min   3          no         InstallFailed
+          postinst: exit code 1
+        Sat 2026-11-21 01:10 UTC   h1     10 min      3          yes        succeeded
+        Sun 2026-11-01 01:00 UTC   h2     40 s        -          yes        succeeded
+          command clean-images
 
         Package changes:
-        TIME                       NODE   FROM       TO         OUTCOME
-        Sat 2026-11-21 01:02 UTC   h1     bash=5.1   bash=5.2   Installed
+        TIME          NODE   FROM   TO         OUTCOME
+        11-21 01:02   h1     5.1    bash=5.2   Installed
 
         Some versions are omitted. To read them from the hosts, pass `-f FILE`.
         ");
@@ -246,7 +246,7 @@ mod tests {
             node: "h1".into(),
             record: UpdateRecord::Finished(serde_json::from_value(run).unwrap()),
         };
-        assert_eq!(past.table_cells(&TimeZone::UTC)[3], "-");
+        assert_eq!(past.table_row(&TimeZone::UTC).0[3], "-");
     }
 
     #[test]
@@ -254,8 +254,8 @@ mod tests {
         let at = "2026-11-21T01:00:00Z";
         let failed = json!({ "reason": "InstallFailed", "message": "no", "at": at });
         for (failure, outcome) in [
-            (Value::Null, "succeeded (packages: bash, curl)"),
-            (failed, "InstallFailed: no (packages: bash, curl)"),
+            (Value::Null, "packages: bash, curl"),
+            (failed, "no; packages: bash, curl"),
         ] {
             let run = json!({
                 "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at,
@@ -266,7 +266,7 @@ mod tests {
                 node: "h1".into(),
                 record: UpdateRecord::Finished(serde_json::from_value(run).unwrap()),
             };
-            assert_eq!(past.table_cells(&TimeZone::UTC).pop().unwrap(), outcome);
+            assert_eq!(past.table_row(&TimeZone::UTC).1.unwrap(), outcome);
         }
     }
 

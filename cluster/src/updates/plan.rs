@@ -7,7 +7,7 @@ pub mod run_preview;
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::Role;
-use host::format_table;
+use host::{compact_table, format_table};
 use jiff::{Timestamp, Zoned};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -37,7 +37,7 @@ use crate::apply::operator_setup::describe_takeovers;
 /// Fails if the `UpdateManager` spec is invalid, or if an API request fails.
 pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
-    let mut shown = ShownPlan::of(&sources, Timestamp::now());
+    let mut shown = ShownPlan::of(&sources, sources.now);
     shown.blockers = find_blockers(objects, &sources.spec, disruptions(&shown.updates)).await?;
     Ok(shown)
 }
@@ -53,7 +53,7 @@ pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String
         &sources.status,
         &sources.nodes,
         &sources.locks,
-        Timestamp::now(),
+        sources.now,
     ))
 }
 
@@ -64,7 +64,7 @@ pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String
 /// Fails if the current plan has another ID, or if the plan cannot be computed or approved.
 pub async fn approve_plan(objects: &UpdateObjects, id: &str, report: impl Fn(&str)) -> Result<()> {
     let sources = PlanSources::read(objects).await?;
-    let shown = ShownPlan::of(&sources, Timestamp::now());
+    let shown = ShownPlan::of(&sources, sources.now);
     if shown.plan != id {
         return Err(Error::refused(format!(
             "the update plan has changed: the current plan ID is {}, not {id}",
@@ -97,6 +97,8 @@ struct PlanSources {
     status: UpdateManagerStatus,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
+    /// The time of the API server, because the clock of this machine may be wrong.
+    now: Timestamp,
 }
 
 impl PlanSources {
@@ -104,6 +106,8 @@ impl PlanSources {
         let manager = objects.read_manager().await?;
         let spec = manager.valid_spec()?.clone();
         let status = manager.status()?.clone();
+
+        let now = objects.api_time().await?;
 
         let mut updates = objects.read_node_updates().await?;
         let mut dates = PublicationDates::default();
@@ -117,7 +121,7 @@ impl PlanSources {
                 let since = metadata.creation_timestamp.as_ref().map(|t| t.0);
                 let name = metadata.name.as_deref().unwrap_or_default();
                 if let Some(status) = status {
-                    dates.settle_dates(name, status, since, Timestamp::now());
+                    dates.settle_dates(name, status, since, now);
                 }
             }
         }
@@ -145,6 +149,7 @@ impl PlanSources {
             status,
             nodes,
             locks: leases.items.iter().filter_map(UpdateSlot::of).collect(),
+            now,
         })
     }
 }
@@ -235,9 +240,8 @@ impl WaitingNode {
         vec![
             self.node.clone(),
             self.reason.clone(),
-            self.until.map_or("-".into(), |at| {
-                time_format::local_and_utc(at, now.time_zone())
-            }),
+            self.until
+                .map_or("-".into(), |at| time_format::in_zone(at, now.time_zone())),
         ]
     }
 }
@@ -267,9 +271,12 @@ impl ShownPlan {
         );
 
         let waiting = waiting.into_iter().map(|(node, wait)| WaitingNode {
-            node,
+            // The end of a delay is not the time of the update, which also needs a window.
+            until: (sources.status.node(&node))
+                .and_then(|n| Some(n.next_update.as_ref()?.0))
+                .max(wait.until),
             reason: wait.reason.to_string(),
-            until: wait.until,
+            node,
         });
 
         let windows = sources.nodes.iter().map(|node| {
@@ -384,12 +391,12 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
             .iter()
             .map(|u| plan_row(u, &shown.in_window_zone(now, &u.node, Some(u.start_time))))
             .collect();
-        text.push(format_table(
+        text.push(compact_table(
             &[
                 "start",
                 "node",
                 "stage",
-                "est. duration",
+                "duration",
                 "packages",
                 "live patches",
                 "drain",
@@ -408,7 +415,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
             let now = shown.in_window_zone(now, &last.node, Some(last.start_time));
             format!(
                 "\nEstimated completion{condition}: {}",
-                time_format::local_and_utc(last.end_time, now.time_zone())
+                time_format::in_zone(last.end_time, now.time_zone())
             )
         }));
         text.extend(
@@ -487,7 +494,9 @@ fn plan_row(planned: &PlannedUpdate, now: &Zoned) -> Vec<String> {
     };
     let numbers = [
         planned.packages.len().to_string(),
-        planned.patches.len().to_string(),
+        Some(planned.patches.len())
+            .filter(|n| *n > 0)
+            .map_or("-".into(), |n| n.to_string()),
     ];
     let duration = time_format::duration_text(planned.end_time.duration_since(planned.start_time));
     [
@@ -582,15 +591,15 @@ mod tests {
         ]);
         let now: Zoned = "2026-11-21T13:00:00+01:00[Europe/Berlin]".parse().unwrap();
         insta::assert_snapshot!(format_plan(&shown(&updates, true), &now), @"
-        START                      NODE   STAGE   EST. DURATION   PACKAGES   LIVE PATCHES   DRAIN        REBOOT
-        now                        h1     fast    20 min          2          1              yes          if needed
-        Sun 2026-11-22 02:00 CET   h2     slow    2 h 20 min      1          0              for reboot   if needed
-        Sun 2026-11-22 04:20 CET   h3     slow    10 min          0          0              yes          yes
+        START                      NODE   STAGE   DURATION     PACKAGES   LIVE PATCHES   DRAIN        REBOOT
+        now                        h1     fast    20 min       2          1              yes          if needed
+        Sun 2026-11-22 02:00 CET   h2     slow    2 h 20 min   1          -              for reboot   if needed
+        Sun 2026-11-22 04:20 CET   h3     slow    10 min       0          -              yes          yes
 
-        Estimated completion: Sun 2026-11-22 04:30 CET (Sun 2026-11-22 03:30 UTC)
+        Estimated completion: Sun 2026-11-22 04:30 CET
 
         WAITING NODE   REASON                 UNTIL
-        h9             WaitingForStageDelay   Thu 2026-12-24 01:00 CET (Thu 2026-12-24 00:00 UTC)
+        h9             WaitingForStageDelay   Thu 2026-12-24 01:00 CET
 
         Updates to install:
           bash-5-1.noarch
@@ -617,7 +626,7 @@ mod tests {
         No updates are planned for the next 7 days.
 
         WAITING NODE   REASON                 UNTIL
-        h9             WaitingForStageDelay   Thu 2026-12-24 01:00 CET (Thu 2026-12-24 00:00 UTC)
+        h9             WaitingForStageDelay   Thu 2026-12-24 01:00 CET
         ");
         let mut blocked = shown(&json!([]), false);
         blocked.blockers = vec![Blocker {

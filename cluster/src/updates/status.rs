@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, pending};
+use host::operator_install::overview::has_controller;
+use jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
@@ -16,17 +18,19 @@ use updates_api::names::INSTANCE;
 pub use self::notification::test_notification;
 use super::client::{UpdateObjects, missing_manager, stored_manager};
 use super::stored::{Report, Reports, StoredManager};
+use super::view::StatusView;
 use crate::console::Console;
 
-/// Returns the `UpdateManager` and the reports of the update agents. The reports are empty
-/// unless `with_reports` is true.
+/// Passes the current status to `show`. Only the `UpdateManager` is read unless `with_reports` is
+/// true.
 ///
 /// # Errors
-/// Fails if the `UpdateManager` does not exist, or if an API request fails.
+/// Fails if the `UpdateManager` does not exist, if an API request fails, or if `show` fails.
 pub async fn read_status(
     objects: &UpdateObjects,
     with_reports: bool,
-) -> Result<(StoredManager, Reports)> {
+    show: impl Fn(StatusView<'_>) -> Result<()>,
+) -> Result<()> {
     let manager = objects.read_manager().await?;
     let reports = if with_reports {
         let reports: Vec<Report> = objects.list_node_updates().await?;
@@ -34,10 +38,11 @@ pub async fn read_status(
     } else {
         Reports::new()
     };
-    Ok((manager, reports))
+
+    show(view_of(objects, &manager, &reports, with_reports).await?)
 }
 
-/// Passes the values of [`read_status`] to `show` after every change, until `stop` is canceled. If
+/// Calls `show` like [`read_status`] after every change, until `stop` is canceled. If
 /// `with_reports` is true, also calls `show` every minute.
 ///
 /// # Errors
@@ -47,7 +52,7 @@ pub async fn watch_status(
     with_reports: bool,
     stop: &CancellationToken,
     console: &dyn Console,
-    show: impl Fn(&StoredManager, &Reports) -> Result<()>,
+    show: impl Fn(StatusView<'_>) -> Result<()>,
 ) -> Result<()> {
     objects.read_manager().await?;
 
@@ -68,7 +73,7 @@ pub async fn watch_status(
         ..WatchCache::default()
     };
 
-    // Reprint the table every minute, because relative times such as "5 min ago" become stale.
+    // Reprint the table every minute, because no event reports that the controller has stopped.
     let mut minute = tokio::time::interval(Duration::from_secs(60));
     let mut disconnected = false;
 
@@ -102,8 +107,32 @@ pub async fn watch_status(
             continue;
         };
         let manager = managers.get(INSTANCE).ok_or_else(missing_manager)?;
-        show(&stored_manager(manager.clone()), reports)?;
+        let manager = stored_manager(manager.clone());
+        match view_of(objects, &manager, reports, with_reports).await {
+            Ok(view) => show(view)?,
+            Err(e) => console.warn(&format!("{} (retrying)", e.chain())),
+        }
     }
+}
+
+/// Completes the status with the time of the API and the state of the controller, if `is_for_table`.
+async fn view_of<'a>(
+    objects: &UpdateObjects,
+    manager: &'a StoredManager,
+    reports: &'a Reports,
+    is_for_table: bool,
+) -> Result<StatusView<'a>> {
+    let now = if is_for_table {
+        objects.api_time().await?
+    } else {
+        Timestamp::now()
+    };
+    Ok(StatusView {
+        manager,
+        reports,
+        has_controller: is_for_table && has_controller(&objects.leases, now).await?,
+        now,
+    })
 }
 
 fn describe_watch_error(error: &watcher::Error) -> String {

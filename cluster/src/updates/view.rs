@@ -1,125 +1,219 @@
 //! Formats the update status of the nodes. This module performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use host::format_table;
-use jiff::Zoned;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use host::compact_table;
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use updates_api::api::{
-    CanaryStatus, ItemsStatus, NodeStatus, NodeUpdateSpec, NodeUpdateStatus, Reason, Rollback,
-    RollbackOutcome, SPEC_VALID, State, Trial, TrialState, Tristate, UpdateListing,
-    UpdateManagerSpec, UpdateManagerStatus,
+    CanaryStatus, Finding, ItemsStatus, NODES_AVAILABLE, NodeStatus, NodeUpdateSpec,
+    NodeUpdateStatus, Overview, Phase, Reason, Rollback, RollbackOutcome, State, Suspect, Trial,
+    TrialState, Tristate, UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates_api::{FixReport, PackageName, time_format};
+use updates_api::time_format::TIME_FORMAT;
 
 use super::group_view;
 use super::stored::{Reports, StoredManager};
-use super::windows::WindowTimes;
+use super::windows::describe_windows;
 
-/// Formats a table with a row for each node, followed by the cluster-wide update status.
-pub fn format_status(manager: &StoredManager, reports: &Reports, now: &Zoned) -> String {
+/// The state from which `smartup updates status` prints its table.
+#[derive(Debug, Clone, Copy)]
+pub struct StatusView<'a> {
+    /// The `UpdateManager`.
+    pub manager: &'a StoredManager,
+    /// The `NodeUpdate` of each node.
+    pub reports: &'a Reports,
+    /// False if no controller keeps the status of the `UpdateManager` up to date.
+    pub has_controller: bool,
+    /// The time of the API server, because the clock of this machine may be wrong.
+    pub now: Timestamp,
+}
+
+/// Formats the verdict, a table with a row for each node, and the causes that hold up updates.
+pub fn format_status(view: StatusView<'_>) -> String {
+    let StatusView {
+        manager,
+        reports,
+        now,
+        ..
+    } = view;
     let spec = &manager.spec.valid;
     let empty = UpdateManagerStatus::default();
     let status = manager.status().unwrap_or(&empty);
-    let mut nodes = status.nodes.clone();
-    for node in &mut nodes {
-        correct_outdated(node, reports, now);
-    }
+    let overview = if view.has_controller {
+        status.overview.clone()
+    } else {
+        Some(Overview::without_controller(
+            status.overview.clone(),
+            Time(now),
+        ))
+    };
+    let findings = overview.as_ref().map_or(&[][..], |o| &o.findings);
 
-    let common = &spec.maintenance_windows;
-    let cluster_windows = WindowTimes::of(common, &manager.spec, now);
-    let group_windows: Vec<_> = spec
-        .groups
-        .iter()
-        .map(|(g, _)| {
-            (
-                Some(&g.name),
-                WindowTimes::of(g.windows(common), &manager.spec, now),
-            )
-        })
-        .collect();
-
-    let mut text = vec![if let Err(e) = manager.status() {
-        format!(
+    let headline = match (manager.status(), &overview) {
+        (Err(e), _) => format!(
             "The status of the nodes is unknown: {}",
             e.chain_with_hint()
-        )
-    } else if nodes.is_empty() {
-        "The operator has not reported any node status yet.".into()
-    } else {
-        let queue = update_queue(&nodes, reports);
-        let rows = nodes
-            .iter()
-            .map(|node| {
-                let group = group_windows.iter().find(|g| g.0 == node.group.as_ref());
-                let windows = group.map_or(&cluster_windows, |(_, windows)| windows);
-                node_row(node, reports, spec, &queue, windows)
-            })
-            .collect();
-        format_table(
-            &[
-                "node",
-                "stage",
-                "kernel",
-                "live patches",
-                "packages",
-                "last report",
-                "next window",
-                "reason",
-            ],
-            rows,
-        )
-    }];
-    text.extend(group_view::groups_table(&spec.groups, status, now));
+        ),
+        (Ok(_), None) => "The operator has not reported any node status yet.".to_owned(),
+        (Ok(_), Some(overview)) => overview.headline(),
+    };
 
-    text.push(String::new());
-    if spec.is_suspended(now.timestamp()) {
-        let end = spec.suspension_end();
-        let end = end.map(|end| time_format::local_and_utc(end, now.time_zone()));
-        let until = end.map(|end| format!(" until {end}")).unwrap_or_default();
-        text.push(format!(
-            "Updates are suspended for the cluster{until}. Run `smartup updates resume` to resume \
-             updates."
+    let mut notes = Vec::new();
+    if let Some(overview) = overview.as_ref().filter(|_| view.has_controller) {
+        notes.extend(findings.iter().map(|finding| overview.describe(finding)));
+        notes.extend(describe_waits(&status.nodes, findings));
+    }
+    notes.extend(describe_unreported(
+        manager,
+        &status.standings.canary,
+        findings,
+    ));
+    let unknown = status.notices.iter().filter(|notice| notice.is_unknown());
+    notes.extend(unknown.map(updates_api::Notice::text));
+    let unclassified =
+        all_reported(reports).filter(|(_, (_, r))| r.packages.iter().any(|l| l.unclassified));
+    let unclassified: Vec<_> = unclassified.map(|(node, _)| node).collect();
+    if !unclassified.is_empty() {
+        let names = config::shorten_list(&unclassified, 5, ", ");
+        notes.push(format!(
+            "On {names}: the distribution marks no security fixes, so any update can be one"
         ));
     }
+    let has_effect = findings
+        .iter()
+        .any(|f| f.reason == Some(Reason::ClusterUnhealthy));
+    let conditions = status
+        .conditions
+        .iter()
+        .filter(|c| !has_effect || c.type_ != NODES_AVAILABLE);
+    notes.extend(conditions.filter_map(unmet_condition));
+    notes.extend(describe_progress(&status.standings.canary, reports));
+    notes.extend(describe_host_needs(reports));
 
-    text.extend(cluster_windows.describe_windows());
-    text.extend(unreported_spec_error(manager, status));
-    text.extend(status.conditions.iter().filter_map(unmet_condition));
-    text.extend(describe_withheld(spec, &status.standings.canary));
-    text.extend(describe_progress(&status.standings.canary, reports));
-    text.extend(describe_host_needs(reports));
-    text.extend(describe_unchecked(&nodes, reports, now));
-    text.extend(missing_fixes_table(reports));
-    text.join("\n")
-}
-
-/// Describes an invalid spec, unless a condition already reports the error.
-fn unreported_spec_error(manager: &StoredManager, status: &UpdateManagerStatus) -> Option<String> {
-    let error = manager.spec.error.as_ref()?;
-    let mut conditions = status.conditions.iter();
-    let is_reported = conditions.any(|c| c.type_ == SPEC_VALID && c.status != "True");
-    (!is_reported).then(|| format!("Invalid UpdateManager: {error}"))
-}
-
-/// Replaces a stored state that the node's own report does not support. The stored status stays
-/// unchanged while no controller is running.
-fn correct_outdated(node: &mut NodeStatus, reports: &Reports, now: &Zoned) {
-    if let Some(Err(_)) = reports.get(&node.id) {
-        node.rpm_packages = ItemsStatus {
-            status: State::Unknown,
-            reason: None,
-            until: None,
-            number_of_packages_to_update: None,
-        };
-        node.ready_kernel = node.rpm_packages.clone();
-    } else if let Some(listing) = listing_of(node, reports)
-        && node.rpm_packages.status == State::UpToDate
-    {
-        let status = FixReport::of_listing(listing, now.timestamp()).status;
-        node.rpm_packages.status = status.state();
-        node.rpm_packages.reason = status.reason().cloned();
+    let has_date = status.nodes.iter().any(|node| node.next_update.is_some());
+    notes.extend(describe_windows(&manager.spec, !has_date, now));
+    if status.nodes.iter().any(|node| node.missing_fixes.is_some()) {
+        notes.push("To list the missing fixes, run `smartup updates report`.".into());
     }
+
+    let sections = [
+        Some(headline),
+        nodes_table(&status.nodes, findings, view),
+        group_view::groups_table(&spec.groups, status, now),
+        (!notes.is_empty()).then(|| notes.join("\n")),
+    ];
+    let sections: Vec<_> = sections.into_iter().flatten().collect();
+    sections.join("\n\n")
+}
+
+/// Returns the status of the packages, or else of the live patches, unless both are up to date.
+fn pending_items(node: &NodeStatus) -> Option<&ItemsStatus> {
+    node.items().find(|items| items.status != State::UpToDate)
+}
+
+/// Returns the reason that the table shows for a node, or `None` if the node is up to date. A node that
+/// is down keeps its last status until its report is outdated.
+fn shown_reason<'a>(node: &'a NodeStatus, findings: &'a [Finding]) -> Option<&'a Reason> {
+    let mut own = findings.iter().filter(|f| f.nodes.contains(&node.id));
+    let urgent = own.find(|f| {
+        f.needs_action
+            || matches!(
+                f.reason,
+                Some(Reason::NodeNotReady | Reason::ClusterUnhealthy)
+            )
+    });
+    urgent.map_or_else(
+        || pending_items(node)?.reason.as_ref(),
+        |f| f.reason.as_ref(),
+    )
+}
+
+fn nodes_table(nodes: &[NodeStatus], findings: &[Finding], view: StatusView<'_>) -> Option<String> {
+    let row = |node: &NodeStatus| {
+        let update = report_of(&node.id, view.reports).and_then(|r| r.0.transaction.as_ref());
+        let status = match (shown_reason(node, findings), update) {
+            _ if !view.has_controller => State::Unknown.to_string(),
+            (Some(Reason::Updating), Some(update)) => update.phase.to_string(),
+            (Some(reason), _) => reason.to_string(),
+            (None, _) => pending_items(node)
+                .map_or(&State::UpToDate, |i| &i.status)
+                .to_string(),
+        };
+
+        let next = node.next_update.as_ref().filter(|_| view.has_controller);
+        let count = |count: Option<u32>| count.map(|count| count.to_string());
+        let cells = [
+            count(node.missing_fixes),
+            count(node.rpm_packages.number_of_packages_to_update),
+            next.map(|at| view.manager.spec.valid.format_time(at.0, TIME_FORMAT)),
+        ];
+        let cells = cells.map(|cell| cell.unwrap_or_else(|| "-".into()));
+        [node.id.clone(), status].into_iter().chain(cells).collect()
+    };
+
+    let head = [
+        "node",
+        "status",
+        "missing fixes",
+        "all updates",
+        "next update",
+    ];
+    (!nodes.is_empty()).then(|| compact_table(&head, nodes.iter().map(row).collect()))
+}
+
+/// Explains each reason in the table that no finding explains.
+fn describe_waits(nodes: &[NodeStatus], findings: &[Finding]) -> Vec<String> {
+    let mut explained: BTreeSet<_> = findings.iter().filter_map(|f| f.reason.as_ref()).collect();
+    explained.insert(&Reason::Updating);
+
+    let waits = nodes.iter().filter_map(|node| {
+        let reason = shown_reason(node, findings)?;
+        explained
+            .insert(reason)
+            .then(|| format!("{reason}: {}. {}", reason.clause(), reason.remedy(&node.id)))
+    });
+    waits.collect()
+}
+
+/// Describes an invalid spec, a suspension, the bans and the suspects, unless the `findings` already
+/// report them. Those findings are missing while no controller runs.
+fn describe_unreported(
+    manager: &StoredManager,
+    canary: &CanaryStatus,
+    findings: &[Finding],
+) -> Vec<String> {
+    let spec = &manager.spec.valid;
+    let packages = spec.banned_packages.iter().map(ToString::to_string);
+    let banned: Vec<_> = packages
+        .chain(spec.banned_patches.iter().map(ToString::to_string))
+        .collect();
+    let suspects: Vec<_> = canary.active_suspects().map(Suspect::describe).collect();
+
+    let invalid = manager.spec.error.as_ref();
+    let lines = [
+        (
+            Reason::InvalidSpec,
+            invalid.map(|error| format!("Invalid UpdateManager: {error}")),
+        ),
+        (
+            Reason::ManuallySuspended,
+            spec.suspend
+                .then(|| "Updates are suspended for the cluster.".into()),
+        ),
+        (
+            Reason::Suspect,
+            (!suspects.is_empty()).then(|| suspects.join("\n")),
+        ),
+        (
+            Reason::Banned,
+            (!banned.is_empty())
+                .then(|| format!("Banned: {}.", config::shorten_list(&banned, 5, ", "))),
+        ),
+    ];
+    let is_reported = |reason: &Reason| findings.iter().any(|f| f.reason.as_ref() == Some(reason));
+    let lines = lines.into_iter().filter(|(reason, _)| !is_reported(reason));
+    lines.filter_map(|(_, line)| line).collect()
 }
 
 /// The spec and the status of a valid `NodeUpdate` whose update agent has reported.
@@ -135,82 +229,14 @@ fn all_reported(reports: &Reports) -> impl Iterator<Item = (&str, Reported<'_>)>
     nodes.filter_map(|node| Some((node.as_str(), report_of(node, reports)?)))
 }
 
-fn listing_of<'r>(
-    node: &NodeStatus,
-    reports: &'r Reports,
-) -> Option<&'r UpdateListing<PackageName>> {
-    report_of(&node.id, reports)?.1.packages.as_ref()
-}
-
-/// Names the nodes that may lack more fixes than the table of missing fixes shows.
-fn describe_unchecked(nodes: &[NodeStatus], reports: &Reports, now: &Zoned) -> Option<String> {
-    let is_unchecked = |node: &&NodeStatus| {
-        listing_of(node, reports)
-            .is_none_or(|listing| listing.unchecked_reason(now.timestamp()).is_some())
-    };
-    let names: Vec<_> = nodes
-        .iter()
-        .filter(is_unchecked)
-        .map(|node| node.id.as_str())
-        .collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "On {}: missing security fixes are unknown without a recent and complete check",
-            names_cell(&names)
-        )
-    })
-}
-
-/// Counts and names the missing fixes that are banned or excluded. Returns `None` if there are none.
-fn describe_banned_fixes(spec: &UpdateManagerSpec, report: &NodeUpdateStatus) -> Option<String> {
-    let fixes: Vec<_> = report.packages.as_ref()?.missing_fixes().collect();
-    let blocked = spec.blocked_packages();
-    let banned: Vec<_> = fixes
-        .iter()
-        .filter(|fix| blocked.includes(&fix.build))
-        .map(|fix| fix.build.to_string())
-        .collect();
-
-    (!banned.is_empty()).then(|| {
-        format!(
-            "{} of {} fixes blocked by a ban or an exclusion: {}",
-            banned.len(),
-            fixes.len(),
-            config::shorten_list(&banned, 5, ", ")
-        )
-    })
-}
-
-/// Describes each suspect, and names the banned versions.
-fn describe_withheld(spec: &UpdateManagerSpec, canary: &CanaryStatus) -> Vec<String> {
-    let suspects = canary.active_suspects().map(|suspect| {
-        let state = if suspect.needs_person() {
-            "blocked"
-        } else {
-            "waiting"
-        };
-        format!("Updates are {state}: {}", suspect.describe())
-    });
-
-    let packages = spec.banned_packages.iter().map(ToString::to_string);
-    let patches = spec.banned_patches.iter().map(ToString::to_string);
-    let banned: Vec<_> = packages.chain(patches).collect();
-    let bans = (!banned.is_empty()).then(|| {
-        format!(
-            "Banned: {}. Run `smartup updates bans` for details.",
-            config::shorten_list(&banned, 5, ", ")
-        )
-    });
-
-    suspects.chain(bans).collect()
-}
-
 /// Describes the failures and waits of the updates in progress, and the canaries that must reboot.
 fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
     let mut lines = Vec::new();
     for (node, (spec, status)) in all_reported(reports) {
         let transaction = spec.transaction.as_ref();
-        if let Some(failure) = transaction.and_then(|t| t.failure.as_ref()) {
+        // A finding describes a `Broken` node.
+        let active = transaction.filter(|t| t.phase != Phase::Broken);
+        if let Some(failure) = active.and_then(|t| t.failure.as_ref()) {
             lines.push(format!(
                 "On {node}: the update did not succeed: {}: {}",
                 failure.reason, failure.message
@@ -228,15 +254,9 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
                 "On {node}: the host cannot roll back without the controller: {error}"
             ));
         }
-        if let Some(wait) = transaction.and_then(|t| t.waiting_for.as_ref()) {
+        if let Some(wait) = active.and_then(|t| t.waiting_for.as_ref()) {
             lines.push(format!("On {node}: the update is waiting: {wait}"));
         }
-
-        lines.extend(
-            spec.disrupted
-                .waits()
-                .map(|wait| format!("On {node}: not recovered from the drain: {}", wait.message)),
-        );
     }
 
     for deferred in &canary.awaiting_reboot {
@@ -279,49 +299,6 @@ fn describe_recovery(
     trial.into_iter().chain(rollback)
 }
 
-/// Formats a table of the missing security fixes, with the advisories and the affected nodes of
-/// each package. Returns `None` if no fix is missing.
-fn missing_fixes_table(reports: &Reports) -> Option<String> {
-    let mut missing = BTreeMap::<_, (_, Vec<&str>)>::new();
-    for (node, (_, report)) in all_reported(reports) {
-        for fix in report
-            .packages
-            .iter()
-            .flat_map(UpdateListing::missing_fixes)
-        {
-            let entry = missing.entry((fix.build, fix.advisories));
-            let (since, nodes) = entry.or_insert((fix.since, Vec::new()));
-            *since = fix.since.min(*since);
-            nodes.push(node);
-        }
-    }
-
-    let rows: Vec<_> = missing
-        .into_iter()
-        .map(|((build, advisories), (since, nodes))| {
-            let advisories: Vec<_> = advisories.iter().map(String::as_str).collect();
-            vec![
-                build.to_string(),
-                names_cell(&advisories),
-                names_cell(&nodes),
-                since.strftime("%Y-%m-%d").to_string(),
-            ]
-        })
-        .collect();
-    let head = ["missing security fix", "advisories", "nodes", "since"];
-    (!rows.is_empty()).then(|| format!("\n{}", format_table(&head, rows)))
-}
-
-/// Joins `names` into a comma-separated list for a table cell. A long list shows the first five
-/// names and the number of omitted names. Returns a dash if `names` is empty.
-fn names_cell(names: &[&str]) -> String {
-    if names.is_empty() {
-        "-".into()
-    } else {
-        config::shorten_list(names, 5, ", ")
-    }
-}
-
 /// Describes the host problems that updates do not resolve, such as outdated services. Each problem
 /// is one line that lists all affected nodes.
 fn describe_host_needs(reports: &Reports) -> Vec<String> {
@@ -341,21 +318,13 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
                 .push(node);
         }
 
-        let errors = report.packages.iter().flat_map(UpdateListing::errors);
-        let errors = errors.chain(report.patches.iter().filter_map(|p| p.error.as_ref()));
-        let blocked = report.packages.iter().flat_map(|listing| &listing.blocked);
-        let blocked =
-            blocked.map(|blocked| format!("{}: {}", blocked.update.name, blocked.message));
-        for need in errors.cloned().chain(blocked) {
-            needs
-                .entry(need.replace(char::is_control, " "))
-                .or_default()
-                .push(node);
-        }
-
         let services = report.reboot.outdated_services.iter();
         let services: Vec<_> = services.map(ToString::to_string).collect();
-        if !services.is_empty() {
+        // An update in progress restarts the services or reboots the host by itself.
+        if !services.is_empty()
+            && spec.transaction.is_none()
+            && report.reboot.needed != Tristate::Yes
+        {
             let need = format!(
                 "restart the services that still use outdated files, or reboot: {}",
                 services.join(", ")
@@ -375,7 +344,10 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
             needs.entry(need.into()).or_default().push(node);
         }
 
-        if let Some(blocker) = &report.reboot.blocked_by {
+        // A finding describes a blocker that holds up a reboot.
+        if let Some(blocker) = &report.reboot.blocked_by
+            && report.reboot.needed != Tristate::Yes
+        {
             let need = format!("reboots are blocked: {blocker}");
             needs.entry(need).or_default().push(node);
         }
@@ -387,197 +359,34 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
         .collect()
 }
 
-/// Returns the names of the queued nodes, starting with the next node to be updated. The nodes are
-/// sorted by last update attempt (oldest first), and then by name.
-fn update_queue<'a>(nodes: &'a [NodeStatus], reports: &Reports) -> Vec<&'a str> {
-    let waiting = nodes.iter().filter(|node| is_queued(node));
-    let mut queue: Vec<_> = waiting
-        .map(|node| {
-            (
-                report_of(&node.id, reports).and_then(|(_, status)| status.last_attempt_at()),
-                node.id.as_str(),
-            )
-        })
-        .collect();
-    queue.sort_unstable();
-    queue.into_iter().map(|(_, id)| id).collect()
-}
-
-/// Returns true if the node's packages or live patches are queued behind other nodes.
-fn is_queued(node: &NodeStatus) -> bool {
-    node.items()
-        .any(|items| items.reason == Some(Reason::Queued))
-}
-
-fn node_row(
-    node: &NodeStatus,
-    reports: &Reports,
-    spec: &UpdateManagerSpec,
-    queue: &[&str],
-    window_times: &WindowTimes<'_>,
-) -> Vec<String> {
-    let id = node.id.as_str();
-    let report = report_of(id, reports);
-    let reported = report.map_or("-".into(), |(_, status)| {
-        let now = window_times.now.timestamp();
-        time_format::time_ago(now.duration_since(status.reported_at.0))
-    });
-
-    let suspended = node.items().any(|items| items.status == State::Suspended);
-    let next = if suspended {
-        "-".into()
-    } else {
-        window_times.next_window()
-    };
-
-    let reason_cell = describe_reasons(node, |reason| match (reason, report) {
-        (Reason::Queued, _) => {
-            let position_suffix = queue
-                .iter()
-                .position(|queued| *queued == id)
-                .map(|n| format!(" (position {})", n + 1));
-            describe_reason(reason) + &position_suffix.unwrap_or_default()
-        }
-        (Reason::Banned, Some((_, status)))
-            if pending_reason(&node.rpm_packages) == Some(reason) =>
-        {
-            describe_banned_fixes(spec, status).unwrap_or_else(|| describe_reason(reason))
-        }
-        (_, Some((update, _))) => describe_reason_in_detail(reason, update),
-        (_, None) => describe_reason(reason),
-    });
-
-    let until = node.items().find_map(|items| items.until.as_ref());
-    let reason_cell = match until {
-        Some(until) => {
-            let until = time_format::local_and_utc(until.0, window_times.now.time_zone());
-            format!("{reason_cell}; waiting until {until}")
-        }
-        None if matches!(reports.get(id), Some(Err(_))) => "the node's report is invalid".into(),
-        None => reason_cell,
-    };
-
-    vec![
-        id.to_owned(),
-        node.stage_name
-            .map_or("-".into(), |stage| stage.to_string()),
-        node.kernel.as_deref().unwrap_or("-").to_owned(),
-        describe_items(&node.ready_kernel),
-        describe_items(&node.rpm_packages),
-        reported,
-        next,
-        reason_cell,
-    ]
-}
-
-fn describe_items(items: &ItemsStatus) -> String {
-    let word = match (&items.status, &items.reason) {
-        (State::UpToDate, Some(Reason::CheckFailed)) => "not supported",
-        (State::UpToDate, _) => "up to date",
-        (State::Suspended, _) => "suspended",
-        (State::Pending, _) => "pending",
-        (State::Blocked, _) => "blocked",
-        (State::Unknown, _) => "unknown",
-        (State::Other(word), _) => word,
-    };
-    items
-        .number_of_packages_to_update
-        .map_or_else(|| word.to_owned(), |n| format!("{word}, {n} available"))
-}
-
 /// Describes the reason that would block an update of `node` that a user requests now. Maintenance
 /// windows, downloads, the queue and the retry backoff do not count as blocking.
 pub(super) fn current_obstacle(
     spec: &UpdateManagerSpec,
     node: Option<&NodeStatus>,
 ) -> Option<String> {
-    if spec.is_suspended(jiff::Timestamp::now()) {
-        return Some(describe_reason(&Reason::ManuallySuspended));
+    if spec.is_suspended(Timestamp::now()) {
+        return Some("updates are suspended for the cluster".into());
     }
 
-    let entry = node?;
-    if entry.items().all(|items| items.status == State::UpToDate) {
+    let Some(items) = pending_items(node?) else {
         return Some("the node has no updates that are ready to install".into());
-    }
-
-    let non_blocking = [
-        Reason::WindowClosed,
-        Reason::WindowClosed,
-        Reason::RetryLater,
-        Reason::Queued,
-        Reason::WaitingForCanary,
-        Reason::Queued,
-    ];
-    let first_reason = entry
-        .items()
-        .filter(|items| items.status != State::UpToDate)
-        .find_map(|items| items.reason.as_ref());
-    first_reason
-        .filter(|reason| !non_blocking.contains(reason))
-        .map(describe_reason)
+    };
+    let reason = items.reason.as_ref()?;
+    let is_backoff = reason.is_failure() && items.until.is_some();
+    let is_wait = matches!(
+        reason,
+        Reason::WindowClosed | Reason::Queued | Reason::WaitingForCanary
+    );
+    (!is_backoff && !is_wait).then(|| reason.clause())
 }
 
-/// Joins the distinct reasons why updates are pending. The reason for packages precedes the reason
-/// for live patches.
-fn describe_reasons(node: &NodeStatus, describe: impl Fn(&Reason) -> String) -> String {
-    let mut reasons: Vec<_> = node.items().filter_map(pending_reason).collect();
-    reasons.dedup();
-    let descriptions: Vec<_> = reasons.into_iter().map(describe).collect();
-    if descriptions.is_empty() {
-        "-".into()
-    } else {
-        descriptions.join("; ")
-    }
-}
-
-/// Returns the reason why updates of one kind are not installed, or `None` if the node is up to
-/// date.
-fn pending_reason(items: &ItemsStatus) -> Option<&Reason> {
-    items
-        .reason
-        .as_ref()
-        .filter(|_| items.status != State::UpToDate)
-}
-
-/// Describes the reason why a node's update is pending, with the phase or the last failure.
-fn describe_reason_in_detail(reason: &Reason, update: &NodeUpdateSpec) -> String {
-    let summary = describe_reason(reason);
-    match (reason, &update.transaction, &update.retry) {
-        (Reason::Updating, Some(transaction), _) => format!("{summary}: {}", transaction.phase),
-        (_, None, Some(retry))
-            if *reason == Reason::RetryLater || *reason == retry.failure.reason =>
-        {
-            format!("{summary}: {}", retry.failure.message)
-        }
-        _ => summary,
-    }
-}
-
-fn describe_reason(reason: &Reason) -> String {
-    match reason {
-        Reason::InvalidSpec => "the UpdateManager spec is invalid".into(),
-        plain => plain.clause(),
-    }
-}
-
-/// Describes a status condition whose status is not `True`. Returns `None` for all other
-/// conditions, and for unknown condition types.
+/// Describes a condition that is not `True`, unless the findings have the same information.
 fn unmet_condition(condition: &Condition) -> Option<String> {
-    // A suspension is already reported from the spec, and each suspect has its own line.
-    if [Reason::ManuallySuspended, Reason::Suspect]
-        .iter()
-        .any(|reason| condition.reason == reason.as_str())
-    {
-        return None;
-    }
-
     let summary = match (condition.type_.as_str(), condition.status.as_str()) {
         (_, "True") => return None,
-        (SPEC_VALID, _) => "Invalid UpdateManager",
-        (updates_api::api::AGENTS_REPORTING, _) => "The status may be outdated",
-        (updates_api::api::UPDATES_ALLOWED, _) => "Updates are blocked",
         (updates_api::api::BUDGETS_RESPECTED, _) => "Drains can violate PodDisruptionBudgets",
-        (updates_api::api::NODES_AVAILABLE, _) => "Unavailable nodes",
+        (NODES_AVAILABLE, _) => "Effect on other nodes",
         (updates_api::api::ALL_NODES_LISTED, _) => "The node list is incomplete",
         (updates_api::api::NOTIFICATIONS_DELIVERED, _) => {
             "Notifications are failing (after a fix, run `smartup updates test-notification`)"

@@ -1,13 +1,12 @@
 //! Evaluates and formats the maintenance windows of an `UpdateManager`.
 
 use host::format_table;
-use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use serde::Serialize;
 use serde_json::Value;
+use updates_api::time_format::TIME_FORMAT;
 use updates_api::{
-    Blackout, MaintenanceWindow, StoredSpec, TimeZoneName, WindowGate, describe_blackouts,
-    time_format, window_at, window_gate,
+    Blackout, MaintenanceWindow, StoredSpec, WindowGate, describe_blackouts, window_gate,
 };
 
 /// A maintenance window in the JSON or YAML output.
@@ -150,110 +149,37 @@ fn window_rows(
         .collect()
 }
 
-/// The state of a set of maintenance windows at a given time.
-pub(super) struct WindowTimes<'a> {
-    windows: &'a [MaintenanceWindow],
-    blackouts: &'a [Blackout],
-    gate: WindowGate,
-    next: Option<Timestamp>,
-    invalid: &'a [Value],
-    /// The time at which the maintenance windows were evaluated.
-    pub(super) now: &'a Zoned,
-}
+/// Describes the blackouts and the faulty windows, with one line each. If `with_state` is true, the
+/// first line states when the cluster's windows open or close.
+pub(super) fn describe_windows(
+    stored: &StoredSpec,
+    with_state: bool,
+    now: Timestamp,
+) -> Vec<String> {
+    let (spec, invalid) = (&stored.valid, stored.invalid_windows());
+    let time = |at| spec.format_time(at, TIME_FORMAT);
+    let state = match window_gate(&spec.maintenance_windows, &spec.blackouts, now) {
+        WindowGate::Always => {
+            "No maintenance windows are configured. Updates can start at any time.".into()
+        }
+        WindowGate::Open(until) => format!("A maintenance window is open until {}.", time(until)),
+        WindowGate::Closed(Some(at)) => {
+            format!("The next maintenance window opens on {}.", time(at))
+        }
+        WindowGate::Closed(None) => "No maintenance window opens again.".into(),
+    };
 
-impl<'a> WindowTimes<'a> {
-    /// Evaluates `windows` at `now`. The windows are those of `spec`, or of one of its node groups.
-    pub(super) fn of(
-        windows: &'a [MaintenanceWindow],
-        spec: &'a StoredSpec,
-        now: &'a Zoned,
-    ) -> Self {
-        let (blackouts, invalid) = (&spec.valid.blackouts, spec.invalid_windows());
-        let at = now.timestamp();
-        let next = windows
+    // A spec with only invalid windows must not be shown as allowing updates at any time.
+    let is_known = invalid.is_empty() || !spec.maintenance_windows.is_empty();
+    let mut lines = Vec::from_iter((with_state && is_known).then_some(state));
+    lines.extend(
+        invalid
             .iter()
-            .flat_map(|w| w.openings_outside(blackouts, at).take(1))
-            .map(|o| o.from)
-            .min();
-
-        // A spec with only invalid windows must not be shown as allowing updates at any time.
-        let gate = if windows.is_empty() && !invalid.is_empty() {
-            WindowGate::Closed(None)
-        } else {
-            window_gate(windows, blackouts, at)
-        };
-
-        Self {
-            windows,
-            blackouts,
-            gate,
-            next: if let WindowGate::Closed(opens) = gate {
-                opens
-            } else {
-                next
-            },
-            invalid,
-            now,
-        }
-    }
-
-    /// Returns the time zone of the window that is open at `at`. For a window without a time zone,
-    /// returns the local time zone, because the output always includes UTC.
-    fn zone_at(&self, at: Timestamp) -> &TimeZone {
-        let zone = window_at(self.windows, at).and_then(|window| window.time_zone.as_ref());
-        zone.map_or(self.now.time_zone(), TimeZoneName::get)
-    }
-
-    /// Returns the table cell that shows when the next update of a node can start.
-    pub(super) fn next_window(&self) -> String {
-        match (self.gate, self.next) {
-            (WindowGate::Always, _) => "any time".into(),
-            (WindowGate::Open(_), _) => "open now".into(),
-            (WindowGate::Closed(_), Some(next)) => {
-                time_format::local_and_utc_short(next, self.zone_at(next))
-            }
-            (WindowGate::Closed(_), None) => "unknown".into(),
-        }
-    }
-
-    /// Describes the open window, the next window and the invalid windows, with one line each.
-    pub(super) fn describe_windows(&self) -> Vec<String> {
-        let now = self.now.timestamp();
-        let mut lines = Vec::new();
-
-        match self.gate {
-            WindowGate::Always => {
-                lines.push(
-                    "No maintenance windows are configured. Updates can start at any time.".into(),
-                );
-            }
-            WindowGate::Open(until) => {
-                lines.push(format!(
-                    "A maintenance window is open until {}.",
-                    time_format::local_and_utc(until, self.zone_at(now))
-                ));
-            }
-            WindowGate::Closed(_) => lines.push("No maintenance window is open.".into()),
-        }
-
-        match self.next {
-            Some(next) => lines.push(format!(
-                "The next maintenance window opens on {}.",
-                time_format::local_and_utc(next, self.zone_at(next))
-            )),
-            None if self.gate == WindowGate::Always => {}
-            None => lines.push("The start of the next maintenance window is unknown.".into()),
-        }
-
-        lines.extend(
-            self.invalid
-                .iter()
-                .map(|w| format!("Invalid maintenance window: {w}")),
-        );
-        lines.extend(describe_blackouts(self.blackouts, now));
-        lines.extend(self.windows.iter().filter_map(schedule_warning));
-        lines
-    }
+            .map(|w| format!("Invalid maintenance window: {w}")),
+    );
+    lines.extend(describe_blackouts(&spec.blackouts, now));
+    lines.extend(spec.maintenance_windows.iter().filter_map(schedule_warning));
+    lines
 }
 
 #[cfg(test)]
@@ -309,12 +235,9 @@ mod tests {
                 { "from": "2026-12-20", "to": "2027-01-15" },
             ],
         }));
-        let now = "2026-12-28T12:00:00+00:00[UTC]".parse().unwrap();
-        let times = WindowTimes::of(&spec.valid.maintenance_windows, &spec, &now);
-        assert_eq!(times.next_window(), "Sun 02-14 01:00 CET (00:00 UTC)");
-        insta::assert_snapshot!(times.describe_windows().join("\n"), @"
-        No maintenance window is open.
-        The next maintenance window opens on Sun 2027-02-14 01:00 CET (Sun 2027-02-14 00:00 UTC).
+        let now = "2026-12-28T12:00:00Z".parse().unwrap();
+        insta::assert_snapshot!(describe_windows(&spec, true, now).join("\n"), @"
+        The next maintenance window opens on Sun 2027-02-14 01:00 CET.
         Blackout: no update starts from 2026-12-20 through 2027-01-15 (UTC).
         ");
     }

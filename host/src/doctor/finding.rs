@@ -329,6 +329,12 @@ pub const CHECKS: &[DoctorCheck] = &[
             `availability.scaleDns` in cluster.yaml. Skipped on agent nodes and etcd-only servers.",
     },
     DoctorCheck {
+        name: "patching",
+        scope: CheckScope::Cluster,
+        description: "Fails while updates need an administrator, or while no controller of the \
+            operator runs. Skipped on agent nodes and etcd-only servers.",
+    },
+    DoctorCheck {
         name: "update-checks",
         scope: CheckScope::Cluster,
         description: "Warns if a health check was skipped for the latest update of a node, because \

@@ -12,8 +12,8 @@ mod finding;
 mod identity;
 mod live_state;
 mod local;
-pub mod notifications;
-mod port_probe;
+mod notifications;
+pub mod port_probe;
 mod redundancy;
 mod snapshots;
 mod system_pods;
@@ -120,7 +120,7 @@ impl DoctorProbe {
             Self::Api => &["api", "clock-offset"],
             Self::Nodes => &["nodes", "node-ip"],
             Self::SystemPods => &["system-pods", "redundancy"],
-            Self::UpdateChecks => &["update-checks", "notifications"],
+            Self::UpdateChecks => &["patching", "update-checks", "notifications"],
             Self::Etcd => &["etcd-members", "etcd-space", "etcd-defrag"],
         }
     }
@@ -587,7 +587,8 @@ async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
 
 async fn update_check_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
-    let mut found = update_checks::check_skipped(&client).await?;
+    let mut found = vec![update_checks::check_patching(&client, examined.k3s.now()).await?];
+    found.extend(update_checks::check_skipped(&client).await?);
     found.extend(update_checks::check_kured(&client).await?);
     found.push(notifications::check_target(&client).await?);
     Ok(found)

@@ -1,5 +1,5 @@
-//! The check `update-checks`: no health check was skipped for the latest update of a node, and
-//! kured does not run.
+//! The check `patching`: no update needs an administrator. The check `update-checks`: no health check
+//! was skipped for the latest update of a node, and kured does not run.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,35 @@ use updates_api::api::NodeUpdate;
 use updates_api::names;
 
 use super::finding::DoctorFinding;
+use crate::operator_install::overview::read_overview;
 
 const CHECK: &str = "update-checks";
 /// The number of `NodeUpdates` per response. Each object lists all available packages.
 const PAGE_SIZE: u32 = 50;
 /// The maximum number of nodes that a finding names.
 const MAX_LISTED_NODES: usize = 5;
+
+/// Returns the operator's verdict, which fails while patching needs an administrator.
+///
+/// # Errors
+/// Fails if the API is unreachable or rejects a request.
+pub(super) async fn check_patching(client: &Client, now: jiff::Timestamp) -> Result<DoctorFinding> {
+    const CHECK: &str = "patching";
+    let Some(overview) = read_overview(client, now).await? else {
+        return Ok(DoctorFinding::ok(
+            CHECK,
+            "smartup's operator reports no patch status",
+        ));
+    };
+
+    Ok(match overview.next_action() {
+        Some(action) => {
+            let message = format!("{} {}", overview.verdict, action.describe_cause());
+            DoctorFinding::fail(CHECK, message, &action.remedy)
+        }
+        None => DoctorFinding::ok(CHECK, &overview.verdict),
+    })
+}
 
 /// Returns a warning for each distinct set of skipped checks.
 ///
@@ -114,5 +137,34 @@ mod tests {
         let found = check_skipped(&api.client()).await.unwrap();
         assert_eq!(found[0].verdict, DoctorVerdict::Warn);
         assert!(found[0].message.ends_with("h1: network/pods: refused"));
+    }
+
+    #[tokio::test]
+    async fn patching_fails_while_an_administrator_must_act_or_no_controller_runs() {
+        use super::super::finding::DoctorVerdict::{Fail, Ok};
+
+        let now: jiff::Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
+        let api = k3s_fake_api::FakeApi::default();
+        let verdict = async || check_patching(&api.client(), now).await.unwrap().verdict;
+        assert_eq!(verdict().await, Ok);
+
+        for (needs_action, renewed, expected) in [
+            (false, "2026-11-21T11:59:50.000000Z", Ok),
+            (true, "2026-11-21T11:59:50.000000Z", Fail),
+            (false, "2026-11-21T11:50:00.000000Z", Fail),
+        ] {
+            let finding = serde_json::json!({ "message": "m", "remedy": "r", "since": now, "needsAction": needs_action });
+            let overview =
+                serde_json::json!({ "cluster": "demo", "verdict": "v", "findings": [finding] });
+            api.put(
+                "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/updatemanagers/default",
+                serde_json::json!({ "status": { "overview": overview } }),
+            );
+            api.put(
+                "/apis/coordination.k8s.io/v1/namespaces/vz-maintenance-operator/leases/smartup-controller",
+                serde_json::json!({ "spec": { "renewTime": renewed } }),
+            );
+            assert_eq!(verdict().await, expected, "{needs_action} {renewed}");
+        }
     }
 }

@@ -56,6 +56,8 @@ pub struct PackageCheck {
     /// The command with which an administrator installs the fixes. `None` if the host runs the
     /// update agent, or if the package manager does not know which updates are fixes.
     pub install_command: Option<String>,
+    /// True if the host is known to require a reboot, so that an installed fix may not be running.
+    pub needs_reboot: bool,
 }
 
 impl Job for CheckPackages {
@@ -81,6 +83,7 @@ impl Job for CheckPackages {
             listing,
             cves,
             install_command: command.map(str::to_owned),
+            needs_reboot: k3s.fs.exists(Path::new("/run/reboot-required"))?,
         })
     }
 }

@@ -16,7 +16,7 @@ use super::api::{ApiObjects, Applied};
 use super::deployment_status::{self, DeploymentStatus};
 use super::enable_result::EnableResult;
 use super::installation::{
-    EnableRequest, Installation, compare_with_cluster, windows_patch, with_windows,
+    EnableRequest, Installation, compare_with_cluster, name_patch, windows_patch, with_windows,
 };
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::plans::{apply_plan_objects, revoke_plans};
@@ -388,6 +388,12 @@ async fn update_manager(
             // Server-side apply would remove the other fields that smartup has applied before.
             (false, Some(windows)) => objects.merge(object, &windows_patch(windows)).await?,
             (false, None) => Applied::Unchanged,
+        };
+
+        let name = name_patch(request, installation.current_manager.as_ref());
+        let applied = match name.filter(|_| object.is_kind(names::GROUP, "UpdateManager")) {
+            Some(patch) => objects.merge(object, &patch).await?,
+            None => applied,
         };
         enabled.record_applied(object, applied);
     }

@@ -42,6 +42,8 @@ pub struct EnableRequest {
     pub local_zone: Option<TimeZoneName>,
     /// The URL for notifications. `None` keeps the cluster's URL.
     pub notify_url: Option<SecretText>,
+    /// The name of the cluster in the status and in notifications. `None` keeps the current name.
+    pub cluster_name: Option<String>,
 }
 
 /// The predicted result of installing the operator.
@@ -109,7 +111,7 @@ pub(super) struct Installation {
     /// The namespace whose upgrade Plans the operator runs before the installation, or `None` if
     /// upgrade Plans are disabled.
     pub previous_plans: Option<PlanNamespace>,
-    current_manager: Option<Value>,
+    pub(super) current_manager: Option<Value>,
 }
 
 impl Installation {
@@ -309,6 +311,12 @@ pub(super) async fn compare_with_cluster(
         changes.push(manager_change(comparable.as_ref(), &spec));
     }
 
+    if name_patch(request, installation.current_manager.as_ref()).is_some() {
+        changes.push(StateChange::new(
+            "set the name of the cluster in the UpdateManager",
+        ));
+    }
+
     let kured = k3s::find_kured(&objects.client).await?;
     let mut warnings: Vec<_> = kured.iter().map(k3s::Kured::warning).collect();
     if !installation.options.admission_policy {
@@ -402,6 +410,16 @@ fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
 /// Returns the merge patch that replaces the maintenance windows of an `UpdateManager`.
 pub(super) fn windows_patch(windows: &[MaintenanceWindow]) -> Value {
     json!({ "spec": { WINDOWS: windows } })
+}
+
+/// Returns the merge patch that gives the `UpdateManager` the requested name of the cluster, or
+/// `None` if the `current` object needs no change.
+pub(super) fn name_patch(request: &EnableRequest, current: Option<&Value>) -> Option<Value> {
+    let name = request.cluster_name.as_deref()?;
+    let annotations = current.and_then(|manager| manager.pointer("/metadata/annotations"));
+    let known = annotations.and_then(|all| all.get(names::CLUSTER_NAME_ANNOTATION)?.as_str());
+    (known != Some(name))
+        .then(|| json!({ "metadata": { "annotations": { names::CLUSTER_NAME_ANNOTATION: name } } }))
 }
 
 /// Returns a copy of an `UpdateManager` with other maintenance windows.

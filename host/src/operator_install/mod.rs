@@ -10,6 +10,7 @@ mod installed_build;
 mod labels;
 mod manifest;
 pub(crate) mod notify_secret;
+pub mod overview;
 mod ownership;
 mod plans;
 

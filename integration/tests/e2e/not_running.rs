@@ -42,7 +42,7 @@ fn old_services_and_kernels_are_not_up_to_date() -> Result<()> {
 
         host.sh(OUTDATED_SERVICE)?;
         let found = report(host)?;
-        ensure!(found["reason"] == "NotRunning", "{manager}: {found:#}");
+        ensure!(found["reason"] == "BlockedOnHost", "{manager}: {found:#}");
         host.sh("systemctl restart served")?;
         let found = report(host)?;
         ensure!(found["state"] == "UpToDate", "{manager}: {found:#}");
@@ -50,7 +50,7 @@ fn old_services_and_kernels_are_not_up_to_date() -> Result<()> {
         host.sh(KERNELS)?;
         let found = report(host)?;
         ensure!(
-            found["missing"][0]["reason"] == "NotRunning",
+            found["missing"][0]["reason"] == "BlockedOnHost",
             "{manager}: {found:#}"
         );
         lab.down()?;

@@ -293,7 +293,7 @@ fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
         "row \"h4 Verifying",
         "row \"h1, h2 ",
         "Closed. Next:",
-        &format!("row \"{}", FIX.join("=")),
+        &format!("row \"{} ", FIX[0]),
         "row \"fast v1.",
         "1 package Succeeded\"",
     ];
@@ -309,7 +309,7 @@ fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
         Ok((transaction["phase"] == "Broken").then_some(()))
     })?;
     page.shows(&["Broken", "smartup updates unban"])?;
-    let broken = ["heading \"Updates critical\"", "row \"h4 Broken"];
+    let broken = ["Action is needed on h4", "row \"h4 Broken"];
     browser_shows(&lab, &page, scratch.path(), &broken)?;
     check_access_control(&lab, &admin, &page, &grant)?;
     wait_for_alerts(h4, &["SmartupNodeBroken", "SmartupSuspectVersions"])?;

@@ -90,7 +90,7 @@ fn check_calendar(admin: &Admin<'_>) -> Result<()> {
     until("the suspension shows its end", WAIT_TIMEOUT, || {
         let manager = admin.get("updatemanager default")?;
         let status = &manager["status"]["nodes"][0]["rpmPackages"];
-        let is_shown = status["reason"] == "ClusterSuspended" && status["until"].is_string();
+        let is_shown = status["reason"] == "ManuallySuspended" && status["until"].is_string();
         ensure!(is_shown, "{status:#}");
         Ok(Some(()))
     })?;
@@ -107,8 +107,8 @@ fn check_missing_fixes(admin: &Admin<'_>, hosts: [&Host; 2]) -> Result<()> {
         until("the report explains each fix", WAIT_TIMEOUT, || {
             let report = report_of(admin, host)?;
             for (package, reason) in [
-                ("driver", "PackageExcluded"),
-                ("held", "PackageHeld"),
+                ("driver", "BlockedOnHost"),
+                ("held", "BlockedOnHost"),
                 ("login-server", "WaitingForStageDelay"),
                 ("urgent", "WaitingForStageDelay"),
             ] {

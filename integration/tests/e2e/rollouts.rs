@@ -409,7 +409,7 @@ fn groups_wait_for_dead_nodes_and_failures() -> Result<()> {
         let dead = json!({ "conditions": [{ "type": "Ready", "status": "False" }] });
         fleet.patch_status(&format!("node {}", node(5)), &dead)?;
         fleet.updates(&["resume"])?;
-        fleet.wait_for_reason(0, "TooManyUnavailable")?;
+        fleet.wait_for_reason(0, "ClusterUnhealthy")?;
 
         // One node of the first group fails twice, the other node once, and no further node starts.
         admin.spec(&json!({ "maxUnavailable": "40%" }))?;

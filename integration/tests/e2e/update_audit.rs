@@ -68,13 +68,13 @@ fn reports_fixes_and_history_without_a_cluster() -> Result<()> {
             [
                 "lab-good=1-1",
                 "lab-good=2-1",
-                "NotInstalled",
+                "HostManaged",
                 "CVE-2026-0001"
             ],
             [
                 "lab-held=1-1",
                 "lab-held=2-1",
-                "PackageHeld",
+                "BlockedOnHost",
                 "CVE-2026-0002"
             ],
         ]);

@@ -270,9 +270,9 @@ fn check_bans(host: &Host) -> Result<()> {
     [0] 124-1-r1 unbanned
     123-4-r5 unbanned
     $ bans
-    [0] ITEM                                     KIND      STATE    SINCE   REASON
-    bash-4.2.46-34.vl7.x86_64                package   banned   -       -
-    vim-minimal-8.0.1763-19.el8_6.4.x86_64   package   banned   -       -
+    [0] ITEM                                     KIND      STATE
+    bash-4.2.46-34.vl7.x86_64                package   banned
+    vim-minimal-8.0.1763-19.el8_6.4.x86_64   package   banned
     ");
     Ok(())
 }
@@ -390,21 +390,14 @@ fn check_status(host: &Host) -> Result<()> {
     let node = json!({ "id": "h1", "kernel": "6.1.0-40-amd64", "stageName": "slow", "readyKernel": { "status": "Unknown", "reason": "CheckFailed" }, "rpmPackages": with_status("UpToDate") });
     write_status(host, "updatemanagers/default", &json!({ "nodes": [node] }))?;
     let table = run_updates(host, "status")?;
-    let row: Vec<_> = table
-        .lines()
-        .nth(1)
-        .unwrap_or_default()
-        .split("   ")
-        .map(str::trim)
-        .filter(|c| !c.is_empty())
-        .collect();
-    // The check is outdated, so the stored `UpToDate` no longer applies.
+    // No controller runs, so the stored status no longer applies.
+    let row = table.lines().find(|line| line.starts_with("h1 "));
+    let row: Vec<_> = row.unwrap_or_default().split_whitespace().collect();
+    ensure!(row == ["h1", "Unknown"], "{table}");
     ensure!(
-        row.starts_with(&["h1", "slow", "6.1.0-40-amd64", "unknown", "unknown"]),
+        table.contains("no controller of the operator is running"),
         "{table}"
     );
-    ensure!(row.get(5).is_some_and(|c| c.ends_with(" d ago")), "{table}");
-    ensure!(table.contains("On h1: no route to host"), "{table}");
     ensure!(table.contains("window opens"), "{table}");
 
     let from_kubectl: Value = serde_json::from_str(
@@ -432,10 +425,10 @@ fn check_status(host: &Host) -> Result<()> {
         }
         anyhow::bail!("the watch ended before it printed {row}")
     };
-    follow("the check for updates failed")?;
-    let node = json!({ "id": "h1", "readyKernel": with_status("UpToDate"), "rpmPackages": { "status": "Pending", "numberOfPackagesToUpdate": 2 } });
+    follow("Unknown")?;
+    let node = json!({ "id": "h1", "readyKernel": with_status("UpToDate"), "rpmPackages": { "status": "Pending", "reason": "WindowClosed", "numberOfPackagesToUpdate": 2 } });
     write_status(host, "updatemanagers/default", &json!({ "nodes": [node] }))?;
-    follow("pending, 2 available")?;
+    follow(" 2")?;
     watch.kill()
 }
 
@@ -484,7 +477,7 @@ fn check_invalid_objects(host: &Host) -> Result<()> {
     write_status(host, "nodeupdates/h1", &report)?;
 
     let status = host.sh("smartup updates status")?;
-    for text in ["Invalid UpdateManager", "the node's report is invalid"] {
+    for text in ["Invalid UpdateManager", "cannot parse the NodeUpdate"] {
         ensure!(status.contains(text), "{status}");
     }
 

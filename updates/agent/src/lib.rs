@@ -946,6 +946,7 @@ impl NodeAgent {
             Ok(found) => UpdateListing {
                 unreachable: result.unreachable,
                 replaced_updater: result.replaced_updater,
+                unclassified: result.unclassified,
                 ..seen.list_packages(found, now)
             },
             Err(reason) => failed_listing(before.and_then(|b| b.packages.as_ref()), reason),

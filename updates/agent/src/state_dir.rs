@@ -404,6 +404,7 @@ mod tests {
                 CheckResult {
                     unreachable: Vec::new(),
                     replaced_updater: None,
+                    unclassified: false,
                     packages: Some(Ok(found)),
                     patches: Some(Err("no".into())),
                     certificates: None,
@@ -416,6 +417,7 @@ mod tests {
                 CheckResult {
                     unreachable: Vec::new(),
                     replaced_updater: None,
+                    unclassified: false,
                     packages: None,
                     patches: Some(Ok(patches)),
                     certificates: None,

@@ -310,6 +310,9 @@ pub(super) struct CheckResult {
     pub unreachable: Vec<String>,
     /// The description of the automatic updater that smartup has replaced, if any.
     pub replaced_updater: Option<String>,
+    /// True if the package manager does not mark security fixes.
+    #[serde(default)]
+    pub unclassified: bool,
     /// The available live patches, or the error from ReadyKernel. `None` if the check did not list
     /// updates, or if ReadyKernel is not installed.
     pub patches: Option<Result<BTreeSet<PatchName>, String>>,
@@ -341,6 +344,7 @@ impl CheckResult {
             packages: Some(Err(reason.to_owned())),
             unreachable: Vec::new(),
             replaced_updater: None,
+            unclassified: false,
             patches: None,
             certificates: None,
             fix: None,

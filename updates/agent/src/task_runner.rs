@@ -536,6 +536,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         CheckResult {
             recovery,
             replaced_updater: replaced_updater.as_deref().map(shorten_text),
+            unclassified: manager.as_deref().is_some_and(|m| !m.marks_fixes()),
             packages,
             unreachable,
             patches,

@@ -368,6 +368,7 @@ pub async fn check_packages(
     let mut seen = StateDir::of(host).first_seen()?;
     let listing = UpdateListing {
         unreachable,
+        unclassified: !manager.marks_fixes(),
         ..seen.list_packages(found, host.now())
     };
     Ok((listing, builds))

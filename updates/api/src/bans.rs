@@ -1,7 +1,10 @@
 //! Reads the bans of an `UpdateManager`, and the notes on its automatic bans.
 
+use std::collections::BTreeMap;
+
 use config::json::{lenient, lenient_list, metadata_of, spec_of};
-use serde::Deserialize;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::names::BANS_ANNOTATION;
@@ -37,4 +40,26 @@ pub fn ban_notes(manager: &Value) -> Map<String, Value> {
         .unwrap_or_default();
     notes.retain(|item, _| bans.packages.contains(item) || bans.patches.contains(item));
     notes
+}
+
+/// The time, node and evidence of an automatic ban or of a suspect.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
+pub struct BanNote {
+    /// Time of the ban or of the failure.
+    pub at: Timestamp,
+    /// Name of the node on which the version failed.
+    pub node: String,
+    /// Evidence against the version.
+    pub reason: String,
+}
+
+impl BanNote {
+    /// Returns the notes on the automatic bans of an `UpdateManager`, by item. Skips notes that
+    /// cannot be parsed.
+    pub fn all_of(manager: &Value) -> BTreeMap<String, Self> {
+        let notes = ban_notes(manager).into_iter();
+        notes
+            .filter_map(|(item, note)| Some((item, Self::deserialize(note).ok()?)))
+            .collect()
+    }
 }

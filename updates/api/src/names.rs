@@ -42,6 +42,9 @@ pub const REQUEST_ANNOTATION: &str = "maintenance.virtuozzo.io/request";
 /// Annotation of the `UpdateManager` that records the author, time and reason of each ban. The
 /// value is a JSON object keyed by banned item. No decision depends on the value.
 pub const BANS_ANNOTATION: &str = "maintenance.virtuozzo.io/bans";
+/// Annotation on the `UpdateManager` with the name of the cluster, which the status and the
+/// notifications show.
+pub const CLUSTER_NAME_ANNOTATION: &str = "maintenance.virtuozzo.io/cluster-name";
 /// `PreferNoSchedule` taint for nodes that are queued for a drain.
 pub const PENDING_TAINT: &str = "maintenance.virtuozzo.io/update-pending";
 /// Name prefix of the update slot Leases in the operator's namespace. The slot number follows the

@@ -185,6 +185,11 @@ impl<T> UpdateListing<T> {
         self.error.is_none() && age.is_some_and(|age| age <= AGENT_REPORT_TIMEOUT)
     }
 
+    /// Returns true if the host lacks updates of which any can be a security fix.
+    pub fn has_unclassified(&self) -> bool {
+        self.unclassified && !self.available.is_empty()
+    }
+
     /// Returns the errors of the check and of each repository.
     pub fn errors(&self) -> impl Iterator<Item = &String> {
         self.error.iter().chain(&self.unreachable)
@@ -223,6 +228,8 @@ pub struct FixReport {
     pub status: PatchStatus,
     /// Reason why `fixes` may be incomplete. `None` after a recent and complete check.
     pub unchecked: Option<Reason>,
+    /// True if the host has updates, but does not mark which of them are security fixes.
+    pub has_unclassified: bool,
     /// Errors of the last check.
     pub errors: Vec<String>,
     /// Time of the last successful check.
@@ -256,6 +263,7 @@ impl FixReport {
         Self {
             status: statuses.max().unwrap_or(PatchStatus::UpToDate),
             unchecked,
+            has_unclassified: listing.has_unclassified(),
             errors: listing.errors().cloned().collect(),
             checked_at: listing.checked_at.as_ref().map(|at| at.0),
             fixes: listing.missing_fixes().map(with_status).collect(),

@@ -2,34 +2,12 @@
 
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 
-/// Formats a timestamp in local time, followed by UTC in parentheses. Returns only the UTC time if
-/// the local offset is zero.
-pub fn local_and_utc(at: Timestamp, local: &TimeZone) -> String {
-    let utc = in_utc(at);
-    let local_time = at.to_zoned(local.clone());
-    if local_time.offset().is_zero() {
-        utc
-    } else {
-        format!("{} ({utc})", local_time.strftime("%a %Y-%m-%d %H:%M %Z"))
-    }
-}
+/// The `strftime` format of a time in the update status, e.g. `Sun 2027-01-10 01:00 CET`.
+pub const TIME_FORMAT: &str = "%a %Y-%m-%d %H:%M %Z";
 
-/// Formats a timestamp in local time and UTC, in a short form for tables that omits the year.
-pub fn local_and_utc_short(at: Timestamp, local: &TimeZone) -> String {
-    let local_time = at.to_zoned(local.clone());
-    if local_time.offset().is_zero() {
-        return at.strftime("%a %m-%d %H:%M UTC").to_string();
-    }
-    let same_day = local_time.date() == at.to_zoned(TimeZone::UTC).date();
-    format!(
-        "{} ({})",
-        local_time.strftime("%a %m-%d %H:%M %Z"),
-        at.strftime(if same_day {
-            "%H:%M UTC"
-        } else {
-            "%a %H:%M UTC"
-        })
-    )
+/// Formats a timestamp in a time zone, e.g. `Mon 2026-11-23 01:30 CET`.
+pub fn in_zone(at: Timestamp, zone: &TimeZone) -> String {
+    at.to_zoned(zone.clone()).strftime(TIME_FORMAT).to_string()
 }
 
 /// Formats a timestamp in UTC, e.g. `Mon 2026-11-23 00:30 UTC`.
@@ -68,24 +46,12 @@ mod tests {
         let at: Timestamp = "2026-11-23T00:30:00Z".parse().unwrap();
         let zone = |name| TimeZone::get(name).unwrap();
         assert_eq!(
-            local_and_utc(at, &zone("America/New_York")),
-            "Sun 2026-11-22 19:30 EST (Mon 2026-11-23 00:30 UTC)"
+            in_zone(at, &zone("America/New_York")),
+            "Sun 2026-11-22 19:30 EST"
         );
         assert_eq!(
-            local_and_utc(at, &zone("Europe/London")),
-            "Mon 2026-11-23 00:30 UTC"
-        );
-        assert_eq!(
-            local_and_utc_short(at, &zone("America/New_York")),
-            "Sun 11-22 19:30 EST (Mon 00:30 UTC)"
-        );
-        assert_eq!(
-            local_and_utc_short(at, &zone("Europe/Berlin")),
-            "Mon 11-23 01:30 CET (00:30 UTC)"
-        );
-        assert_eq!(
-            local_and_utc_short(at, &TimeZone::UTC),
-            "Mon 11-23 00:30 UTC"
+            in_zone(at, &zone("Europe/London")),
+            "Mon 2026-11-23 00:30 GMT"
         );
         let ago = |minutes| time_ago(SignedDuration::from_mins(minutes));
         assert_eq!(

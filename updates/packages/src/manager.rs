@@ -231,6 +231,11 @@ pub trait PackageManager {
         Ok(())
     }
 
+    /// Returns true if the tool knows which updates are security fixes.
+    fn marks_fixes(&self) -> bool {
+        true
+    }
+
     /// Returns the command with which an administrator installs the security fixes without smartup,
     /// or `None` if the tool does not know which updates are fixes.
     fn manual_command(&self) -> Option<&'static str> {

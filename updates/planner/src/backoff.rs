@@ -94,7 +94,7 @@ pub(super) fn next_backoff(
     let not_before = Time(now.saturating_add(delay).unwrap_or(Timestamp::MAX));
 
     // A harmful failure stays on record, because a deferred attempt does not fix the update.
-    // `UpdatesSkipped` replaces the record, because skipped packages cannot harm the node.
+    // `BlockedOnHost` replaces the record, because skipped packages cannot harm the node.
     let replaces_record = failure.reason.is_harmful() || failure.reason == Reason::BlockedOnHost;
     match before.filter(|b| b.failure.reason.is_harmful() && !replaces_record) {
         Some(harm) => UpdateBackoff {
@@ -270,8 +270,8 @@ mod tests {
     #[test]
     fn a_harmful_failure_stays_on_record_across_deferrals() {
         use Reason::{
-            AlertsFiring, Crashed, DownloadFailed, InstallFailed, PodDisruptionBudget,
-            UpdatesSkipped,
+            BlockedOnHost, ClusterUnhealthy, Crashed, DownloadFailed, InstallFailed,
+            PodDisruptionBudget,
         };
         let now: Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
         let mut retry = None;
@@ -291,24 +291,24 @@ mod tests {
             )
         };
         let all = [
-            AlertsFiring,
+            ClusterUnhealthy,
             InstallFailed,
             Crashed,
             PodDisruptionBudget,
-            AlertsFiring,
+            ClusterUnhealthy,
             DownloadFailed,
             InstallFailed,
-            UpdatesSkipped,
+            BlockedOnHost,
         ];
         insta::assert_snapshot!(all.map(&mut fail_with).join("\n"), @r"
-        AlertsFiring 1 15m
+        ClusterUnhealthy 1 15m
         InstallFailed 1 4h
         Crashed 2 8h
         Crashed 2 4h
         Crashed 2 15m
         Crashed 3 1h
         InstallFailed 4 32h
-        UpdatesSkipped 5 4h
+        BlockedOnHost 5 4h
         ");
     }
 

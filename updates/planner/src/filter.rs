@@ -76,6 +76,11 @@ impl NodeScope<'_> {
         self.group.approval == Approval::Manual
     }
 
+    /// Returns true if the node installs only the updates that need no drain.
+    pub(super) fn is_drain_held(&self) -> bool {
+        self.drain_hold.is_some()
+    }
+
     /// Returns true if the installation of `package` is known to drain the node.
     pub(super) fn drains_for(&self, package: &AvailableUpdate<PackageName>) -> bool {
         self.group.reboot == Reboots::Always || package.needs_drain()

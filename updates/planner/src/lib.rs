@@ -17,6 +17,7 @@ mod group_rules;
 mod input;
 pub mod node_status;
 mod outage;
+pub mod overview;
 mod permission;
 mod phases;
 mod plan;
@@ -121,8 +122,32 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         .zip(queue.nodes)
         .map(|(node, next)| (node.name(), next))
         .collect();
+
+    let is_idle = |node: &NodeInput<'_>| node.transaction().is_none() || node.is_broken();
+    if input.nodes.iter().all(is_idle) {
+        let steps = input.nodes.iter().zip(&decision.nodes);
+        let waiting = steps.filter(|(_, (_, next))| {
+            !matches!(
+                next,
+                NextStep::UpToDate | NextStep::Act(PlanAction::Start { .. })
+            )
+        });
+        let halt = ctx
+            .outages
+            .halt
+            .map(|halt| (Reason::ClusterUnhealthy, halt.to_owned()));
+        decision.holds = waiting
+            .filter_map(|(node, _)| {
+                Some((
+                    node.name(),
+                    halt.clone().or_else(|| ctx.cluster_hold(node))?,
+                ))
+            })
+            .collect();
+    }
     decision
 }
 
 #[cfg(test)]
+#[expect(clippy::large_stack_arrays, reason = "a few hosts exceed the limit")]
 mod tests;

@@ -1,9 +1,9 @@
 //! Output of the planner: the next step of each node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use updates_api::api::{
-    DownloadRequest, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
+    DownloadRequest, Reason, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
 };
 use updates_api::{CronJobName, UpdateItem, WaitReason};
 
@@ -23,6 +23,9 @@ pub struct UpdatePlan<'a> {
     /// Message that names the nodes that are `Broken`, or not ready outside an update, with their
     /// effect on other nodes. `None` if there are no such nodes.
     pub outages: Option<String>,
+    /// Reason and message for each waiting node that the state of the cluster would also hold up in an
+    /// open window. Empty while an update is in progress, because its reboot is no fault.
+    pub holds: BTreeMap<&'a str, (Reason, String)>,
     /// Queued nodes that will be drained for their update, and that new pods should avoid until
     /// then. Empty if no rollout is in progress, or if `drain.preferNoScheduleTaint` is false.
     pub awaiting_drain: BTreeSet<&'a str>,

@@ -14,9 +14,7 @@ use updates_api::api::{
     RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
     UpdateTransaction,
 };
-use updates_api::{
-    DrainObservation, FixReport, MaintenanceWindow, NodeCordon, PackageName, UpdateSlot, WaitReason,
-};
+use updates_api::{DrainObservation, FixReport, NodeCordon, PackageName, UpdateSlot, WaitReason};
 
 pub use self::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
 use super::assessment::report_fixes;
@@ -419,13 +417,10 @@ impl Simulation<'_> {
         }
 
         let waits = decided.waiting.iter().filter_map(|(_, wait)| wait.until);
-        let of_groups = self.spec.groups.iter();
-        let openings = of_groups
-            .flat_map(|(group, _)| &group.maintenance_windows)
-            .chain(&self.spec.maintenance_windows)
-            .flat_map(|w: &MaintenanceWindow| {
-                w.openings_outside(&self.spec.blackouts, self.now).take(1)
-            })
+        let openings = self
+            .spec
+            .all_windows()
+            .flat_map(|w| w.openings_outside(&self.spec.blackouts, self.now).take(1))
             .map(|o| o.from);
         waits.chain(openings).filter(|at| *at > self.now).min()
     }
@@ -699,7 +694,7 @@ mod tests {
             ]
         };
         let (at_once, waiting) = forecast(json!({ "bannedPackages": ["old-1-1.noarch"] }), nodes());
-        assert_eq!(waiting, ["h5 NotSupported", "h6 Banned"]);
+        assert_eq!(waiting, ["h5 CheckFailed", "h6 Banned"]);
         let window = json!([{ "schedule": "0 1 * * *", "duration": "30m" }]);
         let (later, _) = forecast(
             json!({ "maintenanceWindows": window, "bannedPackages": ["old-1-1.noarch"] }),
@@ -717,7 +712,7 @@ mod tests {
         let (planned, waiting) = forecast(json!({ "suspend": true }), nodes());
         assert_eq!(
             (planned, waiting.first().map(String::as_str)),
-            (vec![], Some("h1 ClusterSuspended"))
+            (vec![], Some("h1 ManuallySuspended"))
         );
     }
 

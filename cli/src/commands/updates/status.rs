@@ -5,9 +5,7 @@ use std::io::IsTerminal as _;
 use clap::Args;
 use cluster::updates::client::{REQUEST_TIMEOUT, WATCH_TIMEOUT};
 use cluster::updates::status::{read_status, watch_status};
-use cluster::updates::stored::{Reports, StoredManager};
-use cluster::updates::view::format_status;
-use jiff::Zoned;
+use cluster::updates::view::{StatusView, format_status};
 use system::Result;
 
 use crate::commands::api_target::ApiTargetArgs;
@@ -30,21 +28,20 @@ impl UpdatesStatusCommand {
         if self.watch {
             let objects = target.open_objects(WATCH_TIMEOUT).await?;
             let stop = stop_on_signal()?;
-            let show = |manager: &StoredManager, reports: &Reports| {
+            let show = |view: StatusView<'_>| {
                 self.clear_screen();
-                self.print_status(manager, reports)
+                self.print_status(view)
             };
             return watch_status(&objects, with_reports, &stop, &Terminal, show).await;
         }
 
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        let (manager, reports) = read_status(&objects, with_reports).await?;
-        self.print_status(&manager, &reports)
+        read_status(&objects, with_reports, |view| self.print_status(view)).await
     }
 
-    fn print_status(&self, manager: &StoredManager, reports: &Reports) -> Result<()> {
-        output::print_data(&manager.json, self.format.output, |_| {
-            format_status(manager, reports, &Zoned::now())
+    fn print_status(&self, view: StatusView<'_>) -> Result<()> {
+        output::print_data(&view.manager.json, self.format.output, |_| {
+            format_status(view)
         })
     }
 

@@ -6,8 +6,8 @@ use derive_more::Display;
 use host::job::audit::PackageCheck;
 use serde::Serialize;
 use system::{Error, Result};
-use updates_api::api::{BlockCause, FixBuilds, UpdateListing};
-use updates_api::{CveId, PackageName};
+use updates_api::CveId;
+use updates_api::api::{BlockCause, FixBuilds};
 
 use super::sources::{AuditSources, NodeRecords};
 use super::table::describe_manual_installation;
@@ -48,7 +48,7 @@ impl CveAnswer {
     pub(super) fn new(cve: &CveId, node: &str, check: &Result<PackageCheck>) -> Self {
         let (state, message) = match check {
             Ok(check) => match check.cves.iter().find(|b| b.target == cve.as_str()) {
-                Some(builds) => judge(builds, &check.listing),
+                Some(builds) => judge(builds, check),
                 None => (CveState::Unknown, "the lookup has no result".to_owned()),
             },
             Err(e) => (CveState::Unknown, e.chain_with_hint()),
@@ -65,7 +65,8 @@ impl CveAnswer {
 }
 
 /// Returns the state and its evidence. Only a complete lookup that found the ID proves a fix.
-fn judge(builds: &FixBuilds, listing: &UpdateListing<PackageName>) -> (CveState, String) {
+fn judge(builds: &FixBuilds, check: &PackageCheck) -> (CveState, String) {
+    let listing = &check.listing;
     if !builds.missing.is_empty() {
         let blocked = listing.blocked.iter().find(|blocked| {
             let mut missing = builds.missing.iter();
@@ -86,6 +87,12 @@ fn judge(builds: &FixBuilds, listing: &UpdateListing<PackageName>) -> (CveState,
         (CveState::Unknown, message.to_owned())
     } else if let Some(blocked) = find_not_running(builds, listing) {
         (CveState::NotRunning, blocked.message.clone())
+    } else if check.needs_reboot {
+        let names = describe_builds(&builds.installed);
+        (
+            CveState::NotRunning,
+            format!("the host has {names}, but requires a reboot"),
+        )
     } else {
         let names = describe_builds(&builds.installed);
         (CveState::Fixed, format!("the host has {names}"))

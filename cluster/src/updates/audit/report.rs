@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use host::job::audit::{GetReleases, HostReleases, PackageCheck};
+use host::operator_install::overview::read_overview;
 use jiff::Timestamp;
 use serde::Serialize;
 use system::Result;
@@ -19,6 +20,9 @@ use crate::updates::plan::read_fix_reports;
 pub struct Report {
     pub(super) nodes: Vec<NodeReport>,
     pub(super) notices: Vec<Notice>,
+    /// The operator's verdict with the next command. `None` without the operator.
+    #[serde(skip)]
+    pub(super) headline: Option<String>,
 }
 
 impl Report {
@@ -46,6 +50,9 @@ pub(super) struct NodeReport {
     pub(super) checked_at: Option<Timestamp>,
     /// `None` if `missing` may be incomplete.
     pub(super) missing_count: Option<usize>,
+    /// True if the node has updates, but does not mark which of them are security fixes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_unclassified: bool,
     pub(super) missing: Vec<MissingEntry>,
     pub(super) installed: Vec<InstalledEntry>,
     /// False if `installed` has only the latest fixes, from the Kubernetes API.
@@ -167,6 +174,7 @@ impl NodeReport {
             status: ShownStatus::from(&report.status),
             checked_at: report.checked_at,
             missing_count: report.unchecked.is_none().then_some(missing.len()),
+            has_unclassified: report.has_unclassified,
             missing,
             installed,
             history_from_host: node.responded,
@@ -235,7 +243,11 @@ fn installed_fixes(record: &UpdateRecord) -> impl Iterator<Item = InstalledEntry
 pub async fn read_report(sources: &AuditSources, selected: &[String]) -> Result<Report> {
     let nodes = sources.read_records(selected).await?;
     let (mut planned, mut notices) = (BTreeMap::new(), Vec::new());
+    let mut headline = None;
     if let Some(api) = &sources.api {
+        let overview =
+            read_overview(&api.nodes.clone().into_client(), api.api_time().await?).await?;
+        headline = overview.map(|overview| overview.headline());
         planned = read_fix_reports(api).await?;
         notices.clone_from(&api.read_manager().await?.status()?.notices);
     }
@@ -257,7 +269,11 @@ pub async fn read_report(sources: &AuditSources, selected: &[String]) -> Result<
     notices.sort_by_key(|notice| notice.kind);
 
     let nodes = reports.into_iter().map(|(node, _)| node).collect();
-    Ok(Report { nodes, notices })
+    Ok(Report {
+        nodes,
+        notices,
+        headline,
+    })
 }
 
 /// Checks a host that the operator does not know.

@@ -92,9 +92,10 @@ pub fn format_report(report: &Report) -> String {
     let mut rows: Vec<_> = rows.into_values().collect();
     rows.sort_by_key(|row| (Reverse(row.severity), row.date.unwrap_or(Timestamp::MAX)));
 
-    let mut conclusion = summary(nodes, &rows);
+    let mut conclusion = summary(nodes, &rows, report.headline.is_some());
     conclusion.extend(report.notices.iter().map(describe_notice));
     conclusion.extend(next_steps(nodes));
+    conclusion.extend(report.headline.clone());
 
     let mut sections = vec![
         fix_table(&rows, nodes.len()),
@@ -151,10 +152,18 @@ struct Cause<'a> {
 
 /// Describes each status once, starting with the worst status.
 fn causes(nodes: &[NodeReport]) -> Vec<String> {
-    let mut causes: BTreeMap<&PatchStatus, Cause<'_>> = BTreeMap::new();
+    let mut causes: BTreeMap<PatchStatus, Cause<'_>> = BTreeMap::new();
+    // Waits with different ends share a line.
+    let key = |status: &PatchStatus| match status {
+        PatchStatus::Waiting { reason, until } => PatchStatus::Waiting {
+            reason: reason.clone(),
+            until: until.map(|_| Timestamp::MIN),
+        },
+        other => other.clone(),
+    };
     for (node, entry) in missing_fixes(nodes) {
         if let Some(status) = &entry.status.cause {
-            let cause = causes.entry(status).or_default();
+            let cause = causes.entry(key(status)).or_default();
             cause.sources.insert(&entry.source);
             cause.nodes.insert(&node.node);
             cause.remedies.extend(entry.remedy.as_deref());
@@ -166,13 +175,23 @@ fn causes(nodes: &[NodeReport]) -> Vec<String> {
         if let Some(status) = &node.status.cause
             && (node.missing.is_empty() || node.status.state == State::Unknown)
         {
-            causes.entry(status).or_default().nodes.insert(&node.node);
+            causes
+                .entry(key(status))
+                .or_default()
+                .nodes
+                .insert(&node.node);
         }
     }
 
     let mut lines = Vec::new();
     for (status, cause) in causes.into_iter().rev() {
-        lines.push(status.to_string());
+        // The end of one wait is not the time of the installation, which the verdict has.
+        lines.push(match &status {
+            PatchStatus::Waiting { reason, .. } if status.until().is_some() => {
+                format!("waiting: {}", reason.clause())
+            }
+            _ => status.to_string(),
+        });
         lines.push(if cause.sources.is_empty() {
             format!("  on {}", list(cause.nodes))
         } else {
@@ -202,14 +221,15 @@ fn errors(nodes: &[NodeReport]) -> Vec<String> {
         .collect()
 }
 
-fn summary(nodes: &[NodeReport], rows: &[Row<'_>]) -> Vec<String> {
+/// Summarizes the table. If `has_verdict` is true, the verdict counts the missing fixes instead.
+fn summary(nodes: &[NodeReport], rows: &[Row<'_>], has_verdict: bool) -> Vec<String> {
     let names = |selects: fn(&NodeReport) -> bool| {
         let selected = nodes.iter().filter(|node| selects(node));
         Some(list(selected.map(|node| node.node.as_str()))).filter(|names| !names.is_empty())
     };
     let mut lines = Vec::new();
 
-    if let Some(lacking) = names(|node| !node.missing.is_empty()) {
+    if let Some(lacking) = names(|node| !node.missing.is_empty()).filter(|_| !has_verdict) {
         let fixes = missing_fixes(nodes).map(|(_, entry)| entry.fix.to.name());
         let packages = pluralize(fixes.collect::<BTreeSet<_>>().len(), "package");
         lines.push(match rows.len() {
@@ -222,7 +242,12 @@ fn summary(nodes: &[NodeReport], rows: &[Row<'_>]) -> Vec<String> {
             "The check of {unchecked} is incomplete, so unlisted fixes may be missing."
         ));
     }
-    if let Some(patched) = names(|node| node.missing_count == Some(0)) {
+    if let Some(unmarked) = names(|node| node.has_unclassified) {
+        lines.push(format!(
+            "The distribution of {unmarked} marks no fixes, so any update can be one."
+        ));
+    }
+    if let Some(patched) = names(|node| node.missing_count == Some(0) && !node.has_unclassified) {
         lines.push(format!("No security fix is missing on {patched}."));
     }
     if let Some(pending) = names(|n| n.missing.is_empty() && n.status.state == State::Pending) {
@@ -233,7 +258,7 @@ fn summary(nodes: &[NodeReport], rows: &[Row<'_>]) -> Vec<String> {
     let unnamed = list(unnamed.map(|row| row.source));
     if !unnamed.is_empty() {
         lines.push(format!(
-            "Some CVEs of {unnamed} are unknown, because smartup could not read them."
+            "Some CVEs of {unnamed} are unknown, because no changelog or advisory was available."
         ));
     }
     lines
@@ -246,11 +271,12 @@ fn describe_notice(notice: &Notice) -> String {
     }
 }
 
-/// Returns the commands that install the missing fixes, or that explain the delay.
+/// Returns the commands that install the missing fixes on the hosts without the operator.
 fn next_steps(nodes: &[NodeReport]) -> Vec<String> {
     let is_pending = |entry: &MissingEntry| entry.status.state == State::Pending;
-    let (manual, automatic): (Vec<_>, Vec<_>) =
-        missing_fixes(nodes).partition(|(node, _)| node.install_command.is_some());
+    let manual: Vec<_> = missing_fixes(nodes)
+        .filter(|(node, _)| node.install_command.is_some())
+        .collect();
 
     let mut lines = Vec::new();
     if manual.iter().any(|(_, entry)| !is_pending(entry)) {
@@ -261,11 +287,6 @@ fn next_steps(nodes: &[NodeReport]) -> Vec<String> {
         |(node, _)| Some((node.node.as_str(), node.install_command.as_deref()?)),
     )));
 
-    if automatic.iter().any(|(_, entry)| !is_pending(entry)) {
-        lines.push("To see what to do, run `smartup updates status`.".to_owned());
-    } else if !automatic.is_empty() {
-        lines.push("To see when the fixes will be installed, run `smartup updates plan`.".into());
-    }
     lines
 }
 

@@ -41,7 +41,9 @@ fn check(mut listing: Value, cves: &Value) -> PackageCheck {
     listing["checkedAt"] = CHECKED.into();
     let fields = listing.as_object_mut().unwrap();
     fields.entry("available").or_insert(json!([]));
-    parse(json!({ "listing": listing, "cves": cves, "installCommand": "apt-get upgrade" }))
+    parse(
+        json!({ "listing": listing, "cves": cves, "installCommand": "apt-get upgrade", "needsReboot": false }),
+    )
 }
 
 fn checked(name: &str, records: &[Value], listing: Value) -> NodeReport {
@@ -57,7 +59,11 @@ fn fix(package: &str, source: &str, security: &Value) -> Value {
 
 fn report(nodes: Vec<NodeReport>) -> Report {
     let notices = Vec::new();
-    Report { nodes, notices }
+    Report {
+        nodes,
+        notices,
+        headline: None,
+    }
 }
 
 #[test]
@@ -87,9 +93,9 @@ fn the_report_distinguishes_missing_installed_and_unknown() {
     sudo      2026-11-01   h1      none named
     tar       -            h1      unknown
 
-    unknown: the check for updates failed
+    unknown: the check for updates failed, or a package repository is unreachable
       on h3
-    blocked: the package manager holds or locks the package
+    blocked: something on the host blocks a package
       sudo on h1
       remove the hold
 
@@ -98,18 +104,18 @@ fn the_report_distinguishes_missing_installed_and_unknown() {
     2 security fixes (2 packages) are missing on h1.
     The check of h3 is incomplete, so unlisted fixes may be missing.
     No security fix is missing on h2.
-    Some CVEs of tar are unknown, because smartup could not read them.
+    Some CVEs of tar are unknown, because no changelog or advisory was available.
     The blocked fixes need the remedies above.
     To install the fixes, run `sudo apt-get upgrade` on h1.
     "#);
     insta::assert_snapshot!(format_csv(&report), @r#"
     node,kind,package,old_version,new_version,advisories,advisory_count,severity,fix_date,missing_since,state,reason,until,message,installed_at,checked_at
-    h1,node,,,,,,,,,Blocked,PackageHeld,,blocked: the package manager holds or locks the package,,2026-11-21T01:00:00Z
-    h1,missing,sudo,1,2,,0,,,2026-11-01T01:00:00Z,Blocked,PackageHeld,,blocked: the package manager holds or locks the package (remove the hold),,2026-11-21T01:00:00Z
-    h1,missing,tar,1,2,,,,,,Pending,NotInstalled,,"available, but not installed",,2026-11-21T01:00:00Z
+    h1,node,,,,,,,,,Blocked,BlockedOnHost,,blocked: something on the host blocks a package,,2026-11-21T01:00:00Z
+    h1,missing,sudo,1,2,,0,,,2026-11-01T01:00:00Z,Blocked,BlockedOnHost,,blocked: something on the host blocks a package (remove the hold),,2026-11-21T01:00:00Z
+    h1,missing,tar,1,2,,,,,,Pending,HostManaged,,"available, but not installed",,2026-11-21T01:00:00Z
     h1,installed,ssh,1,2,CVE-2026-1 CVE-2026-2,,,,2026-11-01T01:00:00Z,,,,the update succeeded,2026-11-03T01:00:00Z,2026-11-21T01:00:00Z
     h2,node,,,,,,,,,UpToDate,,,up to date,,2026-11-21T01:00:00Z
-    h3,node,,,,,,,,,Unknown,CheckFailed,,unknown: the check for updates failed,,
+    h3,node,,,,,,,,,Unknown,CheckFailed,,"unknown: the check for updates failed, or a package repository is unreachable",,
     h3,error,,,,,,,,,,,,"'=1, ""2""",,
     "#);
 }
@@ -132,7 +138,7 @@ fn a_single_host_has_one_row_for_each_source_package_with_the_worst_first() {
     linux     -          2026-11-01   CVE-2026-1015 CVE-2026-1014 CVE-2026-1013 CVE-2026-1012 +296
 
     2 security fixes (4 packages) are missing on h1.
-    Some CVEs of openssl are unknown, because smartup could not read them.
+    Some CVEs of openssl are unknown, because no changelog or advisory was available.
     To install the fixes, run `sudo apt-get upgrade` on h1.
     ");
 }
@@ -154,7 +160,11 @@ fn a_cluster_report_fits_100_columns_and_names_a_wait_once() {
         NodeReport::new(host(&format!("worker-{index}.example"), &[]), planned)
     };
 
-    let text = format_report(&report((0..40).map(node).collect()));
+    let headline = "demo: 2 security fixes are missing on 39 nodes.";
+    let text = format_report(&Report {
+        headline: Some(headline.to_owned()),
+        ..report((0..40).map(node).collect())
+    });
     let (table, rest) = text.split_once("\n\n").unwrap();
     assert!(table.lines().all(|line| line.len() <= 100), "{text}");
     assert!(
@@ -162,8 +172,9 @@ fn a_cluster_report_fits_100_columns_and_names_a_wait_once() {
         "{text}"
     );
     assert_eq!(rest.matches("waiting").count(), 1, "{text}");
+    assert_eq!(rest.matches("2 security fixes").count(), 1, "{text}");
     assert!(
-        !rest.contains("2026-11-21") && rest.ends_with("updates plan`."),
+        !rest.contains("2026-11-21") && rest.ends_with(headline),
         "{text}"
     );
 }
@@ -175,6 +186,7 @@ fn a_host_without_support_is_not_up_to_date() {
         "k3s": "v1.36.3+k3s1", "latestPatches": ["v1.36.5+k3s1"],
     }));
     let report = Report {
+        headline: None,
         nodes: vec![checked("h1", &[], json!({}))],
         notices: host_notices([("h1", &releases)].into_iter(), CHECKED.parse().unwrap()),
     };
@@ -220,6 +232,12 @@ fn a_cve_is_fixed_only_with_evidence() {
         let found = answer("h1", Ok(looked_up(builds, listing)));
         assert_eq!(found.state, state, "{found:?}");
     }
+
+    let before_reboot = PackageCheck {
+        needs_reboot: true,
+        ..looked_up(has.clone(), json!({}))
+    };
+    assert_eq!(answer("h1", Ok(before_reboot)).state, NotRunning);
 
     let with_operator = PackageCheck {
         install_command: None,

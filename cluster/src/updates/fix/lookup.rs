@@ -104,6 +104,7 @@ fn lookup_of(
             listing: status.packages.unwrap_or_default(),
             cves: lookup.targets,
             install_command: None,
+            needs_reboot: status.reboot.needed == updates_api::api::Tristate::Yes,
         })),
         None if !is_ready => failed("the node is not ready"),
         None if spec.transaction.is_some() => failed("an update of the node is in progress"),

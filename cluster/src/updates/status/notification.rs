@@ -16,16 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Requests a test notification, and waits for the result. `report` receives the outcome.
 ///
 /// # Errors
-/// Fails if notifications are disabled, if the delivery fails, or if the controller does not respond.
+/// Fails if no target is set, if the delivery fails, or if the controller does not respond.
 pub async fn test_notification(objects: &UpdateObjects, report: impl Fn(&str)) -> Result<()> {
-    let manager = objects.read_manager().await?;
-    if manager.valid_spec()?.notify.is_none() {
-        return Err(
-            Error::failed("cannot send a test notification: notifications are disabled")
-                .hint("set `notify: {}` in the update settings"),
-        );
-    }
-
     let request = Timestamp::now().to_string();
     let patch = json!({ "metadata": { "annotations": { TEST_NOTIFICATION_ANNOTATION: request } } });
     objects
@@ -47,8 +39,10 @@ pub async fn test_notification(objects: &UpdateObjects, report: impl Fn(&str)) -
         };
 
         if let Some(error) = &test.error {
-            return Err(Error::failed(format!("cannot deliver the test notification: {error}"))
-                .hint(format!("check the key `url` of the Secret smartup-notify in the namespace {NAMESPACE}")));
+            return Err(
+                Error::failed(format!("cannot deliver the test notification: {error}"))
+                    .hint("set the URL with `smartup enable-updates --notify FILE`"),
+            );
         }
         report("The webhook accepted the test notification.");
         return Ok(());

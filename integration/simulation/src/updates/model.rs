@@ -208,8 +208,12 @@ impl Model {
     }
 
     pub fn observe_notification(&mut self, now: Timestamp, text: &str) {
-        self.timeline
-            .note(now, "", format_args!("notify \"{text}\""));
+        const CONTINUATION: &str = "\n                              ";
+        self.timeline.note(
+            now,
+            "",
+            format_args!("notify \"{}\"", text.replace('\n', CONTINUATION)),
+        );
         self.judge.notified = now;
     }
 

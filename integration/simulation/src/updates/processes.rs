@@ -271,10 +271,7 @@ impl WebhookSender for Shared {
         _: Option<&CaBundle>,
     ) -> Result<(), DeliveryFailure> {
         let body: serde_json::Value = serde_json::from_str(&request.body).unwrap();
-        let text = body["text"]
-            .as_str()
-            .unwrap()
-            .trim_start_matches("smart updates: ");
+        let text = body["text"].as_str().unwrap();
 
         let (mut model, state) = self.lock();
         model.observe_notification(state.now, text);

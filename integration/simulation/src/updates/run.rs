@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k3s_fake_api::ApiRequest;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use updates_api::names::NAMESPACE;
+use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE};
 
 use super::api::write_custom_resource;
 use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, WEEK, WINDOW_SCHEDULE};
@@ -426,7 +426,7 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
 }
 
 /// Creates the objects that the operator needs. The settings are the defaults, apart from a weekly
-/// window and notifications about problems.
+/// window.
 fn enable_updates(state: &mut State) {
     let objects = &mut state.cluster_mut().objects;
     let ports = json!([{ "name": "https", "port": API_PORT }]);
@@ -442,10 +442,9 @@ fn enable_updates(state: &mut State) {
     let manager = json!({
         "apiVersion": "maintenance.virtuozzo.io/v1",
         "kind": "UpdateManager",
-        "metadata": { "name": "default" },
+        "metadata": { "name": "default", "annotations": { CLUSTER_NAME_ANNOTATION: "demo" } },
         "spec": {
             "maintenanceWindows": [{ "schedule": WINDOW_SCHEDULE, "duration": "4h" }],
-            "notify": { "events": ["failed", "stopped", "overdue"] },
         },
     });
     let collection = manager_path().trim_end_matches("/default").to_owned();

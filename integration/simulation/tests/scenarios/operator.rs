@@ -25,7 +25,7 @@ fn enabling_without_flags_proposes_a_window_and_warns_about_the_target() {
 
     let question = question(&world, &EnableRequest::default());
 
-    assert_contains(&question, "'0 1 * * *' for 4h (UTC)");
+    assert_contains(&question, "'0 1 * * *' for 4h00m (UTC)");
     assert_contains(&question, "--window");
     assert_contains(&world.output(), "--notify FILE");
 }

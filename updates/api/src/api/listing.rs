@@ -40,6 +40,9 @@ pub struct UpdateListing<T> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub replaced_updater: Option<String>,
+    /// True if the package manager does not mark security fixes, so that any update can be a fix.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unclassified: bool,
 }
 
 impl<T> Default for UpdateListing<T> {
@@ -51,6 +54,7 @@ impl<T> Default for UpdateListing<T> {
             available: Vec::new(),
             blocked: Vec::new(),
             replaced_updater: None,
+            unclassified: false,
         }
     }
 }

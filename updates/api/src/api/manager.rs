@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::download::DownloadSettings;
 use super::group_status::RolloutStatuses;
+use super::overview::{Notified, Overview};
 use super::reason::{Reason, State};
 use super::resource_check::ResourceCheck;
 use super::schema;
@@ -153,8 +154,8 @@ pub struct UpdateManagerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CaBundle")]
     pub ca_bundle: Option<CaBundle>,
-    /// Sends notifications to the webhook in the key `url` of the Secret `smartup-notify` in the
-    /// operator's namespace. Disabled if unset.
+    /// Format of the notifications. The controller sends notifications if the Secret
+    /// `smartup-notify` in the operator's namespace has the key `url`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NotifySettings")]
     pub notify: Option<NotifySettings>,
@@ -171,6 +172,21 @@ impl UpdateManagerSpec {
     pub fn suspension_end(&self) -> Option<Timestamp> {
         let end = self.suspension.until.as_ref()?;
         (!self.suspend).then_some(end.0)
+    }
+
+    /// Returns the maintenance windows of the cluster and of all node groups.
+    pub fn all_windows(&self) -> impl Iterator<Item = &MaintenanceWindow> {
+        let of_groups = self.groups.iter();
+        let of_groups = of_groups.flat_map(|(group, _)| &group.maintenance_windows);
+        self.maintenance_windows.iter().chain(of_groups)
+    }
+
+    /// Formats a time in the time zone of the first maintenance window, or else in UTC. `format` has
+    /// the syntax of `strftime`.
+    pub fn format_time(&self, at: Timestamp, format: &str) -> String {
+        let zone = self.all_windows().next().map(MaintenanceWindow::zone);
+        let at = at.to_zoned(zone.unwrap_or_default().get().clone());
+        at.strftime(format).to_string()
     }
 
     /// Returns the packages that must not be installed: `bannedPackages` and `excludedPackages`.
@@ -385,6 +401,10 @@ pub struct UpdateManagerStatus {
     /// Generation of the spec that this status reflects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
+    /// Verdict on the patch status of the cluster, and the findings behind the verdict.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Overview")]
+    pub overview: Option<Overview>,
     /// Update status of each node, sorted by node name.
     #[serde(default)]
     pub nodes: Vec<NodeStatus>,
@@ -402,6 +422,10 @@ pub struct UpdateManagerStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub notices: Vec<Notice>,
+    /// Record of the notifications that were sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Notified")]
+    pub notified: Option<Notified>,
     /// Result of the last `smartup updates test-notification`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NotificationTest")]
@@ -473,6 +497,14 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "GroupName")]
     pub group: Option<GroupName>,
+    /// Number of source packages whose security fix the node lacks. Unset if none are known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_fixes: Option<u32>,
+    /// Time from which the next update of the node runs. Unset if the update can start now, or if
+    /// the time is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub next_update: Option<Time>,
 }
 
 impl NodeStatus {

@@ -10,6 +10,7 @@ mod group_status;
 mod listing;
 mod manager;
 mod node_update;
+mod overview;
 mod reason;
 mod recovery;
 mod resource_check;
@@ -44,6 +45,7 @@ pub use node_update::{
     K3sRequest, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, PlanBackoff,
     StoredSnapshots,
 };
+pub use overview::{Finding, Notified, Overview};
 pub use reason::{Reason, State};
 pub use recovery::{
     BootStatus, CheckGroup, HostLimits, RecordState, Retrial, RetrialKind, Rollback,
@@ -54,7 +56,7 @@ pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};
 pub use settings::{
     AlertSilences, Approval, BlockingAlerts, BootCheck, DrainSettings, HostRules, Installer,
-    NodeMetadata, Notice, NotifySettings, PackageSelection, PhaseTimeouts, Reboots, SecurityDelays,
+    NodeMetadata, NotifySettings, PackageSelection, PhaseTimeouts, Reboots, SecurityDelays,
     ServiceRestarts, StageDelays,
 };
 pub use transaction::{

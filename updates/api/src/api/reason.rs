@@ -103,7 +103,7 @@ words! {
         ManuallySuspended,
         /// A setting or a stage label is invalid.
         InvalidSpec,
-        /// No maintenance window with enough time is open.
+        /// The update waits for the next maintenance window.
         WindowClosed,
         /// The update is still within its delay.
         WaitingForStageDelay,
@@ -137,7 +137,7 @@ words! {
         ClusterUnhealthy,
         /// A pod, a hook, a lock or another operation has deferred the update.
         Deferred,
-        /// A pod disruption budget or a workload that cannot lose a pod blocks the drain.
+        /// A pod cannot be evicted without harm to its workload.
         PodDisruptionBudget,
         /// The node could not be drained.
         DrainFailed,
@@ -176,7 +176,8 @@ impl Reason {
 
     /// Returns the instructions that remove this reason on `node`, as complete sentences.
     pub fn remedy(&self, node: &str) -> String {
-        let then_run = |repair: &str| format!("{repair}, then run `smartup updates run {node}`.");
+        let then_run =
+            |repair: &str| format!("{repair}, then update now with `smartup updates run {node}`.");
         match self {
             Self::ManuallySuspended => format!("Run `smartup updates resume {node}`."),
             Self::InvalidSpec => {
@@ -205,14 +206,15 @@ impl Reason {
                 format!("Remove the cause on {node}, then run `smartup updates check`.")
             }
             Self::NodeNotReady => format!(
-                "Start or repair {node}. If the host is gone for good, run `smartup remove {node}`."
+                "Start or repair {node}. If the host is gone for good, remove it from the cluster with \
+                 `smartup remove {node}`."
             ),
             Self::Broken => format!(
                 "Repair {node}. For the details of the update, run `smartup updates history {node}`."
             ),
-            Self::ClusterUnhealthy => "Run `smartup doctor`, and repair what it reports.".into(),
+            Self::ClusterUnhealthy => then_run("Repair the cause, which `smartup doctor` may show"),
             Self::PodDisruptionBudget => {
-                then_run("Repair the workload, add a replica or relax its budget")
+                then_run("Add a replica, relax the PodDisruptionBudget or repair the workload")
             }
             Self::RebootBlocked | Self::HostProblem => then_run("Repair the host"),
             Self::Deferred

@@ -41,24 +41,6 @@ choice! {
     }
 }
 
-choice! {
-    /// Update event that triggers a notification.
-    Notice, "notification event",
-    "Update event that triggers a notification." {
-        /// The update of a node has started.
-        #[default]
-        Started = "started",
-        /// The update of a node has succeeded.
-        Succeeded = "succeeded",
-        /// The update of a node has failed.
-        Failed = "failed",
-        /// Nodes cannot check for updates, or cannot install them.
-        Stopped = "stopped",
-        /// A security fix has been missing for more than 8 days.
-        Overdue = "overdue",
-    }
-}
-
 /// Days to wait after an update is published, per stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
@@ -502,25 +484,12 @@ fn default_node_labels() -> Vec<AlertLabel> {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NotifySettings {
-    /// Template for the request body. The placeholders are `{{ node }}`, `{{ event }}`,
-    /// `{{ message }}` and `{{ transaction }}`. Defaults to a Slack-compatible JSON object with a
-    /// `text` field.
+    /// Template for the request body. The placeholders are `{{ cluster }}`, `{{ message }}` and
+    /// `{{ event }}`, which is `summary`, `action`, `ban` or `test`. Defaults to a Slack-compatible
+    /// JSON object with a `text` field.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NotifyTemplate")]
     pub template: Option<NotifyTemplate>,
-    /// Events that trigger a notification: `started`, `succeeded`, `failed`, `stopped` or
-    /// `overdue`. If empty, all events trigger a notification.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 5))]
-    pub events: Vec<Notice>,
-}
-
-impl NotifySettings {
-    /// Returns true if the update event triggers a webhook notification. An empty `events` list
-    /// enables all events.
-    pub fn is_enabled_for(&self, notice: Notice) -> bool {
-        self.events.is_empty() || self.events.contains(&notice)
-    }
 }
 
 /// Labels and annotations to set on a node.

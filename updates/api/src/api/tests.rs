@@ -132,13 +132,6 @@ fn no_field_name_is_a_yaml_boolean() {
             );
         }
     }
-    let spec: UpdateManagerSpec =
-        serde_json::from_str(r#"{"notify":{"events":["failed"]}}"#).unwrap();
-    let notify = spec.notify.unwrap();
-    assert!(
-        notify.is_enabled_for(settings::Notice::Failed)
-            && !notify.is_enabled_for(settings::Notice::Succeeded)
-    );
 }
 
 #[test]
@@ -184,7 +177,7 @@ fn api_matches_the_virtuozzo_manual() {
     );
     assert_eq!(
         Reason::WindowClosed.meaning(),
-        "No maintenance window is open"
+        "The update waits for the next maintenance window"
     );
     // This spec is from Virtuozzo's manual, sections 7.4.3 and 7.4.4.
     let spec = r#"{"maintenanceWindows":[{"duration":"1h30m","schedule":"0 1 * * 1-5"}],"bannedPackages":["bash-4.2.46-34.vl7.x86_64"],

@@ -179,6 +179,7 @@ mod tests {
             available: packages,
             blocked: Vec::new(),
             replaced_updater: None,
+            unclassified: false,
         });
         status.patches = Some(UpdateListing {
             checked_at,
@@ -187,6 +188,7 @@ mod tests {
             available: patches,
             blocked: Vec::new(),
             replaced_updater: None,
+            unclassified: false,
         });
         status
     }

@@ -9,8 +9,7 @@ const MAX_LENGTH: usize = 8192;
 /// Opening delimiters of statements and comments, which a notification template must not contain.
 const UNSUPPORTED_DELIMITERS: [&str; 2] = ["{%", "{#"];
 
-/// Notification template with the placeholders `{{ node }}`, `{{ event }}`, `{{ message }}` and
-/// `{{ transaction }}`.
+/// Notification template with the placeholders `{{ cluster }}`, `{{ event }}` and `{{ message }}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NotifyTemplate {
     text: String,
@@ -20,20 +19,18 @@ pub struct NotifyTemplate {
 /// Values for the placeholders of a notification template.
 #[derive(Debug, Clone, Copy)]
 pub struct NotifyValues<'a> {
-    /// Name of the node that the notification is about.
-    pub node: &'a str,
-    /// Name of the update event that the notification reports: `started`, `succeeded` or `failed`.
+    /// Name of the cluster.
+    pub cluster: &'a str,
+    /// Kind of the notification: `summary`, `action`, `ban` or `test`.
     pub event: &'a str,
-    /// Human-readable description of the update event that the notification reports.
+    /// Complete text of the notification, which can have several lines.
     pub message: &'a str,
-    /// Transaction ID of the update attempt that the notification is about.
-    pub transaction: &'a str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum TemplatePart {
     Text(String),
-    /// A placeholder in a notification template, such as `{{ node }}`. If `safe` is true, the value
+    /// A placeholder in a notification template, such as `{{ cluster }}`. If `safe` is true, the value
     /// is never escaped.
     Value {
         name: ValueName,
@@ -43,10 +40,9 @@ enum TemplatePart {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ValueName {
-    Node,
+    Cluster,
     Event,
     Message,
-    Transaction,
 }
 
 impl NotifyTemplate {
@@ -76,10 +72,9 @@ impl NotifyTemplate {
 impl ValueName {
     fn value_of(self, values: NotifyValues<'_>) -> &str {
         match self {
-            Self::Node => values.node,
+            Self::Cluster => values.cluster,
             Self::Event => values.event,
             Self::Message => values.message,
-            Self::Transaction => values.transaction,
         }
     }
 }
@@ -93,10 +88,9 @@ impl TemplatePart {
             None => (inner, false),
         };
         let name = match name.trim() {
-            "node" => ValueName::Node,
+            "cluster" => ValueName::Cluster,
             "event" => ValueName::Event,
             "message" => ValueName::Message,
-            "transaction" => ValueName::Transaction,
             _ => return None,
         };
         Some(Self::Value { name, safe })
@@ -134,7 +128,7 @@ impl std::str::FromStr for NotifyTemplate {
                 let piece = format!("{{{{{inner}}}}}");
                 invalid(
                     &piece,
-                    "must be {{ node }}, {{ event }}, {{ message }} or {{ transaction }}, \
+                    "must be {{ cluster }}, {{ event }} or {{ message }}, \
                      optionally with the filter | safe",
                 )
             })?;
@@ -168,10 +162,9 @@ mod tests {
     use super::*;
 
     const VALUES: NotifyValues<'_> = NotifyValues {
-        node: "h1",
+        cluster: "h1",
         event: "failed",
-        message: "\"web\"\nis kept by {{ node }}",
-        transaction: "00",
+        message: "\"web\"\nis kept by {{ cluster }}",
     };
 
     fn template(text: &str) -> NotifyTemplate {
@@ -180,11 +173,10 @@ mod tests {
 
     #[test]
     fn escapes_values_for_json() {
-        let text =
-            r#"{"a":{"text": "{{ node }}: {{message}}", "what": "{{ event }} {{ transaction }}"}}"#;
+        let text = r#"{"a":{"text": "{{ cluster }}: {{message}}", "what": "{{ event }}"}}"#;
         assert_eq!(
             template(text).render_json(VALUES),
-            r#"{"a":{"text": "h1: \"web\"\nis kept by {{ node }}", "what": "failed 00"}}"#
+            r#"{"a":{"text": "h1: \"web\"\nis kept by {{ cluster }}", "what": "failed"}}"#
         );
         assert_eq!(template(text).to_string(), text);
         assert_eq!(
@@ -192,25 +184,25 @@ mod tests {
             VALUES.message
         );
         assert_eq!(
-            template("{{ node }}: {{ message }}").render_text(VALUES),
-            "h1: \"web\"\nis kept by {{ node }}"
+            template("{{ cluster }}: {{ message }}").render_text(VALUES),
+            "h1: \"web\"\nis kept by {{ cluster }}"
         );
     }
 
     #[test]
     fn errors_name_the_unsupported_syntax() {
         let errors = [
-            "{{ nodes }}",
-            "{{ node | upper }}",
-            "{{ node",
+            "{{ clusters }}",
+            "{{ cluster | upper }}",
+            "{{ cluster",
             "{% for a in range(end=99999999) %}x{% endfor %}",
-            "{# who #}{{ node }}",
+            "{# who #}{{ cluster }}",
             "",
         ]
         .map(|text| text.parse::<NotifyTemplate>().unwrap_err().to_string());
         insta::assert_snapshot!(errors.join("\n"), @"
-        invalid template '{{ nodes }}': must be {{ node }}, {{ event }}, {{ message }} or {{ transaction }}, optionally with the filter | safe
-        invalid template '{{ node | upper }}': must be {{ node }}, {{ event }}, {{ message }} or {{ transaction }}, optionally with the filter | safe
+        invalid template '{{ clusters }}': must be {{ cluster }}, {{ event }} or {{ message }}, optionally with the filter | safe
+        invalid template '{{ cluster | upper }}': must be {{ cluster }}, {{ event }} or {{ message }}, optionally with the filter | safe
         invalid template '{{': the closing }} is missing
         invalid template '{%': statements and comments are not supported
         invalid template '{#': statements and comments are not supported

@@ -6,6 +6,7 @@
 //! all nodes from one snapshot, so thousands of simultaneous changes cause a single pass.
 
 mod alert_silences;
+mod announcements;
 mod channel_watch;
 mod executor;
 mod http_client;
@@ -16,7 +17,6 @@ mod notices;
 mod observed;
 mod other_tools;
 mod pacing;
-mod patch_alarms;
 mod plan_watch;
 mod reconcile;
 mod rollout_status_publisher;
@@ -58,7 +58,7 @@ use updates_runtime::{ClusterClients, PodContext, slot_leases};
 use self::alert_silences::SilenceKeeper;
 use self::channel_watch::ChannelWatch;
 pub use self::executor::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
-use self::executor::{ExecutionResult, Executor, NodeDecisions, Recoveries, UpdateEvent};
+use self::executor::{ExecutionResult, Executor, Recoveries, UpdateEvent};
 use self::k3s_rollout::{KnownChannels, RolloutPlan, plan_rollout};
 use self::metrics::ControllerMetrics;
 use self::notices::cluster_notices;
@@ -67,7 +67,6 @@ use self::observed::{
 };
 use self::other_tools::OtherTools;
 use self::pacing::{NodeStep, Pace, PassSummary};
-use self::patch_alarms::PatchAlarms;
 use self::plan_watch::PlanWatch;
 use self::reconcile::{
     EventRecord, PendingWrites, PlanStatusWrite, SpecChange, StatusWrite, plan_writes,
@@ -325,7 +324,6 @@ impl LeadingController {
         let mut throttle = StatusThrottle::default();
         let mut upstream = UpstreamClusters::new(&self.client, &self.clock, &self.changed);
         let mut publisher = RolloutStatusPublisher::default();
-        let mut alarms = PatchAlarms::default();
 
         loop {
             tokio::select! {
@@ -347,7 +345,6 @@ impl LeadingController {
                 executor,
                 (&mut channels, &mut publisher),
                 &mut throttle,
-                &mut alarms,
             );
             let pass = Box::pin(pass).instrument(tracing::debug_span!("reconcile"));
 
@@ -404,7 +401,6 @@ impl LeadingController {
         executor: &mut Executor,
         (channels, publisher): (&mut ChannelWatch, &mut RolloutStatusPublisher),
         throttle: &mut StatusThrottle,
-        alarms: &mut PatchAlarms,
     ) -> Result<Pace> {
         let Some((cluster, slots)) = cluster.zip(self.slots.current_objects()) else {
             return Ok(Pace::STARTING);
@@ -438,6 +434,7 @@ impl LeadingController {
             .or(cluster.manager.as_ref().map(|m| &m.status))
         {
             self.metrics.record_status(status);
+            executor.notifier.announce(&cluster, status, now);
         }
         if let Some(spec) = spec {
             self.metrics.record_bans(spec);
@@ -446,9 +443,6 @@ impl LeadingController {
             .record_updates(cluster.updates.values().map(AsRef::as_ref));
         self.metrics.record_deadlines(&cluster, now);
         self.metrics.record_patching(&decided);
-
-        self.announce_alarms(&cluster, &decided, executor, alarms)
-            .await;
 
         let delay = throttle.remaining_delay(Instant::now());
         let is_throttled =
@@ -489,7 +483,7 @@ impl LeadingController {
         let written = self
             .write_changes(&cluster, &plan, throttle, &mut executed)
             .await;
-        self.announce_events(&cluster, executor, &executed).await;
+        self.announce_events(&cluster, &executed).await;
 
         written.map_err(|e| {
             Error::failed(format!(
@@ -501,48 +495,12 @@ impl LeadingController {
         Ok(pace(executed.has_new_result))
     }
 
-    /// Reports stopped patching and overdue fixes as notifications and as Events.
-    async fn announce_alarms(
-        &self,
-        cluster: &ObservedCluster,
-        decided: &NodeDecisions,
-        executor: &mut Executor,
-        alarms: &mut PatchAlarms,
-    ) {
-        let Some(manager) = &cluster.manager else {
-            return;
-        };
-        let settings = manager
-            .spec
-            .as_ref()
-            .ok()
-            .and_then(|spec| spec.notify.as_ref());
-
-        for alarm in alarms.due(&decided.assessments, settings, self.clock.now()) {
-            executor.notifier.notify(&alarm);
-            let record = EventRecord {
-                node: None,
-                reason: alarm.reason.into(),
-                is_warning: true,
-                note: format!("{}: {}", alarm.node, alarm.note),
-            };
-            self.write_event(cluster, &record).await;
-        }
-    }
-
-    /// Reports the events of node updates as Kubernetes Events, webhook notifications and
-    /// Prometheus metrics.
-    async fn announce_events(
-        &self,
-        cluster: &ObservedCluster,
-        executor: &mut Executor,
-        executed: &ExecutionResult,
-    ) {
+    /// Reports the events of node updates as Kubernetes Events and Prometheus metrics.
+    async fn announce_events(&self, cluster: &ObservedCluster, executed: &ExecutionResult) {
         for event in &executed.update_events {
             self.heartbeat.beat();
             self.metrics.count_event(event.reason);
 
-            executor.notifier.notify(event);
             let UpdateEvent {
                 node, reason, note, ..
             } = event;
@@ -551,7 +509,7 @@ impl LeadingController {
                 &EventRecord {
                     node: Some(node.clone()),
                     reason: (*reason).to_owned(),
-                    is_warning: event.is_warning(),
+                    is_warning: event.is_warning,
                     note: note.clone(),
                 },
             )

@@ -10,12 +10,13 @@ use kube::ResourceExt as _;
 use kube::api::{DynamicObject, ObjectMeta};
 use kube::core::Object;
 use serde::Deserialize;
+use serde_json::json;
 use system::Clock;
 use updates_api::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Phase,
     StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates_api::{NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, names};
+use updates_api::{BanNote, NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, names};
 
 use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
@@ -252,6 +253,9 @@ pub(super) struct ManagerView {
     pub(super) release_requested: Option<String>,
     /// The value of [`names::TEST_NOTIFICATION_ANNOTATION`].
     pub(super) test_requested: Option<String>,
+    /// The value of [`names::CLUSTER_NAME_ANNOTATION`].
+    pub(super) cluster_name: Option<String>,
+    pub(super) ban_notes: BTreeMap<String, BanNote>,
     pub(super) status: UpdateManagerStatus,
 }
 
@@ -261,7 +265,14 @@ impl ManagerView {
             || Ok(UpdateManagerSpec::default()),
             UpdateManagerSpec::deserialize,
         );
+        let bans = json!({ "metadata": object.metadata, "spec": object_field(object, "spec") });
+
         Self {
+            cluster_name: object
+                .annotations()
+                .get(names::CLUSTER_NAME_ANNOTATION)
+                .cloned(),
+            ban_notes: BanNote::all_of(&bans),
             uid: object.uid(),
             generation: object.metadata.generation,
             spec: spec.map_err(|e| e.to_string()),
@@ -305,6 +316,23 @@ impl ObservedCluster {
     pub(super) fn node_update_of(&self, name: &str, uid: &str) -> Option<&NodeUpdate> {
         let update = self.updates.get(name)?;
         update.belongs_to(uid).then_some(update.as_ref())
+    }
+
+    /// Returns the name of the cluster. A cluster without a name is named after its first server.
+    pub(super) fn name(&self) -> String {
+        let name = self.manager.as_ref().and_then(|m| m.cluster_name.clone());
+        name.unwrap_or_else(|| match self.nodes.iter().find(|(_, node)| node.server) {
+            Some((server, _)) => format!("Cluster of {server}"),
+            None => "Cluster".to_owned(),
+        })
+    }
+
+    /// Formats a time in the time zone of the maintenance windows, with a format of `strftime`.
+    pub(super) fn format_time(&self, at: Timestamp, format: &str) -> String {
+        match self.manager.as_ref().and_then(|m| m.spec.as_ref().ok()) {
+            Some(spec) => spec.format_time(at, format),
+            None => UpdateManagerSpec::default().format_time(at, format),
+        }
     }
 
     /// Returns the phase of a node's update, or `None` if no update is in progress.

@@ -8,19 +8,24 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use updates_api::api::{
     ALL_NODES_LISTED, BUDGETS_RESPECTED, CanaryStatus, NODES_AVAILABLE, NOTIFICATIONS_DELIVERED,
-    NodeStatus, NodeUpdate, NodeUpdateSpec, Reason, RolloutStatuses, State, Suspect,
+    NodeStatus, NodeUpdate, NodeUpdateSpec, Overview, RolloutStatuses, SPEC_VALID, State, Suspect,
     UPDATES_ALLOWED, UpdateManagerSpec, UpdateManagerStatus, Version, WithheldKernels,
     make_condition,
 };
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
-use updates_api::{UpdateImpact, names};
+use updates_api::{Notice, UpdateImpact, names};
 use updates_planner::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
+use updates_planner::overview::{Cause, OverviewInput, overview};
 
+use super::announcements;
 use super::executor::{NodeDecisions, UpdateEvent, suspect_found};
 use super::k3s_rollout::RolloutPlan;
 use super::observed::{ManagerView, NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
 use super::status_throttle::{fitting_count, json_size};
+
+/// The reason of the condition `UpdatesAllowed` while the spec suspends the cluster.
+const CLUSTER_SUSPENDED: &str = "ClusterSuspended";
 
 /// The pending API writes and Events of one reconcile pass.
 #[derive(Debug, Default, PartialEq)]
@@ -204,6 +209,7 @@ pub(super) fn plan_writes(
         if let Some(rollout) = rollout {
             status.k3s.clone_from(&rollout.status);
         }
+        status.overview = Some(overview_of(cluster, manager, decided, now));
 
         if status != *before {
             let spec_changed = status.observed_generation != before.observed_generation;
@@ -217,6 +223,35 @@ pub(super) fn plan_writes(
     }
 
     plan
+}
+
+fn overview_of(
+    cluster: &ObservedCluster,
+    manager: &ManagerView,
+    decided: &NodeDecisions,
+    now: Timestamp,
+) -> Overview {
+    let before = manager.status.overview.as_ref();
+    let input = OverviewInput {
+        cluster: &cluster.name(),
+        spec: manager.spec.as_ref().map_err(String::as_str),
+        nodes: &decided.assessments,
+        canary: &decided.standings.canary,
+        ban_notes: &manager.ban_notes,
+        causes: decided.notices.iter().filter_map(notice_cause).collect(),
+        before: before.map_or(&[], |before| &before.findings),
+    };
+    overview(&input, now)
+}
+
+/// Converts a notice, unless the notice only reports missing information, which can be permanent.
+fn notice_cause(notice: &Notice) -> Option<Cause> {
+    let command = notice.command().map(|command| format!("Run `{command}`."));
+    let cause = Cause {
+        remedy: command.or_else(|| Some("Upgrade the distribution, one host at a time.".into())),
+        ..Cause::new(None, &notice.text())
+    };
+    (!notice.is_unknown()).then(|| cause.needs_action(notice.needs_action()))
 }
 
 /// Returns the status writes for all upgrade Plans whose status has changed.
@@ -323,6 +358,8 @@ fn manager_status(
 
     UpdateManagerStatus {
         observed_generation: generation,
+        overview: None,
+        notified: decided.webhook.notified.clone(),
         summary,
         conditions,
         nodes: statuses,
@@ -341,26 +378,22 @@ fn blocked_reason(
     now: Timestamp,
 ) -> Option<(&'static str, String)> {
     const MAX_LISTED_SUSPECTS: usize = 5;
-    let suspects: Vec<_> = standings
-        .canary
-        .active_suspects()
+    if let Some(spec) = manager.spec.as_ref().ok().filter(|s| s.is_suspended(now)) {
+        let cause = spec.suspension_end().map_or_else(
+            || "spec.suspend is true".to_owned(),
+            |end| format!("spec.suspension.until is {end}"),
+        );
+        let message = format!("{cause}. To resume updates, run `smartup updates resume`");
+        return Some((CLUSTER_SUSPENDED, message));
+    }
+
+    let suspects = standings.canary.active_suspects();
+    let suspects: Vec<_> = suspects
         .filter(|suspect| suspect.needs_person())
         .map(Suspect::describe)
         .collect();
-    if !suspects.is_empty() {
-        return Some((
-            "Suspect",
-            config::shorten_list(&suspects, MAX_LISTED_SUSPECTS, "; "),
-        ));
-    }
-
-    let spec = manager.spec.as_ref().ok().filter(|s| s.is_suspended(now))?;
-    let cause = spec.suspension_end().map_or_else(
-        || "spec.suspend is true".to_owned(),
-        |end| format!("spec.suspension.until is {end}"),
-    );
-    let message = format!("{cause}. To resume updates, run `smartup updates resume`");
-    Some(("ClusterSuspended", message))
+    let message = config::shorten_list(&suspects, MAX_LISTED_SUSPECTS, "; ");
+    (!suspects.is_empty()).then_some(("Suspect", message))
 }
 
 /// Returns an event for each suspect that is new in the status `after`, or that has started to need
@@ -422,35 +455,39 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
         before.nodes.iter().map(|n| (n.id.as_str(), n)).collect();
     let mut events = Vec::new();
 
-    for node in &after.nodes {
-        let Some(was) = was.get(node.id.as_str()) else {
-            continue;
-        };
-        match (own_suspension(was), own_suspension(node)) {
-            (before, after) if before == after => {}
-            (_, Some(reason)) => events.push(EventRecord {
-                node: Some(node.id.clone()),
-                reason: "UpdatesSuspended".into(),
-                is_warning: false,
-                note: format!("updates are suspended on this node: {}", reason.meaning()),
-            }),
-            (Some(_), None) => events.push(EventRecord {
-                node: Some(node.id.clone()),
-                reason: "UpdatesResumed".into(),
-                is_warning: false,
-                note: "updates are resumed on this node".into(),
-            }),
-            (None, None) => {}
-        }
+    // The conditions report a suspension of the whole cluster.
+    let mut conditions = before.conditions.iter().chain(&after.conditions);
+    let is_of_cluster = conditions
+        .any(|c| c.reason == CLUSTER_SUSPENDED || c.type_ == SPEC_VALID && c.status != "True");
+    let is_suspended = |node: &NodeStatus| node.rpm_packages.status == State::Suspended;
 
-        if has_unreachable_repository(node) && !has_unreachable_repository(was) {
+    for node in after.nodes.iter().filter(|_| !is_of_cluster) {
+        let was = was.get(node.id.as_str()).map(|was| is_suspended(was));
+        let (reason, state) = match (was, is_suspended(node)) {
+            (Some(false), true) => ("UpdatesSuspended", "suspended"),
+            (Some(true), false) => ("UpdatesResumed", "resumed"),
+            _ => continue,
+        };
+        events.push(EventRecord {
+            node: Some(node.id.clone()),
+            reason: reason.into(),
+            is_warning: false,
+            note: format!("updates are {state} on this node"),
+        });
+    }
+
+    let known = before.overview.iter().flat_map(|o| &o.findings);
+    let known: Vec<_> = known.flat_map(announcements::keys_of).collect();
+    for finding in after.overview.iter().flat_map(|o| &o.findings) {
+        if announcements::keys_of(finding)
+            .iter()
+            .any(|key| !known.contains(key))
+        {
             events.push(EventRecord {
-                node: Some(node.id.clone()),
-                reason: Reason::CheckFailed.to_string(),
+                node: None,
+                reason: "ActionNeeded".into(),
                 is_warning: true,
-                note: "a package repository is unreachable (see the NodeUpdate of this node for \
-                     details)"
-                    .into(),
+                note: format!("{} {}", finding.describe_cause(), finding.remedy),
             });
         }
     }
@@ -473,25 +510,10 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
     events
 }
 
-/// Returns the reason why updates are suspended on this particular node. Returns `None` if the node
-/// is not suspended, or if the reason is cluster-wide and therefore reported by the
-/// `UpdateManager`.
-fn own_suspension(node: &NodeStatus) -> Option<Reason> {
-    (node.rpm_packages.status == State::Suspended)
-        .then(|| node.rpm_packages.reason.clone())
-        .flatten()
-        .filter(|r| !matches!(r, Reason::ManuallySuspended | Reason::InvalidSpec))
-}
-
-/// Returns true if a package repository of the node is unreachable.
-fn has_unreachable_repository(node: &NodeStatus) -> bool {
-    node.rpm_packages.reason == Some(Reason::CheckFailed)
-}
-
 #[cfg(test)]
 mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-    use updates_api::api::{AvailableUpdate, NodeUpdateStatus, UpdateListing};
+    use updates_api::api::{AvailableUpdate, NodeUpdateStatus, Reason, UpdateListing};
     use updates_api::{NodeCordon, NodePolicy, UpdateStage};
 
     use super::*;
@@ -541,6 +563,8 @@ mod tests {
             fix: None,
             release_requested: None,
             test_requested: None,
+            cluster_name: None,
+            ban_notes: BTreeMap::new(),
             status: UpdateManagerStatus::default(),
         };
         ObservedCluster {
@@ -588,7 +612,7 @@ mod tests {
                 .unwrap();
 
         let events = new_suspects(&UpdateManagerStatus::default(), &manager.status);
-        assert_eq!(events[0].notice, Some(updates_api::api::Notice::Failed));
+        assert!(events[0].is_warning);
         assert_eq!(new_suspects(&manager.status, &manager.status), []);
         assert_eq!(
             blocked_reason(&manager, &manager.status.standings, Timestamp::UNIX_EPOCH),
@@ -785,10 +809,11 @@ mod tests {
             available: Vec::new(),
             blocked: Vec::new(),
             replaced_updater: None,
+            unclassified: false,
         });
         all.updates.insert("a".into(), Arc::new(reported));
         let write = pending_writes(&all).status_write.unwrap();
-        assert_eq!(summarize(&write.events), ["a RepositoryUnreachable!"]);
+        assert_eq!(summarize(&write.events), ["- ActionNeeded!"]);
         Arc::make_mut(all.manager.as_mut().unwrap()).status = write.status;
         assert!(pending_writes(&all).is_empty());
     }
@@ -852,6 +877,7 @@ mod tests {
                 available: available.clone(),
                 blocked: Vec::new(),
                 replaced_updater: None,
+                unclassified: false,
             });
             status.patches = Some(UpdateListing {
                 checked_at,
@@ -860,6 +886,7 @@ mod tests {
                 available: vec![],
                 blocked: Vec::new(),
                 replaced_updater: None,
+                unclassified: false,
             });
             let node = view(
                 name,

@@ -39,6 +39,8 @@ fn without_nodes(status: &UpdateManagerStatus) -> serde_json::Result<Value> {
     serde_json::to_value(UpdateManagerStatus {
         observed_generation: status.observed_generation,
         nodes: Vec::new(),
+        overview: status.overview.clone(),
+        notified: status.notified.clone(),
         summary: status.summary.clone(),
         notification_test: status.notification_test.clone(),
         standings: status.standings.clone(),

@@ -21,6 +21,10 @@ impl PackageManager for Pacman {
         "pacman"
     }
 
+    fn marks_fixes(&self) -> bool {
+        false
+    }
+
     async fn refresh(&self, host: &Machine) -> Result<Vec<UnreachableRepository>> {
         super::refresh_repositories(host).await?;
         Ok(Vec::new())

@@ -1,12 +1,18 @@
 //! Derives the [`PatchStatus`] of each node and fix from the planner's own permissions and steps.
 
+mod causes;
+mod outlook;
+
+use std::collections::{BTreeMap, BTreeSet};
+
 use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, NodeUpdateStatus, Phase, Reason, Suspect, UpdateListing,
-    UpdateManagerSpec,
+    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, Suspect,
+    UpdateListing, UpdateManagerSpec,
 };
 use updates_api::{FixReport, MissingFix, PackageName, PatchStatus};
 
+use self::outlook::Openings;
 use super::canary::results::with_failures;
 use super::eligibility::wants_reboot;
 use super::filter::{NodeScope, UpdateFilter};
@@ -14,7 +20,7 @@ use super::input::{NodeInput, PlanInput};
 use super::permission::Permission;
 use super::plan::{NextStep, PlanAction, UpdatePlan};
 use super::selection;
-use crate::node_status::{NodeAssessment, hold_end, hold_reasons, is_agent_silent};
+use crate::node_status::{Hold, NodeAssessment, hold_end, hold_reasons, is_agent_silent};
 
 /// Assesses each node, in the order of the input. `plan` is the planner's result for `input`.
 pub fn assess_nodes(
@@ -45,6 +51,10 @@ fn map_nodes<T>(
     let rules = UpdateFilter::new(input.spec.unwrap_or(&default), input, &canary, now);
     let needs_person = canary.active_suspects().any(Suspect::needs_person);
 
+    let openings = Openings::default();
+    let mut all = input.nodes.iter();
+    let is_rolling = all.any(|node| node.transaction().is_some() && !node.is_broken());
+
     let nodes = input.nodes.iter().zip(&plan.nodes);
     nodes
         .map(|(node, (_, next))| {
@@ -52,6 +62,10 @@ fn map_nodes<T>(
             convert(Assessor {
                 node,
                 rules: &rules,
+                plan,
+                openings: &openings,
+                hold,
+                is_rolling,
                 scope: rules.node_scope(node),
                 suspension: hold.map(|hold| {
                     PatchStatus::of(hold.reason(), hold_end(input.spec, &node.node, now))
@@ -110,6 +124,11 @@ struct PackageBuilds<'a> {
 struct Assessor<'a> {
     node: &'a NodeInput<'a>,
     rules: &'a UpdateFilter<'a>,
+    plan: &'a UpdatePlan<'a>,
+    openings: &'a Openings,
+    hold: Option<Hold>,
+    /// True while any node runs an update.
+    is_rolling: bool,
     scope: NodeScope<'a>,
     suspension: Option<PatchStatus>,
     work: Option<PatchStatus>,
@@ -119,8 +138,9 @@ struct Assessor<'a> {
 
 impl Assessor<'_> {
     fn assess(&self) -> NodeAssessment {
+        let builds = self.package_builds();
         let patches = self.patches_status();
-        let packages = self.packages_status(patches == PatchStatus::UpToDate);
+        let packages = self.packages_status(&builds, patches == PatchStatus::UpToDate);
         let available = self
             .listing()
             .into_iter()
@@ -135,7 +155,7 @@ impl Assessor<'_> {
             .status()
             .and_then(|report| report.patches.as_ref());
 
-        NodeAssessment {
+        let mut assessment = NodeAssessment {
             packages: self.suspension.clone().unwrap_or(packages),
             patches: self.suspension.clone().unwrap_or(patches),
             available: u32::try_from(available.count()).unwrap_or(u32::MAX),
@@ -143,7 +163,15 @@ impl Assessor<'_> {
                 .unchecked_packages()
                 .or_else(|| live_patches?.unchecked_reason(self.rules.now)),
             oldest_missing_fix: self.listing().and_then(UpdateListing::oldest_missing_fix),
-        }
+            has_unclassified: self.listing().is_some_and(UpdateListing::has_unclassified),
+            fixes: BTreeMap::new(),
+            due_fixes: BTreeSet::new(),
+            next_update: None,
+            causes: Vec::new(),
+        };
+        self.add_outlook(&builds, &mut assessment);
+        assessment.causes = self.causes(&builds, &assessment);
+        assessment
     }
 
     fn fix_report(&self) -> FixReport {
@@ -166,16 +194,14 @@ impl Assessor<'_> {
             .iter()
             .flat_map(|listing| &listing.blocked)
             .filter_map(|blocked| {
-                Some((
-                    MissingFix::of_blocked(blocked)?,
-                    self.block_status(blocked.cause),
-                ))
+                Some((MissingFix::of_blocked(blocked)?, self.block_status(blocked)))
             });
 
         FixReport {
             fixes: available.chain(blocked).collect(),
             status: assessment.packages,
             unchecked: assessment.unchecked,
+            has_unclassified: assessment.has_unclassified,
             errors: listing
                 .into_iter()
                 .flat_map(UpdateListing::errors)
@@ -243,8 +269,11 @@ impl Assessor<'_> {
 
     /// Returns the status of the next work, or else of the worst missing fix, or else of the next
     /// ordinary update. A reboot or a Plan counts as package work if the node `has_all_patches`.
-    fn packages_status(&self, has_all_patches: bool) -> PatchStatus {
-        let packages = self.package_builds();
+    fn packages_status(
+        &self,
+        packages: &[PackageBuilds<'_>],
+        has_all_patches: bool,
+    ) -> PatchStatus {
         let next = packages.iter().filter_map(|package| package.any).min();
         let has_work = next == Some(Permission::Yes) || has_all_patches && self.work.is_some();
 
@@ -271,7 +300,7 @@ impl Assessor<'_> {
         });
         blocked
             .filter(|blocked| blocked.is_missing())
-            .map(|blocked| self.block_status(blocked.cause))
+            .map(|blocked| self.block_status(blocked))
             .chain(fixes.map(|permission| self.permission_status(permission)))
             .max()
             .unwrap_or_else(|| self.ordinary_status(next))
@@ -320,17 +349,27 @@ impl Assessor<'_> {
             .unwrap_or_else(|| PatchStatus::of(Reason::Queued, None))
     }
 
-    fn block_status(&self, cause: BlockCause) -> PatchStatus {
-        let reboots = self
-            .node
-            .status()
-            .is_some_and(|report| wants_reboot(report, self.scope));
-        if cause != BlockCause::NotRunning || !reboots {
-            cause.into()
-        } else if self.scope.reboot_hold == Some(Permission::Banned) {
+    fn block_status(&self, blocked: &BlockedUpdate<PackageName>) -> PatchStatus {
+        if blocked.cause != BlockCause::NotRunning {
+            return blocked.cause.into();
+        }
+
+        // A kernel that has failed can stay installed, but does not run.
+        let build = &blocked.update.name;
+        let mut reports = self.node.status().into_iter();
+        let reboots = reports.any(|report| wants_reboot(report, self.scope));
+        if self.rules.is_banned(build)
+            || reboots && self.scope.reboot_hold == Some(Permission::Banned)
+        {
             self.permission_status(Permission::Banned)
-        } else {
+        } else if reboots {
             self.due_status()
+        } else if [self.rules.failure_hold(build), self.scope.reboot_hold]
+            .contains(&Some(Permission::Suspect))
+        {
+            suspect_status(self.needs_person)
+        } else {
+            blocked.cause.into()
         }
     }
 
@@ -339,7 +378,6 @@ impl Assessor<'_> {
             Permission::Yes => return self.due_status(),
             Permission::Suspect => return suspect_status(self.needs_person),
             Permission::NotApproved => (Reason::NotApproved, None),
-            Permission::CanaryMustReboot => (Reason::WaitingForCanary, None),
             Permission::DrainPostponed(until) => (self.node.drain_hold_reason(), until),
             Permission::Soaking(_) | Permission::WaitingForUpstream
                 if self.scope.group.is_upstream_unhealthy() =>
@@ -347,7 +385,9 @@ impl Assessor<'_> {
                 (Reason::ClusterUnhealthy, None)
             }
             Permission::Soaking(until) => (Reason::WaitingForCanary, Some(until)),
-            Permission::WaitingForUpstream => (Reason::WaitingForCanary, None),
+            Permission::WaitingForUpstream | Permission::CanaryMustReboot => {
+                (Reason::WaitingForCanary, None)
+            }
             Permission::TooNew(until) => (Reason::WaitingForStageDelay, Some(until)),
             Permission::Banned => (Reason::Banned, None),
             Permission::AfterRequestedFix => (Reason::Queued, None),

@@ -254,19 +254,18 @@ pub(crate) fn due_ban(ctx: &PlanContext<'_, '_>) -> Option<Ban> {
             .filter_map(Version::to_item)
             .collect();
         let evidence = match cause {
-            BanCause::Rollback => "failed twice, and a rollback helped twice",
+            BanCause::Rollback => {
+                "the node failed twice with it, and worked again after each rollback"
+            }
             BanCause::Crash => "the installation failed on two hosts",
         };
-
-        let search = (suspect.trials > 1).then(|| format!("found in {} trials; ", suspect.trials));
-        let search = search.unwrap_or_default();
 
         // The history has the remaining lines and checks.
         let failure = suspect.failure.message.split(['\n', ';']).next()?;
         (!bans.is_empty()).then(|| Ban {
             bans,
             node: suspect.node.clone(),
-            message: format!("{search}{evidence}: {failure:.200}"),
+            message: format!("{evidence} ({failure:.200})"),
         })
     })
 }

@@ -1,7 +1,7 @@
 //! Computes the values that the controller writes to the spec of each `NodeUpdate` and to the
 //! status of the `UpdateManager`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -15,6 +15,8 @@ use updates_api::suspension::label_end;
 use updates_api::{
     AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
 };
+
+use crate::overview::{Cause, Outlook};
 
 /// Returns true if the last report of an update agent is older than [`AGENT_REPORT_TIMEOUT`].
 pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {
@@ -280,6 +282,16 @@ pub struct NodeAssessment {
     pub unchecked: Option<Reason>,
     /// Time since which the oldest known security fix has been missing.
     pub oldest_missing_fix: Option<Timestamp>,
+    /// True if the node has updates, but does not mark which of them are security fixes.
+    pub has_unclassified: bool,
+    /// Outlook of each missing security fix, by source package.
+    pub fixes: BTreeMap<String, Outlook>,
+    /// The `fixes` that are past their delay.
+    pub due_fixes: BTreeSet<String>,
+    /// Time from which the next update runs. `None` if that is now, or if the time is unknown.
+    pub next_update: Option<Timestamp>,
+    /// Everything that holds up the updates of the node, except for routine waits.
+    pub causes: Vec<Cause>,
 }
 
 impl NodeAssessment {
@@ -313,10 +325,15 @@ pub fn node_status(
         },
         stage_name: node.update.map(|update| update.spec.stage),
         group: spec.and_then(|spec| Some(spec.groups.group_of(node.labels)?.name.clone())),
+        missing_fixes: u32::try_from(assessment.fixes.len())
+            .ok()
+            .filter(|n| *n > 0),
+        next_update: assessment.next_update.and_then(whole_seconds),
     }
 }
 
-fn whole_seconds(at: Timestamp) -> Option<Time> {
+/// Rounds a time down to the precision of the API.
+pub fn whole_seconds(at: Timestamp) -> Option<Time> {
     Timestamp::from_second(at.as_second()).ok().map(Time)
 }
 

@@ -605,10 +605,10 @@ fn hosts_with_their_own_updater_are_only_rebooted() {
         decided(&spec, &[needs("yes")]),
         decided(&spec, &[started]),
     ];
-    insta::assert_snapshot!(all.join("\n"), @r"
+    insta::assert_snapshot!(all.join("\n"), @"
     h1 rests
     h1 starts in 0: []
-    h1 goes to Finalizing Some(Banned)
+    h1 goes to Finalizing Some(HostManaged)
     ");
 }
 

@@ -213,9 +213,9 @@ fn later_groups_wait_for_a_node_that_failed() {
         node("p1", &[], json!({})),
     ];
     let spec = json!({ "groups": groups });
-    insta::assert_snapshot!(forecast(spec, nodes), @r"
+    insta::assert_snapshot!(forecast(spec, nodes), @"
     0:00 d2
-    d1: RetryLater
+    d1: InstallFailed
     p1: WaitingForCanary
     ");
 }

@@ -171,13 +171,17 @@ impl Suspect {
 
     /// Returns one line that names the versions, the node, the failure and the next step.
     pub fn describe(&self) -> String {
+        format!("{}. {}", self.describe_failure(), self.describe_next_step())
+    }
+
+    /// Returns a clause that names the versions, the node and the failure.
+    pub fn describe_failure(&self) -> String {
         format!(
-            "{} became suspect after a failure on node {} ({}: {:.MAX_FAILURE_CHARS$}). {}",
+            "{} became suspect after a failure on node {} ({}: {:.MAX_FAILURE_CHARS$})",
             self.describe_versions(),
             self.node,
             self.failure.reason,
             self.failure.message.replace(char::is_control, " "),
-            self.describe_next_step(),
         )
     }
 
@@ -194,7 +198,8 @@ impl Suspect {
         }
     }
 
-    fn describe_next_step(&self) -> String {
+    /// Returns sentences, without the last period, about the next trial or the required commands.
+    pub fn describe_next_step(&self) -> String {
         let last = self.last_result();
         if let Some(NextTrial { node, not_before }) = &self.next_trial {
             let date = not_before.0.strftime("%Y-%m-%d");
@@ -211,7 +216,7 @@ impl Suspect {
                         self.node
                     )
                 }
-                _ => format!("{}. No action is needed", self.describe_search(node)),
+                _ => self.describe_search(node),
             };
         }
 
@@ -223,13 +228,18 @@ impl Suspect {
             Some(AttemptResult::Inconclusive) => "The trials were inconclusive",
             _ => "No node can safely run a trial",
         };
-        let version = match (self.versions.first(), self.versions.len()) {
-            (Some(version), 1) => version.to_string(),
-            _ => "VERSION".to_owned(),
-        };
+        // One version releases the whole suspect.
+        let version = self
+            .versions
+            .first()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let alternative = match self.versions.first() {
             Some(Version::Kernel(_)) => "To skip the kernel, remove it from the hosts".to_owned(),
             Some(Version::Plan { .. }) => "Alternatively, change the Plan".to_owned(),
+            _ if self.versions.len() > 1 => {
+                "To skip a version that `smartup updates bans` lists, ban it first".to_owned()
+            }
             _ => format!("To skip the version, run `smartup updates ban {version}`"),
         };
         format!(

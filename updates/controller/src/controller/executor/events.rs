@@ -2,8 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    NodeUpdateSpec, Notice, Phase, Reason, RollbackOutcome, Suspect, UpdateFailure,
-    UpdateTransaction,
+    NodeUpdateSpec, Phase, Reason, RollbackOutcome, Suspect, UpdateFailure, UpdateTransaction,
 };
 use updates_planner::{Ban, JobState};
 
@@ -11,19 +10,28 @@ use updates_planner::{Ban, JobState};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) struct UpdateEvent {
     pub(in super::super) node: String,
-    pub(in super::super) transaction: String,
     /// The reason of the Kubernetes Event, as a single word such as `UpdateStarted`.
     pub(in super::super) reason: &'static str,
     pub(in super::super) note: String,
-    /// The kind of webhook notification to send for the update event. If `None`, no notification is
-    /// sent.
-    pub(in super::super) notice: Option<Notice>,
+    /// False if the event reports the start or the success of an update.
+    pub(in super::super) is_warning: bool,
 }
 
 impl UpdateEvent {
-    /// Returns true unless the event reports the start or the success of an update.
-    pub(in super::super) fn is_warning(&self) -> bool {
-        !matches!(self.notice, Some(Notice::Started | Notice::Succeeded))
+    pub(super) fn warning(node: &str, reason: &'static str, text: String) -> Self {
+        Self {
+            node: node.to_owned(),
+            reason,
+            note: text,
+            is_warning: true,
+        }
+    }
+
+    fn normal(node: &str, reason: &'static str, text: String) -> Self {
+        Self {
+            is_warning: false,
+            ..Self::warning(node, reason, text)
+        }
     }
 
     /// Appends the API server's error to the event's message if the API server rejected the node
@@ -36,27 +44,6 @@ impl UpdateEvent {
             );
         }
         self
-    }
-}
-
-fn update_event(
-    node: &str,
-    transaction: &UpdateTransaction,
-    reason: &'static str,
-    text: String,
-    notice: Option<Notice>,
-) -> UpdateEvent {
-    // A failure is the expected result of many trials. The ban announces the result of the search.
-    let is_routine = transaction.retrial.is_some()
-        && transaction.phase != Phase::Broken
-        && ["UpdateFailed", "RollbackStarted", "RolledBack"].contains(&reason);
-
-    UpdateEvent {
-        node: node.to_owned(),
-        transaction: transaction.id.to_string(),
-        reason,
-        note: text,
-        notice: notice.filter(|_| !is_routine),
     }
 }
 
@@ -88,13 +75,7 @@ pub(super) fn update_started(node: &str, transaction: &UpdateTransaction) -> Upd
         None => "update",
     };
     let text = format!("{noun} started ({})", describe_work(transaction));
-    update_event(
-        node,
-        transaction,
-        "UpdateStarted",
-        text,
-        Some(Notice::Started),
-    )
+    UpdateEvent::normal(node, "UpdateStarted", text)
 }
 
 /// Returns the event for an update that failed during this phase change. Returns `None` if no new
@@ -113,7 +94,6 @@ pub(super) fn update_failed(
     let UpdateFailure {
         reason, message, ..
     } = failure;
-    let is_expected = reason.is_withdrawal();
 
     let has_changed = after.host_modified || after.rebooted;
     let (event_reason, outcome) = if has_changed && *reason != Reason::Deferred {
@@ -126,13 +106,7 @@ pub(super) fn update_failed(
         "update {outcome} ({}): {reason}: {message}",
         describe_work(after)
     );
-    Some(update_event(
-        node,
-        after,
-        event_reason,
-        text,
-        (!is_expected).then_some(Notice::Failed),
-    ))
+    Some(UpdateEvent::warning(node, event_reason, text))
 }
 
 /// Returns the event for the start or the result of a rollback during this phase change. The event
@@ -158,10 +132,8 @@ pub(super) fn rollback_changed(
         return Some(event);
     }
 
-    // The recipients of a failure also need to know how the failure ended.
-    let notice = after.failure.as_ref().map(|_| Notice::Failed);
     let text = format!("{text} ({})", describe_work(after));
-    Some(update_event(node, after, reason, text, notice))
+    Some(UpdateEvent::warning(node, reason, text))
 }
 
 /// Returns the event for an update whose health checks give no evidence: a probe already fails in
@@ -180,13 +152,7 @@ pub(super) fn health_unknown(
             .or(before.waiting_for.as_deref())
             .unwrap_or("no result");
         let text = format!("the node is Broken, and needs a repair: {checks}");
-        return Some(update_event(
-            node,
-            after,
-            "UpdateStalled",
-            text,
-            Some(Notice::Failed),
-        ));
+        return Some(UpdateEvent::warning(node, "UpdateStalled", text));
     }
 
     let baseline = after
@@ -195,23 +161,16 @@ pub(super) fn health_unknown(
         .filter(|_| before.baseline.is_none())?;
     let probes = baseline.skipped_checks.as_ref()?;
     let text = format!("these checks already fail and cannot verify the update: {probes}");
-    Some(update_event(
-        node,
-        after,
-        "ChecksSkipped",
-        text,
-        Some(Notice::Failed),
-    ))
+    Some(UpdateEvent::warning(node, "ChecksSkipped", text))
 }
 
 /// Returns the event for versions that are suspect after a failed update.
 pub(in super::super) fn suspect_found(suspect: &Suspect) -> UpdateEvent {
     UpdateEvent {
         node: suspect.node.clone(),
-        transaction: suspect.transaction.to_string(),
         reason: "VersionsSuspect",
         note: suspect.describe(),
-        notice: Some(Notice::Failed),
+        is_warning: true,
     }
 }
 
@@ -230,7 +189,6 @@ pub(super) fn download_failed(
     }
     Some(UpdateEvent {
         node: node.to_owned(),
-        transaction: request.id.to_string(),
         reason: "UpdateDeferred",
         note: format!(
             "update deferred ({}): {}: {}",
@@ -238,7 +196,7 @@ pub(super) fn download_failed(
             failure.reason,
             failure.message
         ),
-        notice: Some(Notice::Failed),
+        is_warning: true,
     })
 }
 
@@ -259,28 +217,18 @@ pub(super) fn drain_incomplete(
         None => "drain.forceReboot is set",
     };
     let text = format!("continuing after an incomplete drain, because {cause}: {pods}");
-    Some(update_event(node, after, "DrainIncomplete", text, None))
+    Some(UpdateEvent::warning(node, "DrainIncomplete", text))
 }
 
 /// Returns the event for the running Jobs that a drain interrupted, or `None` without `messages`.
-pub(super) fn jobs_evicted(
-    node: &str,
-    transaction: &UpdateTransaction,
-    messages: &[String],
-) -> Option<UpdateEvent> {
-    (!messages.is_empty())
-        .then(|| update_event(node, transaction, "JobEvicted", messages.join("; "), None))
+pub(super) fn jobs_evicted(node: &str, messages: &[String]) -> Option<UpdateEvent> {
+    (!messages.is_empty()).then(|| UpdateEvent::warning(node, "JobEvicted", messages.join("; ")))
 }
 
 /// Returns the event for the pods that a drain evicts without the requested replacement, or `None`
 /// without `messages`.
-pub(super) fn surge_skipped(
-    node: &str,
-    transaction: &UpdateTransaction,
-    messages: &[String],
-) -> Option<UpdateEvent> {
-    (!messages.is_empty())
-        .then(|| update_event(node, transaction, "SurgeSkipped", messages.join("; "), None))
+pub(super) fn surge_skipped(node: &str, messages: &[String]) -> Option<UpdateEvent> {
+    (!messages.is_empty()).then(|| UpdateEvent::warning(node, "SurgeSkipped", messages.join("; ")))
 }
 
 /// Returns the event for a failed `hooks.postUpdateJob`. Returns `None` if the Job has not failed.
@@ -297,26 +245,16 @@ pub(super) fn post_update_job_failed(
             let text = format!(
                 "the node is schedulable again, but hooks.postUpdateJob did not succeed: {error}"
             );
-            Some(update_event(
-                node,
-                transaction,
-                "PostUpdateJobFailed",
-                text,
-                None,
-            ))
+            Some(UpdateEvent::warning(node, "PostUpdateJobFailed", text))
         }
         _ => None,
     }
 }
 
 /// Returns the event for a node whose `hooks.nodeMetadata.during` the API server rejected.
-pub(super) fn metadata_rejected(
-    node: &str,
-    transaction: &UpdateTransaction,
-    error: &str,
-) -> UpdateEvent {
+pub(super) fn metadata_rejected(node: &str, error: &str) -> UpdateEvent {
     let text = format!("cannot set node labels and annotations, continuing the update: {error}");
-    update_event(node, transaction, "NodeMetadataRejected", text, None)
+    UpdateEvent::warning(node, "NodeMetadataRejected", text)
 }
 
 /// Returns the event for a finished update, or `None` if the update has failed.
@@ -343,13 +281,7 @@ pub(super) fn update_succeeded(
         describe_work(transaction),
         describe_duration(now.duration_since(transaction.started_at.0))
     );
-    Some(update_event(
-        node,
-        transaction,
-        "UpdateSucceeded",
-        text,
-        Some(Notice::Succeeded),
-    ))
+    Some(UpdateEvent::normal(node, "UpdateSucceeded", text))
 }
 
 /// Returns the event for the versions that an experiment has banned.
@@ -359,14 +291,13 @@ pub(super) fn versions_banned(ban: &Ban) -> UpdateEvent {
 
     UpdateEvent {
         node: ban.node.clone(),
-        transaction: String::new(),
         reason: "ItemsBanned",
         note: format!(
             "banned {} on all nodes ({}). Newer versions are installed as usual",
             config::shorten_list(&bans, MAX_LISTED_BANS, ", "),
             ban.message
         ),
-        notice: Some(Notice::Failed),
+        is_warning: true,
     }
 }
 
@@ -426,7 +357,7 @@ mod tests {
         let failure = |reason: &str| json!({ "reason": reason, "message": "n/web is kept", "at": "2026-11-21T12:05:00Z" });
         let plain = transaction(&json!({}));
         let deferred = transaction(&json!({ "failure": failure("PodDisruptionBudget") }));
-        let aborted = transaction(&json!({ "failure": failure("ClusterSuspended") }));
+        let aborted = transaction(&json!({ "failure": failure("ManuallySuspended") }));
         let broken = transaction(
             &json!({ "failure": failure("HealthCheckFailed"), "hostModified": true, "packages": [], "patches": [] }),
         );
@@ -440,30 +371,25 @@ mod tests {
             update_failed("h1", &broken, &broken),
             drain_incomplete("h1", &plain, &forced),
             drain_incomplete("h1", &forced, &forced),
-            Some(metadata_rejected("h1", &plain, "no such label")),
+            Some(metadata_rejected("h1", "no such label")),
             update_succeeded("h1", &rebooted, now),
             update_succeeded("h1", &broken, now),
         ];
         let describe = |event: &Option<UpdateEvent>| {
             event.as_ref().map_or("-".into(), |event| {
-                format!(
-                    "{} ({:?}): {}",
-                    event.reason,
-                    event.notice.map(|n| n.to_string()),
-                    event.note
-                )
+                format!("{} ({:?}): {}", event.reason, event.is_warning, event.note)
             })
         };
         insta::assert_snapshot!(all.iter().map(describe).collect::<Vec<_>>().join("\n"), @r#"
-        UpdateStarted (Some("started")): update started (2 packages and 1 live patch)
-        UpdateDeferred (Some("failed")): update deferred (2 packages and 1 live patch): PodDisruptionBudget: n/web is kept
-        UpdateDeferred (None): update deferred (2 packages and 1 live patch): ClusterSuspended: n/web is kept
-        UpdateFailed (Some("failed")): update failed (reboot only): HealthCheckFailed: n/web is kept
+        UpdateStarted (false): update started (2 packages and 1 live patch)
+        UpdateDeferred (true): update deferred (2 packages and 1 live patch): PodDisruptionBudget: n/web is kept
+        UpdateDeferred (true): update deferred (2 packages and 1 live patch): ManuallySuspended: n/web is kept
+        UpdateFailed (true): update failed (reboot only): HealthCheckFailed: n/web is kept
         -
-        DrainIncomplete (None): continuing after an incomplete drain, because drain.forceReboot is set: n/web is kept
+        DrainIncomplete (true): continuing after an incomplete drain, because drain.forceReboot is set: n/web is kept
         -
-        NodeMetadataRejected (None): cannot set node labels and annotations, continuing the update: no such label
-        UpdateSucceeded (Some("succeeded")): update succeeded (2 packages, host rebooted) in 10m
+        NodeMetadataRejected (true): cannot set node labels and annotations, continuing the update: no such label
+        UpdateSucceeded (false): update succeeded (2 packages, host rebooted) in 10m
         -
         "#);
     }

@@ -54,6 +54,7 @@ pub(super) use self::events::{UpdateEvent, suspect_found};
 use self::health_checks::HealthChecks;
 use self::metadata_changes::MetadataChanges;
 use self::notifier::{Notifier, WebhookStatus};
+pub(super) use self::notify::Notification;
 pub use self::notify::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
 pub(super) use self::recoveries::Recoveries;
 use self::stall_detector::StallDetector;
@@ -137,6 +138,7 @@ impl NodeDecisions {
             standings,
             outages,
             awaiting_drain,
+            holds: _,
         } = decision;
 
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
@@ -1139,8 +1141,8 @@ impl NodeTransition<'_> {
             .await;
 
         let event = round.as_ref().ok().and_then(|round| {
-            events::jobs_evicted(self.node.node, transaction, &round.evicted_jobs)
-                .or_else(|| events::surge_skipped(self.node.node, transaction, &round.not_replaced))
+            events::jobs_evicted(self.node.node, &round.evicted_jobs)
+                .or_else(|| events::surge_skipped(self.node.node, &round.not_replaced))
         });
         Ok(Some((
             drain_check::observation_after(round, at),
@@ -1206,7 +1208,7 @@ impl NodeTransition<'_> {
             .or_else(|| events::update_failed(node, before, &after))
             .or_else(|| events::health_unknown(node, before, &after))
             .or_else(|| events::drain_incomplete(node, before, &after))
-            .or_else(|| refused.map(|error| events::metadata_rejected(node, &after, &error))))
+            .or_else(|| refused.map(|error| events::metadata_rejected(node, &error))))
     }
 
     /// Applies `hooks.nodeMetadata.during` to the node, limited to the keys whose previous values

@@ -3,21 +3,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Client;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use updates_api::api::{NOTIFICATIONS_DELIVERED, NotificationTest};
+use updates_api::api::{
+    NOTIFICATIONS_DELIVERED, NotificationTest, Notified, UpdateManagerSpec, UpdateManagerStatus,
+};
 
-use super::super::observed::ManagerView;
-use super::events::UpdateEvent;
-use super::notify::{NotifiedUpdate, Webhook, WebhookSender};
+use super::super::announcements::{self, ACTION_EVENT, ActionLimit};
+use super::super::observed::{ManagerView, ObservedCluster};
+use super::notify::{Notification, Webhook, WebhookSender};
 
 /// The time for which the controller waits for pending notifications during shutdown. The kubelet
 /// allows 10 s for the entire shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
 /// The minimum interval between checks of the Secret that contains the webhook URL.
 const URL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The delay until a notification that the webhook has not accepted is composed and sent again.
+const RETRY_DELAY: SignedDuration = SignedDuration::from_mins(15);
 const INVALID_WEBHOOK: &str = "InvalidWebhook";
 const DELIVERY_FAILED: &str = "DeliveryFailed";
 
@@ -28,6 +33,7 @@ pub(in super::super) struct WebhookStatus {
     /// The error of the last delivery. Only a successful delivery clears the error.
     delivery_error: Option<String>,
     pub(in super::super) test: Option<NotificationTest>,
+    pub(in super::super) notified: Option<Notified>,
 }
 
 impl WebhookStatus {
@@ -50,6 +56,7 @@ impl WebhookStatus {
             url_error: error(INVALID_WEBHOOK),
             delivery_error: error(DELIVERY_FAILED),
             test: manager.status.notification_test.clone(),
+            notified: manager.status.notified.clone(),
         }
     }
 
@@ -60,35 +67,46 @@ impl WebhookStatus {
     }
 }
 
-enum Task {
-    CheckUrl,
-    Deliver,
-    /// Contains the value of the annotation that requested the test.
-    Test(String),
+/// The result of a background task.
+enum Finished {
+    /// Contains true if the Secret has a URL.
+    CheckUrl(Result<bool, String>),
+    /// Contains the record that includes the delivered notification.
+    Deliver(Result<Notified, String>),
+    Test(NotificationTest),
 }
 
 /// The sender of the leader's notifications.
 pub(in super::super) struct Notifier {
     client: Client,
     sender: Arc<dyn WebhookSender>,
-    /// `None` if notifications are disabled.
-    webhook: Option<Webhook>,
+    webhook: Webhook,
+    /// True if the last check has found a usable URL.
+    has_url: bool,
     /// `None` until the `UpdateManager` is known.
     status: Option<WebhookStatus>,
     started_test: Option<String>,
     url_checked_at: Option<Instant>,
-    tasks: JoinSet<(Task, Result<(), String>)>,
+    is_delivering: bool,
+    /// The time before which a failed delivery is not repeated.
+    retry_at: Option<Timestamp>,
+    limit: ActionLimit,
+    tasks: JoinSet<Finished>,
 }
 
 impl Notifier {
     pub(super) fn new(client: Client, sender: Arc<dyn WebhookSender>) -> Self {
         Self {
+            webhook: Webhook::of(&client, &sender, &UpdateManagerSpec::default()),
             client,
             sender,
-            webhook: None,
+            has_url: false,
             status: None,
             started_test: None,
             url_checked_at: None,
+            is_delivering: false,
+            retry_at: None,
+            limit: ActionLimit::default(),
             tasks: JoinSet::new(),
         }
     }
@@ -98,7 +116,7 @@ impl Notifier {
     }
 
     /// Adopts the settings, checks the webhook URL if a check is due, and starts a requested test.
-    /// An invalid spec keeps the previous webhook, which then reports that patching has stopped.
+    /// An invalid spec keeps the previous settings, so that the webhook can report the spec.
     pub(in super::super) fn follow(&mut self, manager: &ManagerView) {
         let status = self
             .status
@@ -107,22 +125,13 @@ impl Notifier {
             self.webhook = Webhook::of(&self.client, &self.sender, spec);
         }
 
-        match self.webhook.clone() {
-            None => {
-                status.url_error = None;
-                status.delivery_error = None;
-                self.url_checked_at = None;
-            }
-            Some(webhook)
-                if self
-                    .url_checked_at
-                    .is_none_or(|at| at.elapsed() >= URL_CHECK_INTERVAL) =>
-            {
-                self.url_checked_at = Some(Instant::now());
-                self.tasks
-                    .spawn(async move { (Task::CheckUrl, webhook.check_url().await) });
-            }
-            Some(_) => {}
+        let is_new_spec = manager.generation != manager.status.observed_generation;
+        let is_outdated = |at: Instant| is_new_spec || at.elapsed() >= URL_CHECK_INTERVAL;
+        if self.url_checked_at.is_none_or(is_outdated) {
+            self.url_checked_at = Some(Instant::now());
+            let webhook = self.webhook.clone();
+            self.tasks
+                .spawn(async move { Finished::CheckUrl(webhook.check_url().await) });
         }
 
         let known = self
@@ -136,56 +145,81 @@ impl Notifier {
         {
             self.started_test = Some(request.clone());
             let webhook = self.webhook.clone();
+            let test = Notification::test(manager.status.overview.as_ref());
             self.tasks.spawn(async move {
-                let result = match webhook {
-                    Some(webhook) => webhook.deliver(&NotifiedUpdate::test()).await,
-                    None => Err("spec.notify is not set".into()),
-                };
-                (Task::Test(request), result)
+                let error = webhook.deliver(&test).await.err();
+                Finished::Test(NotificationTest { request, error })
             });
         }
     }
 
-    /// Starts the delivery of an event if the settings select the event.
-    pub(in super::super) fn notify(&mut self, event: &UpdateEvent) {
-        if let (Some(notice), Some(webhook)) = (event.notice, self.webhook.clone())
-            && webhook.settings.is_enabled_for(notice)
-        {
-            let update = NotifiedUpdate {
-                notice: Some(notice),
-                node: event.node.clone(),
-                message: event.note.clone(),
-                transaction: event.transaction.clone(),
-            };
-            self.tasks
-                .spawn(async move { (Task::Deliver, webhook.deliver(&update).await) });
+    /// Starts the delivery of the notification that is due for the `current` status. A notification
+    /// stays due until the webhook has accepted it.
+    pub(in super::super) fn announce(
+        &mut self,
+        cluster: &ObservedCluster,
+        current: &UpdateManagerStatus,
+        now: Timestamp,
+    ) {
+        let (Some(status), Some(overview)) = (&mut self.status, &current.overview) else {
+            return;
+        };
+        if self.is_delivering {
+            return;
+        }
+
+        match announcements::due(cluster, overview, status.notified.as_ref(), now) {
+            (None, after) => status.notified = Some(after),
+            (Some(_), _) if !self.has_url || self.retry_at.is_some_and(|at| now < at) => {}
+            (Some(due), _) if due.event == ACTION_EVENT && !self.limit.admit(now) => {}
+            (Some(notification), after) => {
+                self.is_delivering = true;
+                self.retry_at = now.checked_add(RETRY_DELAY).ok();
+                let webhook = self.webhook.clone();
+                self.tasks.spawn(async move {
+                    Finished::Deliver(webhook.deliver(&notification).await.map(|()| after))
+                });
+            }
         }
     }
 
     /// Records the results of the background tasks until the status changes. Is cancel safe.
     pub(in super::super) async fn status_changed(&mut self) {
         while let Some(finished) = self.tasks.join_next().await {
-            let (Ok((task, result)), Some(status)) = (finished, &mut self.status) else {
+            let (Ok(finished), Some(status)) = (finished, &mut self.status) else {
+                self.is_delivering = false;
                 continue;
             };
-            let before = status.failure();
-            let error = result.err();
-            if error.is_none() {
-                status.url_error = None;
-            }
 
-            match task {
-                Task::CheckUrl => status.url_error = error,
-                Task::Deliver => status.delivery_error = error,
-                Task::Test(request) => {
-                    status.delivery_error.clone_from(&error);
-                    status.test = Some(NotificationTest { request, error });
-                    return;
+            match finished {
+                Finished::CheckUrl(result) => {
+                    let before = (self.has_url, status.failure());
+                    if result == Ok(false) {
+                        status.delivery_error = None;
+                    }
+                    self.has_url = result == Ok(true);
+                    status.url_error = result.err();
+                    if (self.has_url, status.failure()) == before {
+                        continue;
+                    }
+                }
+                Finished::Deliver(result) => {
+                    self.is_delivering = false;
+                    status.delivery_error = result.as_ref().err().cloned();
+                    if let Ok(notified) = result {
+                        status.notified = Some(notified);
+                        self.retry_at = None;
+                    }
+                }
+                Finished::Test(test) => {
+                    if test.error.is_none() {
+                        (self.has_url, self.retry_at, status.url_error) = (true, None, None);
+                    }
+                    status.delivery_error.clone_from(&test.error);
+                    status.test = Some(test);
                 }
             }
-            if status.failure() != before {
-                return;
-            }
+            return;
         }
         std::future::pending::<()>().await;
     }

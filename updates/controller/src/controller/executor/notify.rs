@@ -13,16 +13,13 @@ use reqwest::Url;
 use serde::Deserialize;
 use serde_json::json;
 use system::RetryPolicy;
-use updates_api::api::{Notice, NotifySettings, UpdateManagerSpec};
+use updates_api::api::{NotifySettings, Overview, UpdateManagerSpec};
+use updates_api::names::{NOTIFY_SECRET, NOTIFY_URL_KEY};
 use updates_api::{CaBundle, NotifyValues, WebUrl, names};
 
 use super::notify_url::parse_service_url;
 use crate::controller::http_client::http_client;
 
-/// The name of the Secret that contains the webhook URL.
-const SECRET_NAME: &str = "smartup-notify";
-/// The key of the webhook URL in the Secret.
-const URL_KEY: &str = "url";
 /// The text that replaces the webhook URL in error messages, because the URL is confidential.
 const URL_PLACEHOLDER: &str = "the URL in Secret smartup-notify";
 /// The number of bytes after which the controller stops reading the response to a notification.
@@ -34,14 +31,16 @@ const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_secs(60),
 ];
 
-/// The update event that a notification reports.
+/// The value of `{{ event }}` for a test notification.
+const TEST_EVENT: &str = "test";
+
+/// The content of a notification.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct NotifiedUpdate {
-    /// `None` for a test notification.
-    pub(super) notice: Option<Notice>,
-    pub(super) node: String,
-    pub(super) message: String,
-    pub(super) transaction: String,
+pub(in super::super) struct Notification {
+    /// The value of the placeholder `{{ event }}`.
+    pub(in super::super) event: &'static str,
+    pub(in super::super) cluster: String,
+    pub(in super::super) message: String,
 }
 
 /// An HTTP request that delivers a notification.
@@ -88,7 +87,7 @@ impl WebhookSender for HttpSender {
 fn build_request(
     address: &str,
     notify: &NotifySettings,
-    update: &NotifiedUpdate,
+    update: &Notification,
 ) -> Result<NotifyRequest, String> {
     if address.parse::<WebUrl>().is_ok() {
         let url = Url::parse(address).map_err(|e| format!("{URL_PLACEHOLDER} is invalid: {e}"))?;
@@ -109,8 +108,8 @@ fn build_request(
     );
     let message = match &notify.template {
         Some(_) if is_object && service.has_raw_body() => json,
-        Some(template) => template.render_text(update.values(&update.event())),
-        None => update.message(),
+        Some(template) => template.render_text(update.values()),
+        None => update.message.clone(),
     };
     Ok(NotifyRequest {
         content_type: service.content_type().to_owned(),
@@ -120,41 +119,31 @@ fn build_request(
     })
 }
 
-impl NotifiedUpdate {
-    pub(super) fn test() -> Self {
+impl Notification {
+    /// Returns a test notification that starts with the verdict, if the status has one.
+    pub(super) fn test(overview: Option<&Overview>) -> Self {
+        let headline = overview.map(|overview| overview.headline() + "\n");
         Self {
-            notice: None,
-            node: "cluster".into(),
-            message: "this is a test notification".into(),
-            transaction: String::new(),
+            event: TEST_EVENT,
+            cluster: overview.map(|o| o.cluster.clone()).unwrap_or_default(),
+            message: headline.unwrap_or_default() + "This is a test notification.",
         }
     }
 
-    fn event(&self) -> String {
-        self.notice
-            .map_or_else(|| "test".into(), |notice| notice.to_string())
-    }
-
-    /// Returns the default notification text, which is used if no template is configured.
-    fn message(&self) -> String {
-        format!("smart updates: {}: {}", self.node, self.message)
-    }
-
-    fn values<'c>(&'c self, event: &'c str) -> NotifyValues<'c> {
+    fn values(&self) -> NotifyValues<'_> {
         NotifyValues {
-            node: &self.node,
-            event,
+            cluster: &self.cluster,
+            event: self.event,
             message: &self.message,
-            transaction: &self.transaction,
         }
     }
 }
 
 /// Returns the JSON body for a webhook, from the template if a template is configured.
-fn webhook_body(notify: &NotifySettings, update: &NotifiedUpdate) -> String {
+fn webhook_body(notify: &NotifySettings, update: &Notification) -> String {
     match &notify.template {
-        Some(template) => template.render_json(update.values(&update.event())),
-        None => json!({ "text": update.message() }).to_string(),
+        Some(template) => template.render_json(update.values()),
+        None => json!({ "text": update.message }).to_string(),
     }
 }
 
@@ -177,28 +166,28 @@ impl DeliveryFailure {
     }
 }
 
-/// Reads the notification URL from the Secret `smartup-notify`.
-async fn notify_address(client: &Client) -> Result<String, DeliveryFailure> {
+/// Reads the notification URL from the Secret `smartup-notify`. Returns `None` if there is no URL.
+async fn notify_address(client: &Client) -> Result<Option<String>, DeliveryFailure> {
     let secret = Api::<Secret>::namespaced(client.clone(), names::NAMESPACE)
-        .get_opt(SECRET_NAME)
+        .get_opt(NOTIFY_SECRET)
         .await;
     let secret = secret.map_err(|e| {
         DeliveryFailure::Transient(format!(
-            "cannot read Secret {SECRET_NAME}: {}",
+            "cannot read Secret {NOTIFY_SECRET}: {}",
             k3s::describe_api_error(&e)
         ))
     })?;
 
-    let value = secret
-        .and_then(|s| s.data?.remove(URL_KEY))
-        .ok_or_else(|| {
-            DeliveryFailure::Permanent(format!(
-                "Secret {SECRET_NAME} does not exist or has no key {URL_KEY}"
-            ))
-        })?;
+    let Some(value) = secret.and_then(|s| s.data?.remove(NOTIFY_URL_KEY)) else {
+        return Ok(None);
+    };
     let text = String::from_utf8(value.0)
         .map_err(|_| DeliveryFailure::Permanent(format!("{URL_PLACEHOLDER} is not valid UTF-8")))?;
-    Ok(text.trim().to_owned())
+    Ok(Some(text.trim().to_owned()))
+}
+
+fn missing_url() -> String {
+    format!("Secret {NOTIFY_SECRET} does not exist or has no key {NOTIFY_URL_KEY}")
 }
 
 async fn send_request(
@@ -283,44 +272,52 @@ pub(super) struct Webhook {
     sender: Arc<dyn WebhookSender>,
     /// The CAs that are trusted in addition to the Mozilla root CAs.
     ca_bundle: Option<CaBundle>,
-    pub(super) settings: NotifySettings,
+    settings: NotifySettings,
+    /// True if the spec configures notifications, so that a missing URL is an error.
+    is_required: bool,
 }
 
 impl Webhook {
-    /// Returns the webhook of a spec, or `None` if notifications are disabled.
+    /// Returns the webhook of a spec.
     pub(super) fn of(
         client: &Client,
         sender: &Arc<dyn WebhookSender>,
         spec: &UpdateManagerSpec,
-    ) -> Option<Self> {
-        Some(Self {
-            settings: spec.notify.clone()?,
+    ) -> Self {
+        Self {
+            settings: spec.notify.clone().unwrap_or_default(),
+            is_required: spec.notify.is_some(),
             client: client.clone(),
             sender: Arc::clone(sender),
             ca_bundle: spec.ca_bundle.clone(),
-        })
+        }
     }
 
-    /// Checks that the Secret contains a usable URL, without contacting the webhook.
-    pub(super) async fn check_url(&self) -> Result<(), String> {
-        let address = notify_address(&self.client)
-            .await
-            .map_err(DeliveryFailure::into_message)?;
-        build_request(&address, &self.settings, &NotifiedUpdate::test()).map(drop)
+    /// Checks the URL in the Secret without contacting the webhook. Returns false if there is no URL.
+    pub(super) async fn check_url(&self) -> Result<bool, String> {
+        let address = notify_address(&self.client).await;
+        match address.map_err(DeliveryFailure::into_message)? {
+            Some(address) => {
+                build_request(&address, &self.settings, &Notification::test(None)).map(|_| true)
+            }
+            None if self.is_required => Err(missing_url()),
+            None => Ok(false),
+        }
     }
 
     /// Makes one attempt to deliver a notification to the URL in the Secret.
-    async fn send(&self, update: &NotifiedUpdate) -> Result<(), DeliveryFailure> {
+    async fn send(&self, update: &Notification) -> Result<(), DeliveryFailure> {
         let address = notify_address(&self.client).await?;
+        let address = address.ok_or_else(|| DeliveryFailure::Permanent(missing_url()))?;
         let request = build_request(&address, &self.settings, update);
         let request = request.map_err(DeliveryFailure::Permanent)?;
         self.sender.send(request, self.ca_bundle.as_ref()).await
     }
 
     /// Sends a notification. Retries transient failures, unless a user is waiting for a test.
-    pub(super) async fn deliver(&self, update: &NotifiedUpdate) -> Result<(), String> {
+    pub(super) async fn deliver(&self, update: &Notification) -> Result<(), String> {
         let should_retry = |failure: &DeliveryFailure| {
-            update.notice.is_some() && matches!(failure, DeliveryFailure::Transient(_))
+            update.event != TEST_EVENT && matches!(failure, DeliveryFailure::Transient(_))
         };
 
         RetryPolicy::after_delays(RETRY_DELAYS)
@@ -328,7 +325,7 @@ impl Webhook {
             .await
             .map_err(DeliveryFailure::into_message)
             .inspect_err(|error| {
-                tracing::warn!(node = update.node, "cannot send a notification: {error}");
+                tracing::warn!("cannot send a notification: {error}");
             })
     }
 }
@@ -345,23 +342,22 @@ mod tests {
             client: api.client(),
             sender: Arc::new(HttpSender),
             ca_bundle: None,
+            is_required: false,
             settings,
         }
     }
 
-    fn update() -> NotifiedUpdate {
-        NotifiedUpdate {
-            notice: Some(Notice::Failed),
-            node: "h1".into(),
-            message: "\"web\" is kept".into(),
-            transaction: "00".into(),
+    fn update() -> Notification {
+        Notification {
+            event: "action",
+            cluster: "demo".into(),
+            message: "demo: \"web\" is kept".into(),
         }
     }
 
     fn notify(template: Option<&str>) -> NotifySettings {
         NotifySettings {
             template: template.map(|text| text.parse().unwrap()),
-            events: vec![],
         }
     }
 
@@ -369,13 +365,12 @@ mod tests {
     fn the_webhook_body_uses_the_slack_format_or_the_template() {
         assert_eq!(
             webhook_body(&notify(None), &update()),
-            r#"{"text":"smart updates: h1: \"web\" is kept"}"#
+            r#"{"text":"demo: \"web\" is kept"}"#
         );
-        let template =
-            r#"{"event": "{{ event }}", "text": "{{ node }}: {{ message }} ({{ transaction }})"}"#;
+        let template = r#"{"event": "{{ event }}", "text": "{{ message }} ({{ cluster }})"}"#;
         assert_eq!(
             webhook_body(&notify(Some(template)), &update()),
-            r#"{"event": "failed", "text": "h1: \"web\" is kept (00)"}"#
+            r#"{"event": "action", "text": "demo: \"web\" is kept (demo)"}"#
         );
     }
 
@@ -400,14 +395,14 @@ mod tests {
         ] {
             let request = documented_request(service);
             let body: serde_json::Value = serde_json::from_str(&request.body).unwrap();
-            let expected = json!("h1: \"web\" is kept");
+            let expected = json!("demo: \"web\" is kept");
             assert_eq!(body.pointer(field), Some(&expected), "{service}");
         }
 
         let ntfy = documented_request("ntfy");
         assert_eq!(ntfy.url.as_str(), "https://host/TOPIC");
         assert_eq!(ntfy.content_type, "text/plain");
-        assert_eq!(ntfy.body, "h1: \"web\" is kept");
+        assert_eq!(ntfy.body, "demo: \"web\" is kept");
     }
 
     #[test]
@@ -415,7 +410,7 @@ mod tests {
         let address = "generic://example.com/hook?@Authorization=Bearer%20s";
         let template = notify(Some(r#"{"message": "{{ message }}"}"#));
         let request = build_request(address, &template, &update()).unwrap();
-        assert_eq!(request.body, r#"{"message": "\"web\" is kept"}"#);
+        assert_eq!(request.body, r#"{"message": "demo: \"web\" is kept"}"#);
     }
 
     #[tokio::test]
@@ -429,7 +424,7 @@ mod tests {
         install_provider();
         let api = FakeApi::default();
         let secret = format!(
-            "/api/v1/namespaces/{}/secrets/{SECRET_NAME}",
+            "/api/v1/namespaces/{}/secrets/{NOTIFY_SECRET}",
             names::NAMESPACE
         );
         let send = async || webhook(&api, notify(None)).send(&update()).await;
@@ -487,19 +482,19 @@ mod tests {
         install_provider();
         let api = FakeApi::default();
         let secret = format!(
-            "/api/v1/namespaces/{}/secrets/{SECRET_NAME}",
+            "/api/v1/namespaces/{}/secrets/{NOTIFY_SECRET}",
             names::NAMESPACE
         );
         let address = format!("generic+{url}/hook?template=json&messagekey=text");
         let value = serde_json::to_value(k8s_openapi::ByteString(address.into())).unwrap();
         api.put(&secret, json!({ "data": { "url": value } }));
-        let template = notify(Some("{{ node }}: {{ message }}"));
+        let template = notify(Some("{{ message }}"));
         let send = async || webhook(&api, template.clone()).send(&update()).await;
         assert_eq!(send().await, Ok(()));
         let request = received.lock().unwrap()[0].clone();
         assert!(
             request.starts_with("POST /hook ")
-                && request.ends_with(r#"{"text":"h1: \"web\" is kept"}"#),
+                && request.ends_with(r#"{"text":"demo: \"web\" is kept"}"#),
             "{request}"
         );
         assert_eq!(

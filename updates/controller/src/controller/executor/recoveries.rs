@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use kube::Client;
 use system::Result;
-use updates_api::api::{NodeUpdateSpec, Notice, Phase, UpdateManagerSpec};
+use updates_api::api::{NodeUpdateSpec, Phase, UpdateManagerSpec};
 use updates_api::{Disrupted, TransactionId};
 use updates_health::recovery::RecoveryCheck;
 
@@ -19,7 +19,7 @@ use super::events::UpdateEvent;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between two checks of recoveries that are overdue, which can last for weeks.
 const OVERDUE_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// The maximum number of recoveries that a notification names.
+/// The maximum number of recoveries that an Event names.
 const MAX_LISTED: usize = 3;
 
 /// The time of the last check, by node name.
@@ -109,30 +109,20 @@ pub(super) async fn check(
 
 /// Marks the overdue recoveries as announced, and returns one event for those that were not.
 fn announce(node: &str, disrupted: &mut Disrupted, now: Timestamp) -> Option<UpdateEvent> {
-    let workloads = disrupted.workloads.iter_mut();
-    let workloads = workloads.map(|entry| (&entry.transaction, &mut entry.wait));
-    let resources = disrupted.resources.iter_mut();
-    let resources = resources.map(|entry| (&entry.transaction, &mut entry.wait));
+    let workloads = disrupted.workloads.iter_mut().map(|entry| &mut entry.wait);
+    let resources = disrupted.resources.iter_mut().map(|entry| &mut entry.wait);
 
-    let mut transaction = None;
     let mut messages = Vec::new();
-    for (id, wait) in workloads.chain(resources) {
-        if let Some(wait) = wait.as_mut().filter(|w| !w.announced && w.is_overdue(now)) {
+    for wait in workloads.chain(resources).flatten() {
+        if !wait.announced && wait.is_overdue(now) {
             wait.announced = true;
-            transaction = Some(id.to_string());
             messages.push(wait.message.clone());
         }
     }
 
-    Some(UpdateEvent {
-        node: node.to_owned(),
-        transaction: transaction?,
-        reason: "RecoveryOverdue",
-        note: format!(
-            "not recovered from the drain: {}. Drains that would cause more damage wait for the \
-             recovery. To stop waiting, add the name to healthChecks.excluded",
-            config::shorten_list(&messages, MAX_LISTED, "; ")
-        ),
-        notice: Some(Notice::Failed),
+    (!messages.is_empty()).then(|| {
+        let workloads = config::shorten_list(&messages, MAX_LISTED, "; ");
+        let text = format!("not recovered from the drain: {workloads}");
+        UpdateEvent::warning(node, "RecoveryOverdue", text)
     })
 }

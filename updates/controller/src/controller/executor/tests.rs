@@ -2,7 +2,6 @@ use std::cell::Cell;
 
 use k3s_fake_api::{FakeApi, status};
 use serde_json::{Value, json};
-use updates_api::api::Notice;
 use updates_api::{NodeCordon, names};
 use updates_planner::{EtcdVoter, JobState};
 use updates_runtime::slot_leases::{self, LABEL};
@@ -196,10 +195,7 @@ async fn a_ban_is_written_before_any_other_action() {
         .execute_decisions(&cluster, &[], &decisions, now(), || ())
         .await;
     assert!(result.failed.is_none(), "{:?}", result.failed);
-    assert_eq!(
-        result.update_events[0].notice,
-        Some(updates_api::api::Notice::Failed)
-    );
+    assert!(result.update_events[0].is_warning);
     insta::assert_snapshot!(result.update_events[0].note, @"banned bash-5-1.noarch on all nodes (it crashed). Newer versions are installed as usual");
     assert_eq!(phase(&api, "h2"), Value::Null);
 }
@@ -411,14 +407,44 @@ fn set_notify_url(api: &FakeApi, url: &str) {
     );
 }
 
+fn needs_action() -> updates_api::api::UpdateManagerStatus {
+    updates_api::api::UpdateManagerStatus {
+        overview: Some(updates_api::api::Overview::without_controller(
+            None,
+            Time(now()),
+        )),
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn a_rejected_notification_is_sent_again_until_the_webhook_accepts_it() {
+    let responses = [403, 200].map(|code| (code, String::new()));
+    let (url, requests) = http_client::tests::serve_responses(responses.into()).await;
+    let (api, cluster) = cluster(&[("h1", None)], &json!({}));
+    set_notify_url(&api, &url);
+    let mut notifier = new_executor(&api).notifier;
+    notifier.follow(cluster.manager.as_ref().unwrap());
+    notifier.status_changed().await;
+
+    for (minutes, is_sent) in [(0, true), (14, false), (15, true), (60, false)] {
+        let at = now() + SignedDuration::from_mins(minutes);
+        notifier.announce(&cluster, &needs_action(), at);
+        if is_sent {
+            notifier.status_changed().await;
+        }
+    }
+
+    assert_eq!(notifier.status().failure(), None);
+    notifier.flush().await;
+    assert_eq!(requests.lock().unwrap().len(), 2);
+}
+
 #[tokio::test]
 async fn a_failing_webhook_is_in_the_status_until_a_test_succeeds() {
     let responses = [403, 500, 200].map(|code| (code, String::new()));
     let (url, requests) = http_client::tests::serve_responses(responses.into()).await;
-    let (api, mut cluster) = cluster(
-        &[("h1", None)],
-        &json!({ "notify": { "events": ["started"] } }),
-    );
+    let (api, mut cluster) = cluster(&[("h1", None)], &json!({ "notify": {} }));
     let mut executor = new_executor(&api);
     // Stores the next change, and returns the reason of the condition.
     let store = async |executor: &mut Executor, cluster: &mut ObservedCluster| {
@@ -444,9 +470,7 @@ async fn a_failing_webhook_is_in_the_status_until_a_test_succeeds() {
     set_notify_url(&api, &url);
     executor = new_executor(&api);
     assert_eq!(store(&mut executor, &mut cluster).await, None);
-    executor
-        .notifier
-        .notify(&events::update_started("h1", &transaction("Checking")));
+    executor.notifier.announce(&cluster, &needs_action(), now());
     assert_eq!(
         store(&mut executor, &mut cluster).await.unwrap(),
         "DeliveryFailed"
@@ -456,6 +480,7 @@ async fn a_failing_webhook_is_in_the_status_until_a_test_succeeds() {
         // A new leader keeps the failure, and does not repeat the previous test.
         executor = new_executor(&api);
         executor.notifier.follow(cluster.manager.as_ref().unwrap());
+        executor.notifier.status_changed().await;
         assert!(executor.notifier.status().failure().is_some());
 
         Arc::make_mut(cluster.manager.as_mut().unwrap()).test_requested = Some(request.into());
@@ -479,15 +504,14 @@ async fn a_failing_webhook_is_in_the_status_until_a_test_succeeds() {
 #[tokio::test]
 async fn shutdown_waits_for_pending_notifications() {
     let (url, requests) = http_client::tests::serve_responses(vec![(200, String::new())]).await;
-    let (api, cluster) = cluster(&[("h1", None)], &json!({ "notify": {} }));
+    let (api, cluster) = cluster(&[("h1", None)], &json!({}));
     set_notify_url(&api, &url);
     let mut executor = new_executor(&api);
     executor.notifier.follow(cluster.manager.as_ref().unwrap());
-    executor
-        .notifier
-        .notify(&events::update_started("h1", &transaction("Checking")));
+    executor.notifier.status_changed().await;
+    executor.notifier.announce(&cluster, &needs_action(), now());
     executor.notifier.flush().await;
-    assert!(requests.lock().unwrap()[0].contains("smart updates: h1: update started (1 package)"));
+    assert!(requests.lock().unwrap()[0].contains("Action is needed"));
 }
 
 #[tokio::test]
@@ -682,8 +706,8 @@ async fn a_failed_download_sets_the_backoff_and_repetitions_are_reported_once() 
         assert_eq!(spec.retry.as_ref().unwrap().failure.reason, reason);
         let event = result.update_events.first();
         assert_eq!(
-            event.map(|e| (e.reason, e.transaction.as_str(), e.notice)),
-            is_reported.then_some(("UpdateDeferred", DOWNLOAD_ID, Some(Notice::Failed))),
+            event.map(|e| e.reason),
+            is_reported.then_some("UpdateDeferred"),
             "{reason}"
         );
     }

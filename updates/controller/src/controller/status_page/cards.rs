@@ -4,9 +4,8 @@
 use config::shorten_list;
 use jiff::{SignedDuration, Timestamp};
 use k3s::Quorum;
-use templates::status_page::{HealthCard, Severity};
-use updates_api::FIX_OVERDUE_AGE;
-use updates_api::api::Phase;
+use templates::status_page::{HealthCard, PageVerdict, Severity};
+use updates_api::api::{BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, Phase};
 use updates_api::time_format::{in_utc, time_ago};
 use updates_planner::EtcdState;
 
@@ -32,8 +31,6 @@ pub(super) fn health_cards(
 ) -> Vec<HealthCard> {
     [
         ("Nodes", nodes_card(cluster)),
-        ("Updates", updates_card(cluster)),
-        ("Security fixes", fixes_card(cluster, now)),
         ("etcd", etcd_card(etcd)),
         api_address_card(cluster),
         ("Certificates", certificates_card(cluster, now)),
@@ -81,107 +78,41 @@ fn nodes_card(cluster: &ObservedCluster) -> CardState {
     }
 }
 
-fn updates_card(cluster: &ObservedCluster) -> CardState {
-    let Some(manager) = &cluster.manager else {
-        return unknown("No UpdateManager exists. Run smartup enable-updates to create one.");
+/// Returns the verdict, with its findings and with the conditions that no finding covers.
+pub(super) fn verdict(cluster: &ObservedCluster) -> PageVerdict {
+    let status = cluster.manager.as_ref().map(|manager| &manager.status);
+    let Some((status, overview)) = status.and_then(|s| Some((s, s.overview.as_ref()?))) else {
+        return PageVerdict {
+            severity: Severity::Unknown,
+            text: "The patch status is unknown, because no UpdateManager has a status.".into(),
+            action: "Run `smartup enable-updates`.".into(),
+            findings: Vec::new(),
+        };
     };
-    if let Err(reason) = &manager.spec {
-        return (
-            Severity::Critical,
-            "Invalid UpdateManager".into(),
-            reason.clone(),
-        );
+
+    let unmet = status.conditions.iter().filter(|c| {
+        c.status != "True"
+            && [BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED].contains(&c.type_.as_str())
+    });
+    let findings = overview.findings.iter().map(|f| overview.describe(f));
+    let action = overview.next_action();
+    let summary = &status.summary;
+
+    PageVerdict {
+        severity: match action {
+            Some(_) => Severity::Critical,
+            None if summary.unchecked > 0 => Severity::Unknown,
+            None if summary.with_all_fixes < summary.nodes => Severity::Warning,
+            None => Severity::Ok,
+        },
+        text: overview.verdict.clone(),
+        action: action
+            .map(|action| action.remedy.clone())
+            .unwrap_or_default(),
+        findings: findings
+            .chain(unmet.map(|c| format!("{}: {}.", c.reason, c.message)))
+            .collect(),
     }
-
-    let summary = &manager.status.summary;
-    let headline = format!("{} of {} up to date", summary.up_to_date, summary.nodes);
-
-    let nodes = cluster.updates.keys();
-    let broken: Vec<_> = nodes
-        .filter(|node| cluster.phase_of(node) == Some(Phase::Broken))
-        .collect();
-    let suspects = manager.status.standings.canary.active_suspects();
-    let mut problems: Vec<_> = suspects
-        .filter(|suspect| suspect.needs_person())
-        .map(|suspect| format!("Updates are blocked: {}.", suspect.describe()))
-        .collect();
-
-    if !broken.is_empty() {
-        let names = shorten_list(&broken, MAX_NAMES, ", ");
-        problems.insert(0, format!("Unhealthy after an update: {names}."));
-    }
-    if !problems.is_empty() {
-        return (
-            Severity::Critical,
-            headline,
-            shorten_list(&problems, MAX_NAMES, " "),
-        );
-    }
-
-    let unmet = manager
-        .status
-        .conditions
-        .iter()
-        .filter(|c| c.status != "True");
-    let unmet: Vec<_> = unmet.map(|condition| condition.message.as_str()).collect();
-    if !unmet.is_empty() {
-        return (Severity::Warning, headline, unmet.join("; "));
-    }
-
-    let failed = cluster.failed_nodes();
-    let severity = if summary.with_all_fixes < summary.nodes || summary.blocked > 0 || failed > 0 {
-        Severity::Warning
-    } else {
-        Severity::Ok
-    };
-
-    let detail = format!(
-        "{} pending, {} blocked, {failed} awaiting retry, {} suspended, {} unknown.",
-        summary.pending, summary.blocked, summary.suspended, summary.unknown
-    );
-    (severity, headline, detail)
-}
-
-fn fixes_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
-    let summary = cluster
-        .manager
-        .as_ref()
-        .map(|manager| &manager.status.summary);
-    let Some(summary) = summary.filter(|summary| summary.nodes > 0) else {
-        return unknown("The operator has not reported any node status yet.");
-    };
-
-    let headline = format!(
-        "{} of {} have all fixes",
-        summary.with_all_fixes, summary.nodes
-    );
-    let (severity, checks) = match summary.unchecked {
-        0 => (
-            Severity::Ok,
-            "Every node has a recent and complete check.".into(),
-        ),
-        count => (
-            Severity::Unknown,
-            format!("Nodes without a recent and complete check: {count}."),
-        ),
-    };
-    let Some(since) = &summary.oldest_missing_fix else {
-        return (severity, headline, checks);
-    };
-
-    let (severity, state) = if now.duration_since(since.0) > FIX_OVERDUE_AGE {
-        (Severity::Critical, "An overdue fix")
-    } else {
-        (Severity::Warning, "A fix")
-    };
-    (
-        severity,
-        headline,
-        format!(
-            "{state} has been missing since {}. {checks}",
-            in_utc(since.0)
-        ),
-    )
 }
 
 fn etcd_card(etcd: &EtcdState) -> CardState {

@@ -159,7 +159,9 @@ async fn render_page(clients: &ClusterClients, cluster: Option<ObservedCluster>)
 fn build_page(cluster: &ObservedCluster, etcd: &EtcdState, now: Timestamp) -> StatusPage {
     let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
     StatusPage {
-        generated_at: now.strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
+        generated_at: cluster.format_time(now, "%Y-%m-%d %H:%M:%S %Z"),
+        cluster: cluster.name(),
+        verdict: cards::verdict(cluster),
         cards: cards::health_cards(cluster, etcd, now),
         activity: tables::activity_tables(cluster, now),
         timeline: timeline::window_timeline(spec, now),

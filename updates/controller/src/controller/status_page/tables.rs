@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use config::shorten_list;
 use jiff::Timestamp;
 use templates::status_page::PageTable;
-use updates_api::PatchStatus;
-use updates_api::api::{ItemsStatus, NodeStatus, NodeUpdate, State, UpdateListing, UpdateRun};
-use updates_api::time_format::{duration_text, in_utc};
+use updates_api::api::{NodeUpdate, State, UpdateListing, UpdateRun};
+use updates_api::time_format::{TIME_FORMAT, duration_text};
 
 use super::super::observed::ObservedCluster;
 
@@ -45,15 +44,26 @@ impl TableLayout {
                 self.command
             ),
         };
-        let rows = rows.take(MAX_ROWS).map(|row| {
-            row.iter()
+        let rows: Vec<_> = rows.take(MAX_ROWS).collect();
+        let is_used = |column: &usize| {
+            rows.iter()
+                .any(|row| row.get(*column).is_some_and(|cell| !cell.is_empty()))
+        };
+        let used: Vec<_> = (0..self.columns.len()).filter(is_used).collect();
+
+        let rows = rows.iter().map(|row| {
+            let cells = used.iter().filter_map(|column| row.get(*column));
+            cells
                 .map(|cell| cell.chars().take(MAX_CELL_CHARS).collect())
                 .collect()
         });
         PageTable {
             id: self.id,
             title: self.title,
-            columns: self.columns,
+            columns: used
+                .iter()
+                .filter_map(|column| self.columns.get(*column).copied())
+                .collect(),
             rows: rows.collect(),
             note,
         }
@@ -150,86 +160,34 @@ fn describe_work(run: &UpdateRun) -> String {
 
 fn waiting_table(cluster: &ObservedCluster) -> PageTable {
     let mut waiting = BTreeMap::<_, Vec<&str>>::new();
-    for status in cluster
-        .manager
-        .iter()
-        .flat_map(|manager| &manager.status.nodes)
-    {
-        let update = cluster.updates.get(&status.id);
-        if update.is_none_or(|update| update.spec.transaction.is_none())
-            && let Some(patch_status) = worst_status(status)
-        {
-            let detail = update.map(|update| wait_details(status, update));
-            waiting
-                .entry((Reverse(patch_status), detail))
-                .or_default()
-                .push(&status.id);
+    let nodes = cluster.manager.iter().flat_map(|m| &m.status.nodes);
+    for node in nodes.filter(|node| cluster.phase_of(&node.id).is_none()) {
+        if let Some(items) = node.items().find(|items| items.status != State::UpToDate) {
+            let next = node.next_update.as_ref().map(|at| at.0);
+            let key = (next, &items.reason, node.missing_fixes);
+            waiting.entry(key).or_default().push(&node.id);
         }
     }
 
     TableLayout {
         id: "waiting",
         title: "Pending updates",
-        columns: &["Nodes", "Status", "Details"],
+        columns: &["Nodes", "Missing fixes", "Next update", "Reason"],
         if_empty: "No updates are pending.",
         command: "smartup updates status",
     }
-    .with_rows(
-        waiting
-            .into_iter()
-            .map(|((Reverse(status), detail), nodes)| {
-                vec![
-                    shorten_list(&nodes, MAX_NAMES, ", "),
-                    status.to_string(),
-                    detail.unwrap_or_default(),
-                ]
-            }),
-    )
-}
-
-/// Returns the status of a node that is not up to date.
-fn worst_status(status: &NodeStatus) -> Option<PatchStatus> {
-    let stored = |items: &ItemsStatus| {
-        let reason = items
-            .reason
-            .clone()
-            .filter(|_| items.status != State::UpToDate)?;
-        Some(PatchStatus::of(reason, items.until.as_ref().map(|at| at.0)))
-    };
-    stored(&status.rpm_packages).max(stored(&status.ready_kernel))
-}
-
-/// Returns the errors, blockers and failures that the update agent or the controller has recorded.
-fn wait_details(status: &NodeStatus, update: &NodeUpdate) -> String {
-    let mut details = Vec::new();
-    if let Some(report) = &update.status {
-        details.extend(
-            report
-                .packages
-                .iter()
-                .flat_map(UpdateListing::errors)
-                .cloned(),
-        );
-        details.extend(
-            report
-                .patches
-                .iter()
-                .flat_map(UpdateListing::errors)
-                .cloned(),
-        );
-        details.extend(report.reboot.blocked_by.clone());
-        let blocked = report.packages.iter().flat_map(|listing| &listing.blocked);
-        let missing = blocked.filter(|blocked| blocked.is_missing());
-        details
-            .extend(missing.map(|blocked| format!("{}: {}", blocked.update.name, blocked.message)));
-    }
-
-    if let Some(backoff) = &update.spec.retry
-        && (status.rpm_packages.has_due_work() || status.ready_kernel.has_due_work())
-    {
-        details.insert(0, format!("Last attempt: {}", backoff.failure.message));
-    }
-    shorten_list(&details, MAX_NAMES, "; ")
+    .with_rows(waiting.into_iter().map(|((next, reason, fixes), nodes)| {
+        vec![
+            shorten_list(&nodes, MAX_NAMES, ", "),
+            fixes.map(|count| count.to_string()).unwrap_or_default(),
+            next.map(|at| cluster.format_time(at, TIME_FORMAT))
+                .unwrap_or_default(),
+            reason
+                .as_ref()
+                .map(|reason| reason.meaning().to_owned())
+                .unwrap_or_default(),
+        ]
+    }))
 }
 
 fn security_table(cluster: &ObservedCluster) -> PageTable {
@@ -240,11 +198,12 @@ fn security_table(cluster: &ObservedCluster) -> PageTable {
             .iter()
             .flat_map(UpdateListing::missing_fixes)
         {
-            let entry = by_package.entry((fix.build, fix.block));
-            let (since, names, nodes) = entry.or_insert((fix.since, BTreeSet::new(), Vec::new()));
+            let entry = by_package.entry((fix.source, fix.block.map(|(_, message)| message)));
+            let (since, names, nodes) =
+                entry.or_insert((fix.since, BTreeSet::new(), BTreeSet::new()));
             *since = fix.since.min(*since);
             names.extend(fix.advisories);
-            nodes.push(node);
+            nodes.insert(node);
         }
     }
 
@@ -277,11 +236,11 @@ fn security_table(cluster: &ObservedCluster) -> PageTable {
             .into_iter()
             .map(|((package, block), (since, names, nodes))| {
                 vec![
-                    package.to_string(),
+                    package,
                     shorten_list(&Vec::from_iter(names), MAX_NAMES, ", "),
                     since.strftime("%Y-%m-%d").to_string(),
-                    shorten_list(&nodes, MAX_NAMES, ", "),
-                    block.map(|(_, message)| message).unwrap_or_default(),
+                    shorten_list(&Vec::from_iter(nodes), MAX_NAMES, ", "),
+                    block.unwrap_or_default(),
                 ]
             }),
     )
@@ -337,7 +296,7 @@ fn history_table(cluster: &ObservedCluster) -> PageTable {
         let failure = run.failure.as_ref();
         vec![
             node.into(),
-            in_utc(run.finished_at.0),
+            cluster.format_time(run.finished_at.0, TIME_FORMAT),
             duration_text(run.finished_at.0.duration_since(run.started_at.0)),
             describe_work(run),
             failure.map_or("Succeeded".into(), |f| {

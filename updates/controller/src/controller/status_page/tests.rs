@@ -7,8 +7,9 @@ use serde_json::{Value, from_value, json};
 use templates::status_page::Severity;
 use updates_planner::EtcdVoter;
 
+use super::super::executor::NodeDecisions;
 use super::super::observed::{ManagerView, NodeView};
-use super::super::{ControllerMetrics, NodeDecisions, plan_writes};
+use super::super::{ControllerMetrics, plan_writes};
 use super::*;
 
 const NOW: &str = "2026-10-23T10:00:00Z";
@@ -79,8 +80,8 @@ fn report_with_missing_fix(package: &str) -> Value {
 fn degraded_cluster() -> ObservedCluster {
     let waiting = json!({
         "id": "agent1",
-        "rpmPackages": { "status": "Pending", "reason": "RetryLater", "until": NOW },
-        "readyKernel": { "status": "UpToDate", "reason": "NotSupported" },
+        "rpmPackages": { "status": "Pending", "reason": "InstallFailed", "until": NOW }, "nextUpdate": NOW, "missingFixes": 1,
+        "readyKernel": { "status": "UpToDate" },
     });
     let status = json!({ "nodes": [waiting], "summary": { "nodes": 4, "upToDate": 2, "withAllFixes": 3, "oldestMissingFix": EARLIER } });
     let mut cluster = cluster_with(&json!({}), &status);
@@ -153,11 +154,11 @@ fn a_wrong_clock_is_not_ok() {
     let report =
         json!({ "snapshots": { "intervalSeconds": 3600, "newest": "2030-01-01T00:00:00Z" } });
     add_node(&mut cluster, "server1", json!({}), report);
-    assert_eq!(page_of(&cluster).cards[6].severity, Severity::Critical);
+    assert_eq!(page_of(&cluster).cards[4].severity, Severity::Critical);
 }
 
 #[test]
-fn cards_and_metrics_are_green_only_after_a_clean_check() {
+fn the_verdict_and_the_metrics_are_green_only_after_a_clean_check() {
     let (now, old) = (NOW.parse().unwrap(), "2026-10-01T00:00:00Z");
     let fix =
         |since| json!({ "name": "ssl=2", "installed": "ssl=1", "since": since, "security": {} });
@@ -169,8 +170,8 @@ fn cards_and_metrics_are_green_only_after_a_clean_check() {
             json!([{ "update": fix(old), "cause": "Held", "message": "m" }]),
             Severity::Critical,
         ),
-        ("error", json!("no lists"), Severity::Unknown),
-        ("unreachable", json!(["vendor"]), Severity::Unknown),
+        ("error", json!("no lists"), Severity::Critical),
+        ("unreachable", json!(["vendor"]), Severity::Critical),
         ("checkedAt", json!(old), Severity::Unknown),
     ] {
         let mut report = json!({ "packages": { "checkedAt": NOW, "available": [] } });
@@ -184,8 +185,7 @@ fn cards_and_metrics_are_green_only_after_a_clean_check() {
         Arc::make_mut(cluster.manager.as_mut().unwrap()).status = write.status;
 
         let (page, is_clean) = (page_of(&cluster), severity == Severity::Ok);
-        assert_eq!(page.cards[2].severity, severity, "{field}");
-        assert_eq!(page.cards[1].severity == Severity::Ok, is_clean, "{field}");
+        assert_eq!(page.verdict.severity, severity, "{field}");
         assert_eq!(page.activity[1].rows.is_empty(), is_clean, "{field}");
 
         let (mut registry, mut text) = (
@@ -207,6 +207,7 @@ fn unknown_is_not_ok() {
     let mut cluster = cluster_with(&json!({}), &json!({}));
     cluster.manager = None;
     let page = page_of(&cluster);
+    assert_eq!(page.verdict.severity, Severity::Unknown);
     for card in &page.cards[1..] {
         assert_eq!(card.severity, Severity::Unknown, "{}", card.title);
     }
@@ -231,7 +232,7 @@ fn etcd_is_ok_only_if_healthy_and_fault_tolerant() {
             &EtcdState::Voters(all.collect()),
             Timestamp::UNIX_EPOCH,
         );
-        assert_eq!(page.cards[3].severity, severity, "{healthy} of {voters}");
+        assert_eq!(page.cards[1].severity, severity, "{healthy} of {voters}");
     }
 }
 
@@ -243,7 +244,7 @@ fn the_page_stays_small_with_thousands_of_nodes() {
             &mut cluster,
             &format!("agent{n}"),
             json!({}),
-            report_with_missing_fix(&format!("ssl={}", n % 80)),
+            report_with_missing_fix(&format!("ssl{}=2", n % 80)),
         );
     }
     let html = page_of(&cluster).render().unwrap();

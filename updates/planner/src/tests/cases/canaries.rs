@@ -706,7 +706,7 @@ fn only_the_suspect_delays_the_failed_node() {
     );
     cluster.release();
     assert_eq!(cluster.pass(&after("HealthCheckFailed", &["a"])), "starts");
-    assert_eq!(cluster.pass(&after("HostProblem", &["b"])), "RetryLater");
+    assert_eq!(cluster.pass(&after("HostProblem", &["b"])), "HostProblem");
 }
 
 #[test]

@@ -329,7 +329,10 @@ fn exclusion_aborts_an_update_only_before_the_host_is_modified() {
 
 #[test]
 fn backoff_of_a_download_delays_no_other_version() {
-    for (outcome, waits) in [("Failed", "h1 RetryLater"), ("Done", "h1 BlockedOnHost")] {
+    for (outcome, waits) in [
+        ("Failed", "h1 DownloadFailed"),
+        ("Done", "h1 BlockedOnHost"),
+    ] {
         let step = |packages: &[&str]| {
             let failed = due("h1").downloading(&["a"], 5);
             let mut h1 = host("h1", &lacks(packages));

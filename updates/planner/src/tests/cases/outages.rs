@@ -175,10 +175,7 @@ fn a_server_that_is_set_aside_still_counts_for_the_quorum() {
 fn a_node_that_is_set_aside_uses_no_group_or_topology_budget() {
     let group = json!({ "name": "a", "nodeSelector": { "rack": "a" }, "maxUnavailable": 1 });
     for (mut spec, wait) in [
-        (
-            json!({ "rollout": { "topologyKeys": ["rack"] } }),
-            "Queued",
-        ),
+        (json!({ "rollout": { "topologyKeys": ["rack"] } }), "Queued"),
         (json!({ "groups": [group] }), "Queued"),
     ] {
         spec["maxUnavailable"] = json!(9);

@@ -107,7 +107,7 @@ fn a_deferral_ends_the_request_while_an_earlier_failure_stays_on_record() {
     assert_eq!(steps(json!({}), std::slice::from_ref(&host)), ["fix+lib"]);
 
     host.update.status.as_mut().unwrap().history = serde_json::from_value(history).unwrap();
-    assert_eq!(steps(json!({}), &[host]), ["RetryLater"]);
+    assert_eq!(steps(json!({}), &[host]), ["InstallFailed"]);
 }
 
 #[test]

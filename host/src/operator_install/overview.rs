@@ -1,0 +1,52 @@
+//! Reads the operator's verdict on the patch status of the cluster.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::Client;
+use kube::api::{Api, ApiResource, DynamicObject};
+use serde::Deserialize as _;
+use system::{Context as _, Result};
+use updates_api::api::{Overview, UpdateManager};
+use updates_api::names::{CONTROLLER_LEASE, INSTANCE, NAMESPACE};
+
+/// The age of the leader Lease after which the stored status is outdated. A new leader takes over
+/// within a minute. The rest allows for the reboot of a single node, and for a wrong clock.
+const LEADER_TIMEOUT: SignedDuration = SignedDuration::from_mins(3);
+
+/// Returns true if a controller keeps the status up to date. `leases` is the API for the operator's
+/// namespace.
+///
+/// # Errors
+/// Fails if the API is unreachable or rejects the request.
+pub async fn has_controller(leases: &Api<Lease>, now: Timestamp) -> Result<bool> {
+    let lease = leases.get_opt(CONTROLLER_LEASE).await;
+    let lease = lease.map_err(|e| k3s::api_failure("cannot read the controller's Lease", &e))?;
+    let renewed = lease.and_then(|lease| lease.spec?.renew_time);
+    Ok(renewed.is_some_and(|at| now.duration_since(at.0) < LEADER_TIMEOUT))
+}
+
+/// Returns the current overview, or `None` if smartup's operator has never reported one.
+///
+/// # Errors
+/// Fails if the API is unreachable or rejects a request, or if the overview is invalid.
+pub async fn read_overview(client: &Client, now: Timestamp) -> Result<Option<Overview>> {
+    let resource = ApiResource::erase::<UpdateManager>(&());
+    let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &resource);
+    let manager = match api.get(INSTANCE).await {
+        Ok(manager) => manager,
+        Err(kube::Error::Api(status)) if status.code == 404 => return Ok(None),
+        Err(error) => return Err(k3s::api_failure("cannot read the UpdateManager", &error)),
+    };
+
+    let Some(stored) = manager.data.pointer("/status/overview") else {
+        return Ok(None);
+    };
+    let stored = Overview::deserialize(stored).context("cannot parse the UpdateManager")?;
+    let leases = Api::namespaced(client.clone(), NAMESPACE);
+    Ok(Some(if has_controller(&leases, now).await? {
+        stored
+    } else {
+        Overview::without_controller(Some(stored), Time(now))
+    }))
+}

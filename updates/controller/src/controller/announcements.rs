@@ -1,0 +1,320 @@
+//! Decides which notification is due. This module does no I/O.
+//!
+//! A ban and a finding that needs an administrator are announced at once. Everything else is part of
+//! one summary after each maintenance window.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use config::{pluralize, shorten_list};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::api::{Finding, Notified, Overview, Phase, Reason, UpdateManagerSpec, UpdateRun};
+use updates_api::{WindowGate, window_gate};
+use updates_planner::node_status::whole_seconds;
+
+use super::executor::Notification;
+use super::observed::ObservedCluster;
+
+/// The longest time for which a summary waits for the updates that outlast their window. The default
+/// timeouts of a drain, an installation and a reboot add up to less.
+const MAX_SUMMARY_DELAY: SignedDuration = SignedDuration::from_hours(2);
+/// The value of `{{ event }}` for a finding that needs an administrator.
+pub(super) const ACTION_EVENT: &str = "action";
+const SECONDS_PER_DAY: i64 = 24 * 3600;
+/// The maximum number of nodes, packages or findings that a notification names.
+const MAX_LISTED: usize = 8;
+/// The maximum number of different installations that a summary describes.
+const MAX_GROUPS: usize = 3;
+
+/// Limits the notifications about findings, whose causes a node can make up. The notifications of a day
+/// start after at least 0, 1, 3, 7, … minutes, so there are at most 11.
+#[derive(Debug, Default)]
+pub(super) struct ActionLimit {
+    first_at: Timestamp,
+    count: u32,
+}
+
+impl ActionLimit {
+    /// Returns true, and counts a notification, if the limit permits a notification at `now`.
+    pub(super) fn admit(&mut self, now: Timestamp) -> bool {
+        if now.duration_since(self.first_at).as_secs() >= SECONDS_PER_DAY {
+            (self.first_at, self.count) = (now, 0);
+        }
+
+        let is_allowed = now.duration_since(self.first_at).as_mins() + 1 >= 1 << self.count;
+        self.count += u32::from(is_allowed);
+        is_allowed
+    }
+}
+
+/// Returns the notification that is due, if any, and the record to store after its delivery.
+pub(super) fn due(
+    cluster: &ObservedCluster,
+    overview: &Overview,
+    notified: Option<&Notified>,
+    now: Timestamp,
+) -> (Option<Notification>, Notified) {
+    let stamp = whole_seconds(now).unwrap_or(Time(now));
+    let before = notified.cloned().unwrap_or_else(|| Notified {
+        summary_at: stamp.clone(),
+        ban_at: stamp.clone(),
+        findings: Vec::new(),
+    });
+
+    let manager = cluster.manager.as_deref();
+    let notes = manager
+        .iter()
+        .flat_map(|manager| manager.ban_notes.values());
+    let last_ban = notes.filter_map(|note| whole_seconds(note.at)).max();
+    let is_banned_after = |at: &Time| last_ban.as_ref().is_some_and(|ban| ban > at);
+
+    // An attempt hides the findings of its node, which return if the attempt fails.
+    let is_busy = (cluster.updates.keys()).any(|node| {
+        cluster
+            .phase_of(node)
+            .is_some_and(|phase| phase != Phase::Broken)
+    });
+    let mut keys: BTreeSet<_> = overview.findings.iter().flat_map(keys_of).collect();
+    let has_new_finding = keys.iter().any(|key| !before.findings.contains(key));
+    keys.extend(before.findings.iter().filter(|_| is_busy).cloned());
+
+    let default = UpdateManagerSpec::default();
+    let spec = manager.and_then(|manager| manager.spec.as_ref().ok());
+    let waited = now.duration_since(summary_time(spec.unwrap_or(&default), before.summary_at.0));
+    let is_summary = !waited.is_negative() && (!is_busy || waited >= MAX_SUMMARY_DELAY);
+
+    let mut lines = Vec::new();
+    if is_summary {
+        // The ban explains the failed attempts of its search.
+        let has_ban = is_banned_after(&before.summary_at);
+        lines = describe_runs(cluster, (before.summary_at.0, stamp.0), has_ban);
+    }
+    let has_summary = is_summary
+        && (!lines.is_empty() || overview.due_fixes > 0 || overview.next_action().is_some());
+
+    let event = match () {
+        () if has_summary => Some("summary"),
+        () if is_banned_after(&before.ban_at) => Some("ban"),
+        () if has_new_finding => Some(ACTION_EVENT),
+        () => None,
+    };
+    let ban_from = if is_summary {
+        &before.summary_at
+    } else {
+        &before.ban_at
+    };
+    let is_relevant = |finding: &&Finding| match finding.reason {
+        Some(Reason::Banned) => {
+            is_banned_after(ban_from) || is_summary && !finding.nodes.is_empty()
+        }
+        Some(Reason::ClusterUnhealthy) => true,
+        _ => is_summary || finding.needs_action,
+    };
+    let is_known = |finding: &&Finding| {
+        finding.reason != Some(Reason::Banned)
+            && keys_of(finding)
+                .iter()
+                .all(|key| before.findings.contains(key))
+    };
+    let mut findings: Vec<_> = overview.findings.iter().filter(is_relevant).collect();
+    findings.sort_by_key(is_known);
+    let findings: Vec<_> = findings
+        .iter()
+        .map(|finding| overview.describe(finding))
+        .collect();
+    lines.extend((!findings.is_empty()).then(|| shorten_list(&findings, MAX_LISTED, "\n")));
+
+    let notification = event.map(|event| Notification {
+        event,
+        cluster: overview.cluster.clone(),
+        message: format!(
+            "{}\n{}\nFor the current state, run `smartup updates status`.",
+            overview.headline(),
+            lines.join("\n")
+        )
+        .replace("\n\n", "\n"),
+    });
+    let after = Notified {
+        summary_at: if is_summary { stamp } else { before.summary_at },
+        ban_at: last_ban.into_iter().fold(before.ban_at, Ord::max),
+        findings: keys.into_iter().collect(),
+    };
+    (notification, after)
+}
+
+/// Returns the keys under which a finding is announced, which are none if no announcement is needed.
+/// A cause that tends to affect all nodes has one key, so that the cause sends one notification.
+pub(super) fn keys_of(finding: &Finding) -> Vec<String> {
+    match &finding.reason {
+        // The administrator has chosen the suspension.
+        Some(Reason::ManuallySuspended) => Vec::new(),
+        _ if !finding.needs_action => Vec::new(),
+        Some(Reason::Suspect) | None => vec![finding.remedy.clone()],
+        Some(
+            reason @ (Reason::Broken
+            | Reason::NodeNotReady
+            | Reason::PodDisruptionBudget
+            | Reason::InvalidSpec),
+        ) if !finding.nodes.is_empty() => {
+            let more = finding
+                .more_nodes
+                .checked_ilog2()
+                .map(|log| format!("+{log}"));
+            let nodes = finding.nodes.iter().cloned().chain(more);
+            nodes.map(|node| format!("{reason}/{node}")).collect()
+        }
+        Some(reason) => vec![reason.to_string()],
+    }
+}
+
+/// Returns the end of the first maintenance window after `last`. Without such a window, returns the
+/// next midnight in UTC.
+fn summary_time(spec: &UpdateManagerSpec, last: Timestamp) -> Timestamp {
+    let windows: Vec<_> = spec.all_windows().cloned().collect();
+    let gate = |at| window_gate(&windows, &spec.blackouts, at);
+    let start = match gate(last) {
+        WindowGate::Closed(Some(opens)) => opens,
+        _ => last,
+    };
+
+    if let WindowGate::Open(end) = gate(start) {
+        return end;
+    }
+    let midnight = (start.as_second().div_euclid(SECONDS_PER_DAY) + 1) * SECONDS_PER_DAY;
+    Timestamp::from_second(midnight).unwrap_or(Timestamp::MAX)
+}
+
+/// Describes the updates that finished after `from` and until `to`.
+fn describe_runs(
+    cluster: &ObservedCluster,
+    (from, to): (Timestamp, Timestamp),
+    has_ban: bool,
+) -> Vec<String> {
+    let runs = cluster.reports().flat_map(|(node, report)| {
+        let runs = report.history.iter();
+        runs.filter(|run| {
+            from < run.finished_at.0 && run.finished_at.0 <= to && run.operation.is_none()
+        })
+        .map(move |run| (node, run))
+    });
+    let runs: Vec<_> = runs.collect();
+    let nodes_with = |is_match: fn(&UpdateRun) -> bool| {
+        let nodes = runs.iter().filter(|(_, run)| is_match(run));
+        let nodes = Vec::from_iter(nodes.map(|(node, _)| *node).collect::<BTreeSet<_>>());
+        (!nodes.is_empty()).then(|| shorten_list(&nodes, MAX_LISTED, ", "))
+    };
+
+    let rebooted = nodes_with(|run| run.rebooted).map(|nodes| format!("Rebooted {nodes}."));
+    let installed = describe_installations(&runs);
+    let rebooted = rebooted.or(installed.as_ref().map(|_| "No node was rebooted.".into()));
+
+    let failed = nodes_with(|run| run.failure.iter().any(|f| f.reason.is_failure()));
+    let failed = failed.filter(|_| !has_ban);
+    let failed = failed.map(|nodes| {
+        format!("An attempt failed on {nodes}. For details, run `smartup updates history`.")
+    });
+    let unverified = nodes_with(|run| run.skipped_checks.is_some()).map(|nodes| {
+        format!("Some health checks could not verify the update of {nodes}. Run `smartup doctor`.")
+    });
+
+    let lines = [installed, rebooted, failed, unverified]
+        .into_iter()
+        .flatten();
+    lines
+        .map(|line| line.replace(char::is_control, " "))
+        .collect()
+}
+
+/// Names the packages that succeeded, with one sentence for all nodes that have installed the same.
+fn describe_installations(runs: &[(&str, &UpdateRun)]) -> Option<String> {
+    let mut by_node = BTreeMap::<_, (u32, BTreeSet<_>)>::new();
+    for (node, run) in runs.iter().filter(|(_, run)| run.failure.is_none()) {
+        let (count, names) = by_node.entry(*node).or_default();
+        *count = count
+            .saturating_add(run.packages)
+            .saturating_add(run.patches);
+        names.extend(run.package_names.iter().flat_map(|names| names.split(", ")));
+    }
+
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (node, installed) in by_node.into_iter().filter(|(_, (count, _))| *count > 0) {
+        groups.entry(installed).or_default().push(node);
+    }
+
+    let sentences = groups.into_iter().rev().map(|((count, names), nodes)| {
+        let names = shorten_list(&Vec::from_iter(names), MAX_LISTED, ", ");
+        let names = if names.is_empty() {
+            names
+        } else {
+            format!(": {names:.400}")
+        };
+        let nodes = shorten_list(&nodes, MAX_LISTED, ", ");
+        format!(
+            "Installed {} on {nodes}{names}.",
+            pluralize(count, "update")
+        )
+    });
+    let sentences: Vec<_> = sentences.collect();
+    (!sentences.is_empty()).then(|| shorten_list(&sentences, MAX_GROUPS, " "))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn findings_cause_at_most_eleven_notifications_in_a_day() {
+        let (mut limit, start) = (
+            ActionLimit::default(),
+            Timestamp::constant(1_799_323_200, 0),
+        );
+        let minutes =
+            (0..=24 * 60).filter(|at| limit.admit(start + SignedDuration::from_mins(*at)));
+        assert_eq!(
+            minutes.collect::<Vec<_>>(),
+            [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 1023, 1440]
+        );
+    }
+
+    #[test]
+    fn a_summary_is_due_at_the_end_of_each_window_or_day() {
+        let sunday = json!([{ "schedule": "0 1 * * 0", "duration": "4h" }]);
+        let always = json!([{ "schedule": "0 * * * *", "duration": "2h" }]);
+        let blackout = json!([{ "from": "2026-11-20", "to": "2026-11-25" }]);
+
+        for (spec, last, expected) in [
+            (json!({}), "2026-11-18T12:00:00Z", "2026-11-19T00:00:00Z"),
+            (json!({}), "2026-11-19T00:00:00Z", "2026-11-20T00:00:00Z"),
+            (
+                json!({ "maintenanceWindows": sunday }),
+                "2026-11-18T12:00:00Z",
+                "2026-11-22T05:00:00Z",
+            ),
+            (
+                json!({ "maintenanceWindows": sunday }),
+                "2026-11-22T05:00:00Z",
+                "2026-11-29T05:00:00Z",
+            ),
+            (
+                json!({ "groups": [{ "name": "a", "maintenanceWindows": sunday }] }),
+                "2026-11-22T02:00:00Z",
+                "2026-11-22T05:00:00Z",
+            ),
+            (
+                json!({ "maintenanceWindows": sunday, "blackouts": blackout }),
+                "2026-11-18T12:00:00Z",
+                "2026-11-29T05:00:00Z",
+            ),
+            (
+                json!({ "maintenanceWindows": always }),
+                "2026-11-18T12:00:00Z",
+                "2026-11-19T12:00:00Z",
+            ),
+        ] {
+            let time = summary_time(&from_value(spec.clone()).unwrap(), last.parse().unwrap());
+            assert_eq!(time.to_string(), expected, "{spec} after {last}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Predicts when each missing security fix of a node is installed.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use updates_api::api::{AvailableUpdate, Reason};
+use updates_api::{PackageName, PatchStatus, WindowGate, window_gate};
+
+use super::{Assessor, PackageBuilds};
+use crate::node_status::NodeAssessment;
+use crate::overview::Outlook;
+use crate::permission::Permission;
+
+/// The name under which the live patches of a node count as one fix.
+const LIVE_PATCH: &str = "live patch";
+
+/// The state of the maintenance windows, by group and time. Most nodes wait for the same times.
+#[derive(Default)]
+pub(super) struct Openings(RefCell<BTreeMap<(usize, Timestamp), WindowGate>>);
+
+fn source_of(build: &AvailableUpdate<PackageName>) -> &str {
+    build.source.as_deref().unwrap_or(build.name.name())
+}
+
+impl Assessor<'_> {
+    /// Sets the fixes and the time of the next update in `assessment`.
+    pub(super) fn add_outlook(
+        &self,
+        packages: &[PackageBuilds<'_>],
+        assessment: &mut NodeAssessment,
+    ) {
+        let failure = self
+            .standing_failure(assessment)
+            .filter(|failure| failure.is_persistent);
+        let is_stuck = |needs_drain: bool| {
+            failure.is_some_and(|stuck| needs_drain || !stuck.failure.reason.blocks_only_drains())
+        };
+
+        let mut fixes = BTreeMap::<&str, (Outlook, bool)>::new();
+        let mut add = |source, outlook, is_due| {
+            let entry = fixes.entry(source).or_insert((outlook, is_due));
+            *entry = (outlook.max(entry.0), is_due || entry.1);
+        };
+
+        for package in packages {
+            // A new package, such as a kernel, counts under the package that requires it.
+            let build = package.builds.last().filter(|b| b.installed.is_some());
+            let build = build.or(package.builds.last().filter(|b| !is_required(b, packages)));
+            let (Some(permission), Some(build)) = (package.fix, build) else {
+                continue;
+            };
+
+            let outlook = match permission {
+                Permission::Banned => Outlook::Banned,
+                Permission::HostManaged => Outlook::HostManaged,
+                _ if is_stuck(self.scope.drains_for(build)) => Outlook::HeldUp,
+                Permission::WaitingForUpstream => {
+                    Outlook::Later.max(self.outlook(&self.permission_status(permission)))
+                }
+                _ => self.outlook(&self.permission_status(permission)),
+            };
+            let is_due = !matches!(permission, Permission::TooNew(_) | Permission::HostManaged);
+            add(source_of(build), outlook, is_due);
+        }
+
+        let blocked = self.listing().into_iter().flat_map(|l| &l.blocked);
+        for blocked in blocked.filter(|blocked| blocked.update.security.is_some()) {
+            let outlook = if is_stuck(true) {
+                Outlook::HeldUp
+            } else {
+                self.outlook(&self.block_status(blocked))
+            };
+            add(source_of(&blocked.update), outlook, true);
+        }
+
+        let patches = self
+            .node
+            .status()
+            .and_then(|report| report.patches.as_ref());
+        if patches.is_some_and(|listing| listing.oldest_missing_fix().is_some()) {
+            let is_due = assessment.patches.reason() != Some(&Reason::WaitingForStageDelay);
+            add(LIVE_PATCH, self.outlook(&assessment.patches), is_due);
+        }
+
+        let work = [&assessment.packages, &assessment.patches].into_iter();
+        let work = work.filter(|status| **status != PatchStatus::UpToDate);
+        let outlooks = work.map(|status| self.outlook(status));
+        if let Some(Outlook::At(at)) = outlooks.chain(fixes.values().map(|fix| fix.0)).min() {
+            assessment.next_update = Some(at);
+        }
+
+        for (source, (outlook, is_due)) in fixes {
+            assessment.fixes.insert(source.to_owned(), outlook);
+            assessment
+                .due_fixes
+                .extend(is_due.then(|| source.to_owned()));
+        }
+    }
+
+    /// Returns the outlook of an update with `status`, which also waits for the end of a suspension
+    /// and for a maintenance window.
+    fn outlook(&self, status: &PatchStatus) -> Outlook {
+        let is_updating = self.node.transaction().is_some() && !self.node.is_broken();
+        let is_able = is_updating || self.node.ready && self.has_recent_listing();
+        let is_blocked = |status: &PatchStatus| !matches!(status, PatchStatus::Waiting { .. });
+
+        match status.reason() {
+            Some(Reason::Banned) => return Outlook::Banned,
+            Some(Reason::HostManaged) => return Outlook::HostManaged,
+            // The reboot of another server is part of every rollout.
+            Some(Reason::ClusterUnhealthy) if self.is_rolling && is_able => {}
+            // Only a trial in progress can release a suspect soon.
+            Some(Reason::Suspect) if !self.is_rolling => return Outlook::HeldUp,
+            _ if !is_able || self.node.is_broken() || is_blocked(status) => return Outlook::HeldUp,
+            _ if self.plan.holds.contains_key(self.node.name()) => return Outlook::HeldUp,
+            Some(Reason::Updating) => return Outlook::Now,
+            _ if self.suspension.as_ref().is_some_and(is_blocked) => return Outlook::HeldUp,
+            _ => {}
+        }
+
+        // The wait of a queued node ends with the timeout of its download at the latest.
+        let until = status
+            .until()
+            .filter(|_| status.reason() != Some(&Reason::Queued));
+        let until = until.max(self.suspension.as_ref().and_then(PatchStatus::until));
+        let until = until.filter(|until| *until > self.rules.now);
+        let is_requested =
+            self.node.has_fresh_request(self.rules.now) || self.scope.fix.is_released();
+
+        match (
+            until.map_or(self.scope.group.gate, |at| self.gate_at(at)),
+            until,
+        ) {
+            (_, None)
+                if is_updating
+                    || is_requested && status.reason() != Some(&Reason::WindowClosed) =>
+            {
+                Outlook::Now
+            }
+            (WindowGate::Closed(opens), _) => opens.map_or(Outlook::HeldUp, Outlook::At),
+            (_, until) => until.map_or(Outlook::Now, Outlook::At),
+        }
+    }
+
+    fn gate_at(&self, at: Timestamp) -> WindowGate {
+        let spec = self.rules.spec;
+        let group = spec.groups.position_of(self.node.node.labels);
+        let mut known = self.openings.0.borrow_mut();
+        *known
+            .entry((group, at))
+            .or_insert_with(|| window_gate(self.scope.group.windows, &spec.blackouts, at))
+    }
+}
+
+/// Returns true if another security fix requires `build`.
+fn is_required(build: &AvailableUpdate<PackageName>, packages: &[PackageBuilds<'_>]) -> bool {
+    let fixes = packages.iter().filter(|package| package.fix.is_some());
+    let mut others = fixes.flat_map(|package| package.builds);
+    others.any(|other| other.installed.is_some() && other.requires.contains(&build.name))
+}

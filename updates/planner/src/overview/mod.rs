@@ -1,0 +1,282 @@
+//! Combines the assessments of all nodes into the verdict on the cluster.
+
+mod verdict;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::api::{CanaryStatus, Finding, Overview, Reason, UpdateManagerSpec};
+use updates_api::{BanNote, FIX_OVERDUE_AGE};
+
+use crate::node_status::{NodeAssessment, whole_seconds};
+
+/// The maximum number of findings, which bounds the size of the status and of a notification.
+const MAX_FINDINGS: usize = 20;
+/// The maximum number of nodes or versions that a finding names.
+const MAX_NAMES: usize = 5;
+/// The maximum length of a message, in characters. A node can report text of any length.
+const MAX_MESSAGE_CHARS: usize = 600;
+
+/// When a node will have a security fix. The variants are ordered from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outlook {
+    /// The installation is in progress, or starts as soon as it is the node's turn.
+    Now,
+    /// The installation starts at this time, or in the maintenance window that opens at this time.
+    At(Timestamp),
+    /// Earlier node groups or upstream clusters install the fix first, at an unknown time.
+    Later,
+    /// The host's own updater installs the fix.
+    HostManaged,
+    /// The fix is banned or excluded.
+    Banned,
+    /// The fix is not installed until a cause is removed.
+    HeldUp,
+}
+
+/// Something that holds up updates. Equal causes of several nodes become one [`Finding`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cause {
+    /// Kind of the cause, if the cause has a [`Reason`].
+    pub reason: Option<Reason>,
+    /// Details of the cause, on one line.
+    pub message: String,
+    /// Instructions that replace the usual remedy of the reason.
+    pub remedy: Option<String>,
+    /// Start of the cause. `None` if the cause counts from its first observation.
+    pub since: Option<Timestamp>,
+    /// Time after which the cause needs an administrator. `None` if the cause ends by itself.
+    pub grace_period: Option<SignedDuration>,
+    /// True if the finding names no nodes.
+    pub is_of_cluster: bool,
+    /// True if the controller can observe the cause only when an update could start.
+    pub lasts_until_attempt: bool,
+}
+
+impl Cause {
+    /// Returns a cause that needs no administrator, with the usual remedy of `reason`.
+    pub fn new(reason: impl Into<Option<Reason>>, message: &str) -> Self {
+        let message = format!("{message:.MAX_MESSAGE_CHARS$}");
+        Self {
+            reason: reason.into(),
+            message: message.replace(char::is_control, " "),
+            remedy: None,
+            since: None,
+            grace_period: None,
+            is_of_cluster: false,
+            lasts_until_attempt: false,
+        }
+    }
+
+    /// Makes the cause need an administrator at once if `is_needed` is true.
+    #[must_use]
+    pub fn needs_action(mut self, is_needed: bool) -> Self {
+        self.grace_period = is_needed.then_some(SignedDuration::ZERO);
+        self
+    }
+}
+
+/// The state from which the overview is derived.
+#[derive(Debug)]
+pub struct OverviewInput<'a> {
+    /// Name of the cluster.
+    pub cluster: &'a str,
+    /// The spec of the `UpdateManager`, or the reason why the spec is invalid.
+    pub spec: Result<&'a UpdateManagerSpec, &'a str>,
+    /// Assessment of each node, by node name.
+    pub nodes: &'a BTreeMap<String, NodeAssessment>,
+    /// The suspects of the cluster.
+    pub canary: &'a CanaryStatus,
+    /// Notes on the automatic bans, by version.
+    pub ban_notes: &'a BTreeMap<String, BanNote>,
+    /// Further causes that concern the cluster.
+    pub causes: Vec<Cause>,
+    /// The findings of the previous overview, which have the start of each cause.
+    pub before: &'a [Finding],
+}
+
+/// Returns the verdict on the cluster and its findings at `now`.
+pub fn overview(input: &OverviewInput<'_>, now: Timestamp) -> Overview {
+    let mut groups = BTreeMap::<_, (&Cause, Vec<&str>)>::new();
+    for (name, node) in input.nodes {
+        for cause in &node.causes {
+            // A node that has just gone down must not share the grace period of another node.
+            let age = cause.since.map(|since| now.duration_since(since));
+            let is_late = age.zip(cause.grace_period).map(|(age, grace)| age >= grace);
+            let key = (&cause.reason, &cause.message, &cause.remedy, is_late);
+            let (first, nodes) = groups.entry(key).or_insert((cause, Vec::new()));
+            nodes.extend((!cause.is_of_cluster).then_some(name.as_str()));
+            if cause.grace_period.is_some() && first.grace_period.is_none() {
+                *first = cause;
+            }
+        }
+    }
+
+    let mut of_cluster = cluster_causes(input);
+    of_cluster.extend(unobserved_cause(input));
+    let all = of_cluster
+        .iter()
+        .map(|(cause, nodes)| (cause, nodes.clone()));
+    let all = all.chain(groups.into_values());
+    let all = all.map(|(cause, nodes)| (finding(cause, &nodes, input.before, now), cause));
+    let mut all: Vec<_> = all.collect();
+    all.sort_by_key(|(finding, _)| (!finding.needs_action, rank(finding)));
+
+    // A banned or suspect version always appears.
+    let is_withheld = |f: &Finding| matches!(f.reason, Some(Reason::Banned | Reason::Suspect));
+    let mut fixes = input.nodes.values().flat_map(|node| node.fixes.values());
+    let is_pending = fixes.any(|fix| *fix == Outlook::HeldUp)
+        || all
+            .iter()
+            .any(|(_, cause)| cause.grace_period.is_some_and(|g| g < FIX_OVERDUE_AGE));
+    let findings = all.into_iter().map(|(finding, _)| finding).enumerate();
+    let findings =
+        findings.filter(|(index, finding)| *index < MAX_FINDINGS || is_withheld(finding));
+    let findings: Vec<_> = findings.map(|(_, finding)| finding).collect();
+
+    let due: BTreeSet<_> = input.nodes.values().flat_map(|n| &n.due_fixes).collect();
+    Overview {
+        cluster: input.cluster.to_owned(),
+        verdict: verdict::sentences(input, findings.first(), is_pending),
+        due_fixes: u32::try_from(due.len()).unwrap_or(u32::MAX),
+        findings,
+    }
+}
+
+/// Orders the findings so that a cause precedes its consequences.
+fn rank(finding: &Finding) -> u8 {
+    match finding.reason {
+        Some(Reason::InvalidSpec) => 0,
+        Some(Reason::Broken) => 1,
+        Some(Reason::NodeNotReady) => 2,
+        Some(Reason::ClusterUnhealthy) => 4,
+        Some(Reason::ManuallySuspended | Reason::Banned) => 5,
+        Some(_) => 3,
+        None => 6,
+    }
+}
+
+fn finding(cause: &Cause, nodes: &[&str], before: &[Finding], now: Timestamp) -> Finding {
+    let is_same = |old: &&Finding| {
+        let has_node = old.nodes.iter().any(|node| nodes.contains(&node.as_str()));
+        old.reason == cause.reason && (has_node || old.nodes.is_empty() && nodes.is_empty())
+    };
+    let first_seen = before.iter().filter(is_same).map(|old| old.since.0).min();
+    let since = cause.since.or(first_seen).unwrap_or(now);
+
+    let listed: Vec<_> = nodes.iter().take(MAX_NAMES).copied().collect();
+    let first = listed.first().copied().unwrap_or("NODE");
+    let usual = || Some(cause.reason.as_ref()?.remedy(first));
+    Finding {
+        reason: cause.reason.clone(),
+        more_nodes: u32::try_from(nodes.len() - listed.len()).unwrap_or(u32::MAX),
+        nodes: listed.iter().map(|node| (*node).to_owned()).collect(),
+        message: cause.message.clone(),
+        lasts_until_attempt: cause.lasts_until_attempt,
+        remedy: cause.remedy.clone().or_else(usual).unwrap_or_default(),
+        since: whole_seconds(since).unwrap_or(Time(since)),
+        needs_action: cause
+            .grace_period
+            .is_some_and(|grace| grace.is_zero() || now.duration_since(since) >= grace),
+    }
+}
+
+/// Returns the causes that no single node has, each with the affected nodes.
+fn cluster_causes<'a>(input: &OverviewInput<'a>) -> Vec<(Cause, Vec<&'a str>)> {
+    let invalid = input.spec.err();
+    let invalid = invalid.map(|error| Cause::new(Reason::InvalidSpec, error).needs_action(true));
+    let suspects = input
+        .canary
+        .active_suspects()
+        .take(MAX_FINDINGS)
+        .map(|suspect| Cause {
+            remedy: Some(format!("{}.", suspect.describe_next_step())),
+            ..Cause::new(Reason::Suspect, &suspect.describe_failure())
+                .needs_action(suspect.needs_person())
+        });
+
+    let causes = invalid
+        .into_iter()
+        .chain(suspects)
+        .chain(input.causes.clone());
+    causes
+        .map(|cause| (cause, Vec::new()))
+        .chain(bans(input))
+        .collect()
+}
+
+/// Returns the cause from the last window if its nodes now wait for the next window.
+fn unobserved_cause<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
+    let old = input
+        .before
+        .iter()
+        .find(|old| old.needs_action && old.lasts_until_attempt)?;
+    let is_waiting = |node: &&String| {
+        let node = input
+            .nodes
+            .get(*node)
+            .filter(|node| node.causes.iter().all(|c| c.reason != old.reason));
+        node.is_some_and(|node| node.status().reason() == Some(&Reason::WindowClosed))
+    };
+    let nodes: Vec<_> = old
+        .nodes
+        .iter()
+        .filter(is_waiting)
+        .map(String::as_str)
+        .collect();
+
+    let cause = Cause {
+        lasts_until_attempt: true,
+        ..Cause::new(old.reason.clone(), &old.message).needs_action(true)
+    };
+    (!nodes.is_empty()).then_some((cause, nodes))
+}
+
+/// Returns the banned versions and the excluded fixes, with the nodes that lack a fix for that reason.
+fn bans<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
+    let spec = input.spec.ok()?;
+    let (mut nodes, mut fixes) = (Vec::new(), BTreeSet::new());
+    for (name, node) in input.nodes {
+        let banned = node.fixes.iter().filter(|fix| *fix.1 == Outlook::Banned);
+        let mut banned = banned.map(|(source, _)| source).peekable();
+        nodes.extend(banned.peek().map(|_| name.as_str()));
+        fixes.extend(banned);
+    }
+
+    let packages = spec.banned_packages.iter().map(ToString::to_string);
+    let mut versions: Vec<_> = packages
+        .chain(spec.banned_patches.iter().map(ToString::to_string))
+        .collect();
+    versions.sort_by_key(|version| Reverse(input.ban_notes.get(version).map(|note| note.at)));
+
+    let Some(newest) = versions.first() else {
+        let fixes = config::shorten_list(&Vec::from_iter(fixes), MAX_NAMES, ", ");
+        let cause = Cause {
+            remedy: Some("To install the fixes, remove the exclusion.".into()),
+            ..Cause::new(
+                Reason::Banned,
+                &format!("`excludedPackages` withholds the fix of {fixes}"),
+            )
+        };
+        return (!nodes.is_empty()).then_some((cause, nodes));
+    };
+
+    let mut message = config::shorten_list(&versions, MAX_NAMES, ", ");
+    if let Some(BanNote { node, reason, .. }) = input.ban_notes.get(newest) {
+        let subject = if versions.len() == 1 { "It" } else { newest };
+        message = format!("{message}. {subject} was tested on {node}: {reason}");
+    }
+    let cause = Cause {
+        remedy: Some(format!(
+            "The next version of the package is installed as usual. To lift the ban, run `smartup \
+             updates unban {newest}`."
+        )),
+        ..Cause::new(Reason::Banned, &message)
+    };
+    Some((cause, nodes))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,304 @@
+use serde_json::{Value, from_value, json};
+use updates_api::NodeCordon;
+use updates_api::api::RolloutStatuses;
+
+use super::*;
+use crate::simulation::SimulatedNode;
+use crate::{
+    AlertState, EtcdState, NodeInput, OperationState, PlanInput, assess_nodes, plan_updates,
+};
+
+/// A Wednesday.
+const NOW: &str = "2026-11-18T12:00:00Z";
+const FAILED: &str = "2026-11-15T01:00:00Z";
+const OLD: &str = "2026-11-10T00:00:00Z";
+
+fn fix(name: &str, source: &str, since: &str) -> Value {
+    let (new, old) = (format!("{name}=2"), format!("{name}=1"));
+    json!({ "name": new, "installed": old, "source": source, "since": since, "security": {} })
+}
+
+/// Returns a ready agent node with a recent check, after the merge of `packages` into its listing.
+fn node(name: &str, packages: &Value, retry: Option<(&str, u32)>) -> SimulatedNode {
+    let mut listing = json!({ "checkedAt": NOW, "available": [] });
+    for (key, value) in packages.as_object().unwrap() {
+        listing[key] = value.clone();
+    }
+
+    let retry = retry.map(|(reason, count)| {
+        let failure = json!({ "reason": reason, "message": "the cause", "at": FAILED });
+        json!({ "failure": failure, "notBefore": OLD, "failureCount": count })
+    });
+    let update = json!({
+        "metadata": {},
+        "spec": { "stage": "stable", "requestedStage": "auto", "check": "", "retry": retry },
+        "status": {
+            "agentVersion": "1", "reportedAt": NOW, "kernel": "6.1", "check": "", "packages": listing,
+            "bootId": "00000000-0000-0000-0000-000000000001", "reboot": { "needed": "no" },
+        },
+    });
+    SimulatedNode {
+        name: name.into(),
+        uid: name.into(),
+        labels: BTreeMap::new(),
+        ready: true,
+        unready_since: None,
+        server: false,
+        cordon: NodeCordon::No,
+        run_requested: None,
+        update: Some(from_value(update).unwrap()),
+    }
+}
+
+fn lacking(name: &str, fixes: &[Value]) -> SimulatedNode {
+    node(name, &json!({ "available": fixes }), None)
+}
+
+/// Returns the overview of a cluster with a window on Sundays, and with the further settings `spec`.
+fn overview_with(
+    mut spec: Value,
+    nodes: &[SimulatedNode],
+    before: &[Finding],
+    minutes: i64,
+) -> Overview {
+    let now = NOW.parse::<Timestamp>().unwrap() + SignedDuration::from_mins(minutes);
+    let window = json!({ "schedule": "0 1 * * 0", "duration": "4h", "timeZone": "Europe/Berlin" });
+    spec.as_object_mut()
+        .unwrap()
+        .entry("maintenanceWindows")
+        .or_insert(json!([window]));
+    let spec: UpdateManagerSpec = from_value(spec).unwrap();
+
+    let input = PlanInput {
+        spec: Some(&spec),
+        standings: &RolloutStatuses::default(),
+        cluster_reports: &[],
+        nodes: &nodes.iter().map(NodeInput::from).collect::<Vec<_>>(),
+        locks: &[],
+        etcd: &EtcdState::External,
+        operation: &OperationState::Idle,
+        alerts: &AlertState::Quiet,
+    };
+    let assessments = assess_nodes(&input, &plan_updates(&input, now), now);
+    let names = nodes.iter().map(|node| node.name.clone());
+
+    let input = OverviewInput {
+        cluster: "demo",
+        spec: Ok(&spec),
+        nodes: &names.zip(assessments).collect(),
+        canary: &CanaryStatus::default(),
+        ban_notes: &BTreeMap::new(),
+        causes: Vec::new(),
+        before,
+    };
+    overview(&input, now)
+}
+
+fn text(spec: Value, nodes: &[SimulatedNode]) -> String {
+    let overview = overview_with(spec, nodes, &[], 0);
+    let findings = overview
+        .findings
+        .iter()
+        .map(|f| format!("\n  {}", overview.describe(f)));
+    overview.headline() + &findings.collect::<String>()
+}
+
+#[test]
+fn the_verdict_names_the_time_of_the_installation() {
+    let ssl = [
+        fix("libssl3", "openssl", OLD),
+        fix("openssl", "openssl", OLD),
+    ];
+    let (new, sudo) = ([fix("curl", "curl", NOW)], [fix("sudo", "sudo", OLD)]);
+    let any_time = || json!({ "maintenanceWindows": [] });
+
+    let all = [
+        text(json!({}), &[lacking("h1", &[]), lacking("h2", &[])]),
+        text(json!({}), &[lacking("h1", &ssl), lacking("h2", &sudo)]),
+        // The delay ends on Thursday, but nothing happens before the window.
+        text(json!({}), &[lacking("h1", &new)]),
+        text(
+            json!({ "securityDelays": { "stable": 7 } }),
+            &[lacking("h1", &new), lacking("h2", &sudo)],
+        ),
+        text(
+            json!({ "suspension": { "until": "2026-11-23T00:00:00Z" } }),
+            &[lacking("h1", &ssl)],
+        ),
+        text(any_time(), &[lacking("h1", &new)]),
+        text(any_time(), &[lacking("h1", &ssl), lacking("h2", &ssl)]),
+        text(any_time(), &[lacking("h1", &ssl), lacking("h2", &new)]),
+    ];
+    insta::assert_snapshot!(all.join("\n"), @"
+    demo: All 2 nodes have every security fix. No action is needed.
+    demo: 2 security fixes are missing on 2 nodes, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 2 security fixes are missing on 2 nodes, and will be installed between Sunday 2026-11-22 at 01:00 CET and Sunday 2026-11-29 at 01:00 CET. No action is needed.
+    demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-29 at 01:00 CET. No action is needed.
+      ManuallySuspended: updates are suspended for the cluster until Mon 2026-11-23 01:00 CET. Run `smartup updates resume`.
+    demo: 1 security fix is missing on 1 node, and will be installed on Thursday 2026-11-19 at 12:00 UTC. No action is needed.
+    demo: 1 security fix is missing on 2 nodes, and is being installed. No action is needed.
+    demo: 2 security fixes are missing on 2 nodes, and are being installed, the last on Thursday 2026-11-19 at 12:00 UTC. No action is needed.
+    ");
+}
+
+#[test]
+fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
+    let ssl = fix("openssl", "openssl", OLD);
+    let both = json!({ "available": [fix("containerd", "containerd", OLD), ssl] });
+    let later = json!({ "available": [fix("sudo", "sudo", "2026-11-16T00:00:00Z")] });
+    let unclassified =
+        json!({ "unclassified": true, "available": [{ "name": "vim=2", "since": OLD }] });
+    let held = json!({ "blocked": [{ "update": ssl, "cause": "Held", "message": "run `apt-mark unhold openssl`" }] });
+
+    let all = [
+        text(
+            json!({ "bannedPackages": ["openssl=2"] }),
+            &[node("h1", &both, None)],
+        ),
+        text(
+            json!({ "bannedPackages": ["vim=9"] }),
+            &[lacking("h1", &[])],
+        ),
+        text(
+            json!({ "excludedPackages": ["openssl"] }),
+            &[node("h1", &both, None)],
+        ),
+        text(json!({ "suspend": true }), &[lacking("h1", &[])]),
+        text(json!({ "suspend": true }), &[node("h1", &both, None)]),
+        text(json!({ "approval": "manual" }), &[node("h1", &both, None)]),
+        text(json!({}), &[node("h1", &held, None)]),
+        text(
+            json!({}),
+            &[
+                node("h1", &json!({ "unreachable": ["vendor: 404"] }), None),
+                lacking("h2", &[]),
+            ],
+        ),
+        // The failure of the last window still applies while the window is closed.
+        text(
+            json!({}),
+            &[node("h1", &both, Some(("PodDisruptionBudget", 1)))],
+        ),
+        text(json!({}), &[node("h1", &both, Some(("DownloadFailed", 1)))]),
+        text(json!({}), &[node("h1", &both, Some(("DownloadFailed", 5)))]),
+        text(
+            json!({}),
+            &[node("h1", &json!({}), Some(("PodDisruptionBudget", 1)))],
+        ),
+        // The administrator has installed the blocked update by hand, and another update is due.
+        text(
+            json!({}),
+            &[node("h1", &later, Some(("PodDisruptionBudget", 1)))],
+        ),
+        text(
+            json!({ "approval": "manual", "bannedPackages": ["openssl=2"] }),
+            &[node("h1", &both, None)],
+        ),
+        text(json!({}), &[node("h1", &unclassified, None)]),
+    ];
+    insta::assert_snapshot!(all.join("\n"), @"
+    demo: 2 security fixes are missing on 1 node: 1 will be installed on Sunday 2026-11-22 at 01:00 CET, and 1 is banned. No action is needed.
+      Banned on h1: openssl=2. The next version of the package is installed as usual. To lift the ban, run `smartup updates unban openssl=2`.
+    demo: The node has every security fix. No action is needed.
+      Banned: vim=9. The next version of the package is installed as usual. To lift the ban, run `smartup updates unban vim=9`.
+    demo: 2 security fixes are missing on 1 node: 1 will be installed on Sunday 2026-11-22 at 01:00 CET, and 1 is excluded. No action is needed.
+      Banned on h1: `excludedPackages` withholds the fix of openssl. To install the fixes, remove the exclusion.
+    demo: The node has every security fix. No action is needed.
+      ManuallySuspended: updates are suspended for the cluster. Run `smartup updates resume`.
+    demo: 2 security fixes are missing on 1 node, and are held up. Action is needed: a label or a setting suspends updates.
+    Run `smartup updates resume`.
+      ManuallySuspended: updates are suspended for the cluster.
+    demo: 2 security fixes are missing on 1 node, and are held up. Action is needed on h1: the update is waiting for approval.
+    Run `smartup updates plan`, then `smartup updates approve`.
+      NotApproved on h1: `approval` is manual.
+    demo: 1 security fix is missing on 1 node, and is held up. Action is needed on h1: something on the host blocks a package.
+    Remove the cause on h1, then run `smartup updates check`.
+      BlockedOnHost on h1: openssl=2: run `apt-mark unhold openssl`.
+    demo: The patch status of 1 node is unknown, and no other node lacks a security fix. Action is needed on h1: the check for updates failed, or a package repository is unreachable.
+    Repair the package repositories of h1, then run `smartup updates check`.
+      CheckFailed on h1: vendor: 404.
+    demo: 2 security fixes are missing on 1 node: 1 will be installed on Sunday 2026-11-22 at 01:00 CET, and 1 is held up. Action is needed on h1: a pod cannot be evicted without harm to its workload.
+    Add a replica, relax the PodDisruptionBudget or repair the workload, then update now with `smartup updates run h1`.
+      PodDisruptionBudget on h1: the cause.
+    demo: 2 security fixes are missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+      DownloadFailed on h1: the cause. Remove the cause, then update now with `smartup updates run h1`.
+    demo: 2 security fixes are missing on 1 node, and are held up. Action is needed on h1: the download of the updates failed.
+    Remove the cause, then update now with `smartup updates run h1`.
+      DownloadFailed on h1: the cause.
+    demo: The node has every security fix. No action is needed.
+    demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 2 security fixes are missing on 1 node: 1 is held up, and 1 is banned. Action is needed on h1: the update is waiting for approval.
+    Run `smartup updates plan`, then `smartup updates approve`.
+      NotApproved on h1: `approval` is manual.
+      Banned on h1: openssl=2. The next version of the package is installed as usual. To lift the ban, run `smartup updates unban openssl=2`.
+    demo: The patch status of 1 node is unknown. No action is needed.
+    ");
+}
+
+#[test]
+fn a_node_that_is_down_needs_action_after_ten_minutes() {
+    let nodes = [SimulatedNode {
+        ready: false,
+        ..lacking("h1", &[])
+    }];
+    let first = overview_with(json!({}), &nodes, &[], 0);
+    assert!(
+        first.verdict.ends_with("No action is needed yet."),
+        "{first:?}"
+    );
+
+    for (minutes, is_needed) in [(9, false), (10, true)] {
+        let later = overview_with(json!({}), &nodes, &first.findings, minutes);
+        assert_eq!(later.next_action().is_some(), is_needed, "{later:?}");
+    }
+}
+
+#[test]
+fn a_reboot_by_hand_does_not_hide_a_dead_node() {
+    let down = |name, since: &str| SimulatedNode {
+        ready: false,
+        unready_since: since.parse().ok(),
+        ..lacking(name, &[])
+    };
+    let overview = overview_with(json!({}), &[down("h1", NOW), down("h2", OLD)], &[], 0);
+    assert_eq!(overview.next_action().unwrap().nodes, ["h2"]);
+}
+
+#[test]
+fn a_closed_window_does_not_hide_what_stopped_the_last_window() {
+    let ssl = [fix("openssl", "openssl", OLD)];
+    let alert = json!({
+        "reason": "ClusterUnhealthy", "nodes": ["h1"], "message": "alerts are firing", "remedy": "r",
+        "since": FAILED, "needsAction": true, "lastsUntilAttempt": true,
+    });
+    let before = [from_value(alert).unwrap()];
+    for (fixes, is_needed) in [(&ssl[..], true), (&[], false)] {
+        let overview = overview_with(json!({}), &[lacking("h1", fixes)], &before, 0);
+        assert_eq!(overview.next_action().is_some(), is_needed, "{overview:?}");
+    }
+
+    // A server that is down keeps the other servers from their updates in the next window, too.
+    let server = |name, ready| SimulatedNode {
+        server: true,
+        ready,
+        ..lacking(name, &ssl)
+    };
+    let servers = [server("s1", true), server("s2", true), server("s3", false)];
+    let verdict = overview_with(json!({}), &servers, &[], 0).verdict;
+    assert!(verdict.contains("on 3 nodes, and is held up"), "{verdict}");
+}
+
+#[test]
+fn the_overview_of_a_large_cluster_stays_small_and_names_the_bans() {
+    let failing = |n| {
+        let error = format!("{n}\n{}", "x".repeat(5000));
+        node(&format!("h{n}"), &json!({ "error": error }), None)
+    };
+    let nodes: Vec<_> = (0..500).map(failing).collect();
+    let overview = overview_with(json!({ "bannedPackages": ["vim=9"] }), &nodes, &[], 0);
+
+    assert!(serde_json::to_string(&overview).unwrap().len() < 20_000);
+    assert!(overview.findings.iter().all(|f| !f.message.contains('\n')));
+    assert_eq!(overview.findings.last().unwrap().message, "vim=9");
+}
