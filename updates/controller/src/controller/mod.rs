@@ -6,7 +6,6 @@
 //! all nodes from one snapshot, so thousands of simultaneous changes cause a single pass.
 
 mod alert_silences;
-mod announcements;
 mod channel_watch;
 mod executor;
 mod http_client;

@@ -17,8 +17,7 @@ use updates_api::{Notice, UpdateImpact, names};
 use updates_planner::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
 use updates_planner::overview::{Cause, OverviewInput, overview};
 
-use super::announcements;
-use super::executor::{NodeDecisions, UpdateEvent, suspect_found};
+use super::executor::{NodeDecisions, UpdateEvent, announcements, suspect_found};
 use super::k3s_rollout::RolloutPlan;
 use super::observed::{ManagerView, NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;

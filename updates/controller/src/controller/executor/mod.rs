@@ -5,6 +5,7 @@
 //! in progress start again.
 
 mod alerts;
+pub(super) mod announcements;
 mod api_writes;
 mod ban;
 mod etcd;

@@ -12,8 +12,8 @@ use updates_api::api::{
     NOTIFICATIONS_DELIVERED, NotificationTest, Notified, UpdateManagerSpec, UpdateManagerStatus,
 };
 
-use super::super::announcements::{self, ACTION_EVENT, ActionLimit};
 use super::super::observed::{ManagerView, ObservedCluster};
+use super::announcements::{self, ACTION_EVENT, ActionLimit};
 use super::notify::{Notification, Webhook, WebhookSender};
 
 /// The time for which the controller waits for pending notifications during shutdown. The kubelet

@@ -12,8 +12,8 @@ use updates_api::api::{Finding, Notified, Overview, Phase, Reason, UpdateManager
 use updates_api::{WindowGate, window_gate};
 use updates_planner::node_status::whole_seconds;
 
-use super::executor::Notification;
-use super::observed::ObservedCluster;
+use super::notify::Notification;
+use crate::controller::observed::ObservedCluster;
 
 /// The longest time for which a summary waits for the updates that outlast their window. The default
 /// timeouts of a drain, an installation and a reboot add up to less.
@@ -144,7 +144,7 @@ pub(super) fn due(
 
 /// Returns the keys under which a finding is announced, which are none if no announcement is needed.
 /// A cause that tends to affect all nodes has one key, so that the cause sends one notification.
-pub(super) fn keys_of(finding: &Finding) -> Vec<String> {
+pub(in crate::controller) fn keys_of(finding: &Finding) -> Vec<String> {
     match &finding.reason {
         // The administrator has chosen the suspension.
         Some(Reason::ManuallySuspended) => Vec::new(),
