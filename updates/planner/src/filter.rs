@@ -273,6 +273,12 @@ impl<'a> UpdateFilter<'a> {
         self.canary_hold(version) == Some(Permission::Suspect)
     }
 
+    /// Returns true if a kernel release is suspect. A host does not request a reboot for that release.
+    pub(super) fn has_suspect_kernel(&self) -> bool {
+        let mut versions = self.canary_holds.keys();
+        versions.any(|version| matches!(version, Version::Kernel(_)) && self.is_suspect(version))
+    }
+
     pub(super) fn is_banned(&self, package: &PackageName) -> bool {
         self.bans.includes(package)
     }

@@ -14,8 +14,10 @@ use updates_api::api::{
 };
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
 use updates_api::{Notice, UpdateImpact, names};
-use updates_planner::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
-use updates_planner::overview::{Cause, OverviewInput, overview};
+use updates_planner::node_status::{
+    self, Cause, desired_specs, manager_conditions, summarize_nodes,
+};
+use updates_planner::overview::{OverviewInput, overview};
 
 use super::executor::{NodeDecisions, UpdateEvent, announcements, suspect_found};
 use super::k3s_rollout::RolloutPlan;

@@ -6,8 +6,7 @@ use updates_api::names::POLICY_LABEL;
 use updates_api::{FIX_OVERDUE_AGE, PatchStatus};
 
 use super::{Assessor, PackageBuilds};
-use crate::node_status::{Hold, NodeAssessment, is_agent_silent};
-use crate::overview::{Cause, Outlook};
+use crate::node_status::{Cause, Hold, NodeAssessment, Outlook, is_agent_silent};
 use crate::permission::Permission;
 
 /// The time after which a node that is not ready needs an administrator. A manual reboot takes less.

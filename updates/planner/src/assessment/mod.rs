@@ -364,8 +364,8 @@ impl Assessor<'_> {
             self.permission_status(Permission::Banned)
         } else if reboots {
             self.due_status()
-        } else if [self.rules.failure_hold(build), self.scope.reboot_hold]
-            .contains(&Some(Permission::Suspect))
+        } else if self.rules.failure_hold(build) == Some(Permission::Suspect)
+            || self.rules.has_suspect_kernel()
         {
             suspect_status(self.needs_person)
         } else {

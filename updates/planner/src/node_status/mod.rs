@@ -1,6 +1,8 @@
 //! Computes the values that the controller writes to the spec of each `NodeUpdate` and to the
 //! status of the `UpdateManager`.
 
+mod cause;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
@@ -16,7 +18,7 @@ use updates_api::{
     AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
 };
 
-use crate::overview::{Cause, Outlook};
+pub use cause::{Cause, Outlook};
 
 /// Returns true if the last report of an update agent is older than [`AGENT_REPORT_TIMEOUT`].
 pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {

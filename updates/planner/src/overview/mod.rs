@@ -5,78 +5,17 @@ mod verdict;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{CanaryStatus, Finding, Overview, Reason, UpdateManagerSpec};
 use updates_api::{BanNote, FIX_OVERDUE_AGE};
 
-use crate::node_status::{NodeAssessment, whole_seconds};
+use crate::node_status::{Cause, NodeAssessment, Outlook, whole_seconds};
 
 /// The maximum number of findings, which bounds the size of the status and of a notification.
 const MAX_FINDINGS: usize = 20;
 /// The maximum number of nodes or versions that a finding names.
 const MAX_NAMES: usize = 5;
-/// The maximum length of a message, in characters. A node can report text of any length.
-const MAX_MESSAGE_CHARS: usize = 600;
-
-/// When a node will have a security fix. The variants are ordered from the best to the worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Outlook {
-    /// The installation is in progress, or starts as soon as it is the node's turn.
-    Now,
-    /// The installation starts at this time, or in the maintenance window that opens at this time.
-    At(Timestamp),
-    /// Earlier node groups or upstream clusters install the fix first, at an unknown time.
-    Later,
-    /// The host's own updater installs the fix.
-    HostManaged,
-    /// The fix is banned or excluded.
-    Banned,
-    /// The fix is not installed until a cause is removed.
-    HeldUp,
-}
-
-/// Something that holds up updates. Equal causes of several nodes become one [`Finding`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cause {
-    /// Kind of the cause, if the cause has a [`Reason`].
-    pub reason: Option<Reason>,
-    /// Details of the cause, on one line.
-    pub message: String,
-    /// Instructions that replace the usual remedy of the reason.
-    pub remedy: Option<String>,
-    /// Start of the cause. `None` if the cause counts from its first observation.
-    pub since: Option<Timestamp>,
-    /// Time after which the cause needs an administrator. `None` if the cause ends by itself.
-    pub grace_period: Option<SignedDuration>,
-    /// True if the finding names no nodes.
-    pub is_of_cluster: bool,
-    /// True if the controller can observe the cause only when an update could start.
-    pub lasts_until_attempt: bool,
-}
-
-impl Cause {
-    /// Returns a cause that needs no administrator, with the usual remedy of `reason`.
-    pub fn new(reason: impl Into<Option<Reason>>, message: &str) -> Self {
-        let message = format!("{message:.MAX_MESSAGE_CHARS$}");
-        Self {
-            reason: reason.into(),
-            message: message.replace(char::is_control, " "),
-            remedy: None,
-            since: None,
-            grace_period: None,
-            is_of_cluster: false,
-            lasts_until_attempt: false,
-        }
-    }
-
-    /// Makes the cause need an administrator at once if `is_needed` is true.
-    #[must_use]
-    pub fn needs_action(mut self, is_needed: bool) -> Self {
-        self.grace_period = is_needed.then_some(SignedDuration::ZERO);
-        self
-    }
-}
 
 /// The state from which the overview is derived.
 #[derive(Debug)]

@@ -1,3 +1,4 @@
+use jiff::SignedDuration;
 use serde_json::{Value, from_value, json};
 use updates_api::NodeCordon;
 use updates_api::api::RolloutStatuses;

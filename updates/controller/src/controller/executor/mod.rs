@@ -55,7 +55,6 @@ pub(super) use self::events::{UpdateEvent, suspect_found};
 use self::health_checks::HealthChecks;
 use self::metadata_changes::MetadataChanges;
 use self::notifier::{Notifier, WebhookStatus};
-pub(super) use self::notify::Notification;
 pub use self::notify::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
 pub(super) use self::recoveries::Recoveries;
 use self::stall_detector::StallDetector;
