@@ -56,7 +56,10 @@ impl Assessor<'_> {
                         .spec
                         .format_time(at, " since %a %Y-%m-%d %H:%M %Z")
                 });
-                let message = format!("down{}, and not being updated", since.unwrap_or_default());
+                let message = format!(
+                    "down{}, with no update in progress",
+                    since.unwrap_or_default()
+                );
                 causes.push(Cause {
                     since: self.node.unready_since,
                     grace_period: Some(UNREADY_GRACE_PERIOD),

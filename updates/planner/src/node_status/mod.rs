@@ -192,7 +192,7 @@ pub enum Hold {
     NodeSuspended,
     /// The label [`POLICY_LABEL`] is not fast, slow, stable or auto.
     InvalidStage,
-    /// `suspend` or `suspendUntil` applies.
+    /// `suspend` or `suspension.until` applies.
     ClusterSuspended,
     /// The node is a storage node, and the spec suspends storage nodes.
     StorageNode,

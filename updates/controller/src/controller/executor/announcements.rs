@@ -104,14 +104,13 @@ pub(super) fn due(
         &before.ban_at
     };
     let is_relevant = |finding: &&Finding| match finding.reason {
-        Some(Reason::Banned) => {
-            is_banned_after(ban_from) || is_summary && !finding.nodes.is_empty()
-        }
+        // The verdict mentions a banned fix that a node lacks.
+        Some(Reason::Banned) => is_banned_after(ban_from) || !finding.nodes.is_empty(),
         Some(Reason::ClusterUnhealthy) => true,
         _ => is_summary || finding.needs_action,
     };
     let is_known = |finding: &&Finding| {
-        finding.reason != Some(Reason::Banned)
+        !(finding.reason == Some(Reason::Banned) && is_banned_after(ban_from))
             && keys_of(finding)
                 .iter()
                 .all(|key| before.findings.contains(key))
