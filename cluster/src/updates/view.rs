@@ -68,6 +68,7 @@ pub fn format_status(view: StatusView<'_>) -> String {
         manager,
         &status.standings.canary,
         findings,
+        now,
     ));
     let unknown = status.notices.iter().filter(|notice| notice.is_unknown());
     notes.extend(unknown.map(updates_api::Notice::text));
@@ -182,8 +183,14 @@ fn describe_unreported(
     manager: &StoredManager,
     canary: &CanaryStatus,
     findings: &[Finding],
+    now: Timestamp,
 ) -> Vec<String> {
     let spec = &manager.spec.valid;
+    let end = spec
+        .suspension_end()
+        .map(|end| spec.format_time(end, TIME_FORMAT));
+    let until = end.map(|end| format!(" until {end}")).unwrap_or_default();
+
     let packages = spec.banned_packages.iter().map(ToString::to_string);
     let banned: Vec<_> = packages
         .chain(spec.banned_patches.iter().map(ToString::to_string))
@@ -198,8 +205,8 @@ fn describe_unreported(
         ),
         (
             Reason::ManuallySuspended,
-            spec.suspend
-                .then(|| "Updates are suspended for the cluster.".into()),
+            spec.is_suspended(now)
+                .then(|| format!("Updates are suspended for the cluster{until}.")),
         ),
         (
             Reason::Suspect,

@@ -333,8 +333,9 @@ fn check_calendar(host: &Host) -> Result<()> {
     expect("window remove '0 1 * * 0#2'", "[0]")?;
 
     expect("suspend h1 --until 2099-01-01", "[0] h1 suspended until")?;
+    // The date is in the local time zone, and the status uses the zone of the first window.
     expect("suspend --until 2099-01-01", "[0]")?;
-    expect("status", "cluster until Thu 2099-01-01 00:00 CET")?;
+    expect("status", "cluster until Wed 2098-12-31 23:00 UTC")?;
     expect("resume h1", "[0] h1 resumed")?;
     expect("resume", "[0] updates resumed")?;
     assert_eq!(spec(host)?, before);

@@ -28,9 +28,10 @@ pub async fn preview_run(
     fix: Option<&FixRequest>,
 ) -> Result<String> {
     let mut sources = PlanSources::read(objects).await?;
+    let now = sources.now;
     let planned = match fix {
         Some(_) => Vec::new(),
-        None => forecast_request(&mut sources, nodes, Timestamp::now()),
+        None => forecast_request(&mut sources, nodes, now),
     };
 
     let selected = sources.nodes.iter().filter(|n| nodes.contains(&n.name));
