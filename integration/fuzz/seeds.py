@@ -23,7 +23,7 @@ EXTRA_SEEDS = {
     ],
     "packages": [
         "installed lab-good=1-1 lab-good=1-1\n\0Package: lab-good\nVersion: 2-1\nSize: 1\n\0"
-        "lab-good (2-1) stable; urgency=high\n\n  * CVE-2026-0001\n\0lab-good\n"
+        "@lab-good=2-1\nlab-good (2-1) stable;\nCVE-2026-0001\n -- Lab <lab@example.com>  Tue, 01 Dec 2026 10:00:00 +0000\n\0lab-good\n"
     ],
 }
 

@@ -187,18 +187,28 @@ fn edits(json: &str) {
         return;
     };
     if let (Some(patch), Some(object)) = (edited.patch, manager.as_object_mut()) {
-        let spec = object
-            .entry("spec")
-            .or_insert_with(|| Value::Object(Default::default()));
-        if !spec.is_object() {
-            *spec = Value::Object(Default::default());
-        }
-        for (key, value) in patch["spec"].as_object().into_iter().flatten() {
-            spec[key] = value.clone();
-        }
+        merge(object.entry("spec").or_insert(Value::Null), &patch["spec"]);
         let repeated = apply_edits(&manager, &edits).expect("the same edits succeeded before");
         assert_eq!(repeated.patch, None);
     }
+}
+
+/// Applies a JSON merge patch (RFC 7396), like the API server.
+fn merge(target: &mut Value, patch: &Value) {
+    let Value::Object(changes) = patch else {
+        *target = patch.clone();
+        return;
+    };
+
+    let mut fields = target.as_object().cloned().unwrap_or_default();
+    for (key, value) in changes {
+        if value.is_null() {
+            fields.remove(key);
+        } else {
+            merge(fields.entry(key.as_str()).or_insert(Value::Null), value);
+        }
+    }
+    *target = Value::Object(fields);
 }
 
 /// Runs the planner for a server and an agent that have the same `NodeUpdate`, and asserts that the

@@ -116,6 +116,11 @@ fn check_missing_fixes(admin: &Admin<'_>, hosts: [&Host; 2]) -> Result<()> {
                 ensure!(fix["reason"] == reason, "{package}: {report:#}");
             }
 
+            for (package, cause) in [("driver", "Package-Blacklist"), ("held", "apt-mark unhold")] {
+                let message = text(&entry(&report["missing"], package)["message"]);
+                ensure!(message.contains(cause), "{package}: {report:#}");
+            }
+
             let superseded = entry(&report["missing"], "login-server");
             let due: Timestamp = text(&superseded["until"]).parse()?;
             ensure!(due < Timestamp::now() + 25.hours(), "{superseded:#}");
