@@ -152,18 +152,10 @@ struct Cause<'a> {
 
 /// Describes each status once, starting with the worst status.
 fn causes(nodes: &[NodeReport]) -> Vec<String> {
-    let mut causes: BTreeMap<PatchStatus, Cause<'_>> = BTreeMap::new();
-    // Waits with different ends share a line.
-    let key = |status: &PatchStatus| match status {
-        PatchStatus::Waiting { reason, until } => PatchStatus::Waiting {
-            reason: reason.clone(),
-            until: until.map(|_| Timestamp::MIN),
-        },
-        other => other.clone(),
-    };
+    let mut causes: BTreeMap<&PatchStatus, Cause<'_>> = BTreeMap::new();
     for (node, entry) in missing_fixes(nodes) {
         if let Some(status) = &entry.status.cause {
-            let cause = causes.entry(key(status)).or_default();
+            let cause = causes.entry(status).or_default();
             cause.sources.insert(&entry.source);
             cause.nodes.insert(&node.node);
             cause.remedies.extend(entry.remedy.as_deref());
@@ -175,23 +167,13 @@ fn causes(nodes: &[NodeReport]) -> Vec<String> {
         if let Some(status) = &node.status.cause
             && (node.missing.is_empty() || node.status.state == State::Unknown)
         {
-            causes
-                .entry(key(status))
-                .or_default()
-                .nodes
-                .insert(&node.node);
+            causes.entry(status).or_default().nodes.insert(&node.node);
         }
     }
 
     let mut lines = Vec::new();
     for (status, cause) in causes.into_iter().rev() {
-        // The end of one wait is not the time of the installation, which the verdict has.
-        lines.push(match &status {
-            PatchStatus::Waiting { reason, .. } if status.until().is_some() => {
-                format!("waiting: {}", reason.clause())
-            }
-            _ => status.to_string(),
-        });
+        lines.push(status.to_string());
         lines.push(if cause.sources.is_empty() {
             format!("  on {}", list(cause.nodes))
         } else {
