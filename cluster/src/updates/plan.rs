@@ -37,7 +37,7 @@ use crate::apply::operator_setup::describe_takeovers;
 /// Fails if the `UpdateManager` spec is invalid, or if an API request fails.
 pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
-    let mut shown = ShownPlan::of(&sources, sources.now);
+    let mut shown = ShownPlan::of(&sources);
     shown.blockers = find_blockers(objects, &sources.spec, disruptions(&shown.updates)).await?;
     Ok(shown)
 }
@@ -64,7 +64,7 @@ pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String
 /// Fails if the current plan has another ID, or if the plan cannot be computed or approved.
 pub async fn approve_plan(objects: &UpdateObjects, id: &str, report: impl Fn(&str)) -> Result<()> {
     let sources = PlanSources::read(objects).await?;
-    let shown = ShownPlan::of(&sources, sources.now);
+    let shown = ShownPlan::of(&sources);
     if shown.plan != id {
         return Err(Error::refused(format!(
             "the update plan has changed: the current plan ID is {}, not {id}",
@@ -248,7 +248,8 @@ impl WaitingNode {
 
 impl ShownPlan {
     /// Computes the update plan as if all updates were approved.
-    fn of(sources: &PlanSources, now: Timestamp) -> Self {
+    fn of(sources: &PlanSources) -> Self {
+        let now = sources.now;
         let spec = UpdateManagerSpec {
             approval: Approval::Automatic,
             groups: sources

@@ -18,7 +18,7 @@ use super::quorum_hold::EtcdState;
 use crate::node_status;
 
 /// Time after which a request for an immediate update expires.
-const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
+pub const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
 
 /// Cluster state that the planner reads.
 #[derive(Debug)]

@@ -37,7 +37,9 @@ pub use self::api_patch::{bans_patch, spec_patch};
 pub use self::assessment::assess_nodes;
 use self::context::PlanContext;
 pub use self::estimate::estimate_duration;
-pub use self::input::{AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput};
+pub use self::input::{
+    AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput, REQUEST_TTL,
+};
 pub use self::plan::{Ban, NextStep, PlanAction, UpdatePlan};
 pub use self::quorum_hold::{EtcdState, EtcdVoter};
 

@@ -1,19 +1,16 @@
 //! Previews the drains and reboots that `smartup updates run` would cause.
 
 use host::format_table;
-use jiff::{SignedDuration, Timestamp};
 use system::Result;
 use updates_api::PackageName;
 use updates_api::api::{AvailableUpdate, FixRequest, Reboots, Tristate, UpdateManagerSpec};
+use updates_planner::REQUEST_TTL;
 use updates_planner::simulation::{PlannedReboot, PlannedUpdate, SimulatedNode};
 
 use super::blockers::{Disruption, find_blockers};
 use super::{PlanSources, ShownPlan};
 use crate::updates::client::UpdateObjects;
 
-/// The time for which the planner accepts a request to update a node. A later update in the forecast
-/// belongs to a maintenance window.
-const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
 /// The number of updates that a row names, so that the table fits in a terminal.
 const MAX_NAMED_UPDATES: usize = 2;
 
@@ -28,10 +25,9 @@ pub async fn preview_run(
     fix: Option<&FixRequest>,
 ) -> Result<String> {
     let mut sources = PlanSources::read(objects).await?;
-    let now = sources.now;
     let planned = match fix {
         Some(_) => Vec::new(),
-        None => forecast_request(&mut sources, nodes, now),
+        None => forecast_request(&mut sources, nodes),
     };
 
     let selected = sources.nodes.iter().filter(|n| nodes.contains(&n.name));
@@ -54,17 +50,15 @@ pub async fn preview_run(
     Ok(lines.join("\n"))
 }
 
-/// Returns the updates that would start while a request for `nodes` is valid.
-fn forecast_request(
-    sources: &mut PlanSources,
-    nodes: &[String],
-    now: Timestamp,
-) -> Vec<PlannedUpdate> {
+/// Returns the updates that would start while a request for `nodes` is valid. A later update in the
+/// forecast belongs to a maintenance window.
+fn forecast_request(sources: &mut PlanSources, nodes: &[String]) -> Vec<PlannedUpdate> {
+    let now = sources.now;
     for node in sources.nodes.iter_mut().filter(|n| nodes.contains(&n.name)) {
         node.run_requested = Some(now);
     }
 
-    let mut updates = ShownPlan::of(sources, now).updates;
+    let mut updates = ShownPlan::of(sources).updates;
     updates.retain(|planned| planned.start_time.duration_since(now) <= REQUEST_TTL);
     updates
 }
