@@ -10,8 +10,8 @@ use system::{Clock, Context as _, Error, Result};
 /// endpoint of the `kubernetes` Service for several seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Creates a client for the API server at a URL.
-type ServerConnector = dyn Fn(http::Uri) -> Result<Client> + Send + Sync;
+/// Creates a client for the API server that a configuration names.
+type Connector = dyn Fn(Config) -> Result<Client> + Send + Sync;
 
 /// The Kubernetes API clients for the cluster in which this pod runs, and the pod's clock.
 #[derive(Clone)]
@@ -22,7 +22,8 @@ pub struct ClusterClients {
     pub watch_client: Client,
     /// The wall clock of the pod.
     pub clock: Clock,
-    connect_to_server: Arc<ServerConnector>,
+    request_config: Arc<Config>,
+    connect: Arc<Connector>,
 }
 
 impl ClusterClients {
@@ -39,24 +40,20 @@ impl ClusterClients {
         let mut request_config = config.clone();
         request_config.read_timeout = Some(Duration::from_secs(5));
 
-        let server_config = request_config.clone();
-        let connect_to_server = move |url: http::Uri| {
+        let connect = |config: Config| -> Result<Client> {
+            let url = &config.cluster_url;
             let message = format!("cannot create a client for the API server at {url}");
-            let mut config = server_config.clone();
-            config.cluster_url = url;
-            config.tls_server_name = Some("kubernetes.default.svc".into());
             Ok(k3s::client_builder(config).context(message)?.build())
         };
 
         Ok(Self {
-            request_client: k3s::client_builder(request_config)
-                .context(message)?
-                .build(),
+            request_client: connect(request_config.clone())?,
             watch_client: k3s::keepalive_client_builder(config)
                 .context(message)?
                 .build(),
             clock: Clock::default(),
-            connect_to_server: Arc::new(connect_to_server),
+            request_config: Arc::new(request_config),
+            connect: Arc::new(connect),
         })
     }
 
@@ -73,28 +70,46 @@ impl ClusterClients {
             address.to_owned()
         };
         let url = format!("https://{host}:{port}").parse();
-        (self.connect_to_server)(url.context(format!("{host} is not a valid address"))?)
+
+        let mut config = Config::clone(&self.request_config);
+        config.cluster_url = url.context(format!("{host} is not a valid address"))?;
+        config.tls_server_name = Some("kubernetes.default.svc".into());
+        self.for_config(config)
+    }
+
+    /// Returns a client for any API server, such as the server of another cluster.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid.
+    pub fn for_config(&self, config: Config) -> Result<Client> {
+        (self.connect)(config)
     }
 
     /// Creates the clients for another transport than the network. `client` also carries the
-    /// watches, and `connect_to_server` implements [`Self::for_server`].
+    /// watches, and `connect` implements [`Self::for_config`].
     pub fn new(
         client: Client,
         clock: Clock,
-        connect_to_server: impl Fn(http::Uri) -> Result<Client> + Send + Sync + 'static,
+        connect: impl Fn(Config) -> Result<Client> + Send + Sync + 'static,
     ) -> Self {
         Self {
             request_client: client.clone(),
             watch_client: client,
             clock,
-            connect_to_server: Arc::new(connect_to_server),
+            request_config: Arc::new(Config::new(http::Uri::default())),
+            connect: Arc::new(connect),
         }
     }
 
     /// Creates the clients for a test from the client of a mock API. Individual servers are
     /// unreachable.
     pub fn for_test(client: Client) -> Self {
-        let refuse = |url| Err(Error::failed(format!("cannot connect to {url}")));
+        let refuse = |config: Config| {
+            Err(Error::failed(format!(
+                "cannot connect to {}",
+                config.cluster_url
+            )))
+        };
         Self::new(client, Clock::default(), refuse)
     }
 }

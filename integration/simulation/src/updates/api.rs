@@ -13,6 +13,7 @@ use updates_runtime::ClusterClients;
 
 use super::cluster::Eviction;
 use super::model::{Model, Shared};
+use super::upstream;
 use crate::{HostId, Layer, State};
 
 /// The connections of one process.
@@ -37,12 +38,13 @@ pub(super) fn clients(shared: &Shared, host: HostId, is_alive: &Arc<AtomicBool>)
     let world = shared.world.clone();
     let clock = Clock::from_fn(move || world.state().read_clock());
 
-    ClusterClients::new(connection.clone().client(), clock, move |url| {
-        let address = url
-            .host()
-            .unwrap_or_default()
-            .parse()
-            .context("invalid address")?;
+    ClusterClients::new(connection.clone().client(), clock, move |config| {
+        let server = config.cluster_url.host().unwrap_or_default();
+        if server == upstream::HOST {
+            return Ok(upstream::client(connection.shared.clone()));
+        }
+
+        let address = server.parse().context("invalid address")?;
         let connection = Connection {
             server: Some(address),
             ..connection.clone()

@@ -18,6 +18,7 @@ mod script;
 mod sweep;
 mod timeline;
 mod truth;
+mod upstream;
 
 pub use judge::{Invariant, Violation};
 pub use run::Outcome;

@@ -11,6 +11,7 @@ use super::cluster::Workloads;
 use super::judge::Judge;
 use super::timeline::Timeline;
 use super::truth::{Build, KERNEL, Versions};
+use super::upstream::SharedStatus;
 use crate::{HostId, NAMES, State, World};
 
 const RESOURCES: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator";
@@ -122,6 +123,7 @@ pub(super) struct Model {
     pub judge: Judge,
     /// True while the script keeps all controllers from running.
     pub lacks_controller: bool,
+    pub upstream_status: SharedStatus,
     bans: BTreeSet<String>,
 }
 

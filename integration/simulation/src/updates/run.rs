@@ -23,6 +23,7 @@ use super::packages::{Packages, installed_versions};
 use super::processes::Processes;
 use super::script::{Command, Script};
 use super::truth::{Build, Versions};
+use super::upstream::{self, SharedStatus};
 use crate::faults::{Effect, Position, Trigger};
 use crate::{API_PORT, HostId, SERVERS, State, World};
 
@@ -51,6 +52,7 @@ pub struct Outcome {
     /// The queries and changes during the command `faults`.
     pub(super) positions: Vec<Position>,
     pub(super) has_fired: bool,
+    shared_status: SharedStatus,
 }
 
 impl Script {
@@ -60,6 +62,17 @@ impl Script {
     }
 
     pub(super) fn run_with_fault(&self, fault: Option<&(Effect, Position)>) -> Outcome {
+        let Some(upstream) = self.upstream.as_deref().map(Self::run) else {
+            return self.run_cluster(SharedStatus::default(), fault);
+        };
+
+        let mut outcome = self.run_cluster(upstream.shared_status, fault);
+        outcome.timeline = format!("{}\n---\n{}", upstream.timeline, outcome.timeline);
+        outcome.violations.extend(upstream.violations);
+        outcome
+    }
+
+    fn run_cluster(&self, upstream: SharedStatus, fault: Option<&(Effect, Position)>) -> Outcome {
         let world = World::with_nodes(&self.hosts, START - 10 * MINUTE);
         world.state().has_fine_clock = true;
 
@@ -67,6 +80,7 @@ impl Script {
             // kube takes the jitter of its backoff from this generator.
             fastrand::seed(0);
             let mut run = Run::start(&world, self);
+            run.shared.lock().0.upstream_status = upstream;
             for (text, command) in &self.commands {
                 run.execute(text, command, fault).await;
             }
@@ -87,6 +101,7 @@ struct Run {
     changing: BTreeSet<HostId>,
     positions: Vec<Position>,
     has_fired: bool,
+    shared_status: SharedStatus,
 }
 
 impl Run {
@@ -135,6 +150,7 @@ impl Run {
             changing: BTreeSet::new(),
             positions: Vec::new(),
             has_fired: false,
+            shared_status: SharedStatus::default(),
         }
     }
 
@@ -377,6 +393,10 @@ impl Run {
             model.timeline.last_change = state.now;
         }
         model.judge_tick(state.now);
+
+        if upstream::is_shared(&state) {
+            self.shared_status.record(&state);
+        }
     }
 
     /// Runs until nothing happens anymore, and checks the final state.
@@ -393,6 +413,7 @@ impl Run {
             violations: model.judge.violations.clone(),
             positions: self.positions,
             has_fired: self.has_fired,
+            shared_status: self.shared_status,
         }
     }
 }
@@ -401,7 +422,8 @@ impl Run {
 fn next_stop(model: &Model, state: &State) -> Timestamp {
     let now = state.now;
     let time = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
-    let period = if calendar::open_window(now).is_some() {
+    // A shared status expires after two hours.
+    let period = if calendar::open_window(now).is_some() || upstream::is_shared(state) {
         HOUR
     } else {
         WEEK
@@ -438,6 +460,7 @@ fn enable_updates(state: &mut State) {
     let url = BASE64_STANDARD.encode("https://chat.example/hook");
     let secret = format!("/api/v1/namespaces/{NAMESPACE}/secrets/smartup-notify");
     objects.put(&secret, json!({ "data": { "url": url } }));
+    upstream::create_objects(objects);
 
     let manager = json!({
         "apiVersion": "maintenance.virtuozzo.io/v1",

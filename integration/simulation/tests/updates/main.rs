@@ -96,6 +96,7 @@ scenarios! {
     bad_update_on_a_single_node,
     bad_with_a_security_fix,
     budget_blocks_the_drain,
+    clusters_in_order,
     controller_is_away,
     controller_restarts,
     controller_stops_before_the_node_checks,

@@ -162,13 +162,14 @@ impl Controller {
         });
 
         let channels = ChannelWatch::new(self.channels_url, &leader.changed);
+        let upstream = UpstreamClusters::new(clients, &leader.changed);
         let page = status_page::serve_page(clients, || leader.watched_cluster());
         let result = tokio::select! {
             biased;
             () = lease.until_lost() => Err(Error::failed(
                 "lost leadership: cannot renew the leader Lease",
             )),
-            () = leader.reconcile_loop(&lease, &mut executor, plans, channels, stop) => Ok(()),
+            () = leader.reconcile_loop(&lease, &mut executor, plans, channels, upstream, stop) => Ok(()),
             never = page, if self.serves_status_page => match never {},
         };
 
@@ -317,11 +318,11 @@ impl LeadingController {
         executor: &mut Executor,
         mut plans: Option<PlanWatch>,
         mut channels: ChannelWatch,
+        mut upstream: UpstreamClusters,
         stop: &CancellationToken,
     ) {
         let mut pace = Pace::STARTING;
         let mut throttle = StatusThrottle::default();
-        let mut upstream = UpstreamClusters::new(&self.client, &self.clock, &self.changed);
         let mut publisher = RolloutStatusPublisher::default();
 
         loop {

@@ -8,7 +8,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::json;
-use tokio::time::Instant;
 use updates_api::api::{GroupStatus, PublishedRolloutStatus};
 use updates_api::names;
 
@@ -22,16 +21,16 @@ const REPUBLISH_INTERVAL: Duration = Duration::from_secs(1800);
 /// last write.
 #[derive(Default)]
 pub(super) struct RolloutStatusPublisher {
-    written: Option<(GroupStatus, Instant)>,
+    written: Option<PublishedRolloutStatus>,
 }
 
 impl RolloutStatusPublisher {
     /// Writes the rollout status of this cluster to the `ConfigMap` if the status has changed or a
     /// heartbeat is due. Failures are only logged.
     pub(super) async fn publish(&mut self, client: &Client, status: &GroupStatus, now: Timestamp) {
-        if let Some((previous, at)) = &self.written
-            && previous == status
-            && at.elapsed() < REPUBLISH_INTERVAL
+        if let Some(written) = &self.written
+            && written.cluster == *status
+            && now.duration_since(written.at.0).unsigned_abs() < REPUBLISH_INTERVAL
         {
             return;
         }
@@ -40,7 +39,7 @@ impl RolloutStatusPublisher {
             cluster: status.clone(),
         };
         match write_status(client, &report).await {
-            Ok(()) => self.written = Some((status.clone(), Instant::now())),
+            Ok(()) => self.written = Some(report),
             Err(reason) => tracing::warn!(
                 "cannot update ConfigMap {}: {reason}",
                 names::ROLLOUT_CONFIG_MAP

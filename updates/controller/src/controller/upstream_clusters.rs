@@ -8,11 +8,12 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::config::{AuthInfo, KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
-use system::{Clock, Context as _, Error, Result};
+use system::{Context as _, Error, Result};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use updates_api::api::{ClusterReport, GroupStatus, PublishedRolloutStatus};
 use updates_api::{GroupName, UpstreamCluster, names};
+use updates_runtime::ClusterClients;
 
 use super::rollout_status_publisher::STATUS_KEY;
 
@@ -26,8 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cache of the latest reports from the upstream clusters.
 pub(super) struct UpstreamClusters {
-    client: Client,
-    clock: Clock,
+    clients: ClusterClients,
     reports: Arc<Mutex<Vec<ClusterReport>>>,
     queried_at: Option<Instant>,
     changed: Arc<Notify>,
@@ -36,10 +36,9 @@ pub(super) struct UpstreamClusters {
 impl UpstreamClusters {
     /// Creates an empty cache of the reports from upstream clusters. `changed` is notified whenever
     /// the reports change.
-    pub(super) fn new(client: &Client, clock: &Clock, changed: &Arc<Notify>) -> Self {
+    pub(super) fn new(clients: &ClusterClients, changed: &Arc<Notify>) -> Self {
         Self {
-            client: client.clone(),
-            clock: clock.clone(),
+            clients: clients.clone(),
             reports: Arc::default(),
             queried_at: None,
             changed: Arc::clone(changed),
@@ -58,13 +57,12 @@ impl UpstreamClusters {
                 .iter()
                 .map(|cluster| cluster.name.clone())
                 .collect();
-            let client = self.client.clone();
-            let now = self.clock.now();
+            let clients = self.clients.clone();
             let reports = Arc::clone(&self.reports);
             let changed = Arc::clone(&self.changed);
 
             tokio::spawn(async move {
-                let latest = fetch_reports(&client, names, now).await;
+                let latest = fetch_reports(&clients, names).await;
                 let mut reports = lock(&reports);
                 if *reports != latest {
                     *reports = latest;
@@ -77,17 +75,13 @@ impl UpstreamClusters {
     }
 }
 
-async fn fetch_reports(
-    client: &Client,
-    names: Vec<GroupName>,
-    now: Timestamp,
-) -> Vec<ClusterReport> {
-    let kubeconfigs = read_kubeconfigs(client).await;
+async fn fetch_reports(clients: &ClusterClients, names: Vec<GroupName>) -> Vec<ClusterReport> {
+    let kubeconfigs = read_kubeconfigs(&clients.request_client).await;
     let mut reports = Vec::with_capacity(names.len());
     for name in names {
         let standing = match &kubeconfigs {
             Ok(all) => match all.get(name.as_str()) {
-                Some(kubeconfig) => fetch_status(kubeconfig, now).await,
+                Some(kubeconfig) => fetch_status(clients, kubeconfig).await,
                 None => Err(Error::failed(format!(
                     "Secret {} has no key {name}",
                     names::UPSTREAM_CLUSTERS
@@ -124,7 +118,7 @@ async fn read_kubeconfigs(client: &Client) -> Result<BTreeMap<String, Vec<u8>>, 
 /// # Errors
 /// Fails if the kubeconfig is invalid, if the cluster is unreachable, or if the status is missing,
 /// invalid or outdated.
-async fn fetch_status(kubeconfig: &[u8], now: Timestamp) -> Result<GroupStatus> {
+async fn fetch_status(clients: &ClusterClients, kubeconfig: &[u8]) -> Result<GroupStatus> {
     let error_context = "invalid kubeconfig for the upstream cluster";
     let text = std::str::from_utf8(kubeconfig).context(error_context)?;
     let kubeconfig = sanitize_kubeconfig(Kubeconfig::from_yaml(text).context(error_context)?);
@@ -136,7 +130,7 @@ async fn fetch_status(kubeconfig: &[u8], now: Timestamp) -> Result<GroupStatus> 
     config.connect_timeout = Some(REQUEST_TIMEOUT);
     config.read_timeout = Some(REQUEST_TIMEOUT);
     config.default_retry = false;
-    let client = k3s::client_builder(config).context(error_context)?.build();
+    let client = clients.for_config(config)?;
 
     let maps = Api::<ConfigMap>::namespaced(client, names::NAMESPACE);
     let map = maps.get(names::ROLLOUT_CONFIG_MAP).await.map_err(|e| {
@@ -146,7 +140,7 @@ async fn fetch_status(kubeconfig: &[u8], now: Timestamp) -> Result<GroupStatus> 
             k3s::describe_api_error(&e)
         ))
     })?;
-    parse_status(&map, now)
+    parse_status(&map, clients.clock.now())
 }
 
 /// Removes all credentials except tokens from a kubeconfig, as well as CA file paths and proxies. A

@@ -59,6 +59,8 @@ pub struct Script {
     /// The invariants that smartup is known to violate, each with the name of its finding.
     pub known_failures: BTreeMap<Invariant, String>,
     apps: Vec<String>,
+    /// The script of the upstream cluster, which precedes the line `---`.
+    pub(super) upstream: Option<Box<Self>>,
 }
 
 impl FromStr for Script {
@@ -66,17 +68,21 @@ impl FromStr for Script {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut script = Self {
+        let empty = |upstream| Self {
             hosts: crate::NODES.into(),
             commands: Vec::new(),
             packages: [(KERNEL.into(), 1)].into(),
             known_failures: BTreeMap::new(),
             apps: App::of_system().map(|app| app.name).into(),
+            upstream,
         };
 
+        let mut script = empty(None);
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.split('#').next().unwrap_or_default().trim();
-            if !line.is_empty() {
+            if line == "---" {
+                script = empty(Some(Box::new(script)));
+            } else if !line.is_empty() {
                 script
                     .add_line(line)
                     .map_err(|error| format!("line {number} `{line}`: {error}"))?;
