@@ -4,11 +4,11 @@ use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
 
+use crate::PackageName;
 use crate::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, Reason, SecurityFix, Severity, State, UpdateListing,
 };
 use crate::time_format::in_utc;
-use crate::{PackageName, advisory_name};
 
 /// Age after which a report or a check of an update agent is outdated. An update agent checks for
 /// updates every 24 hours (Virtuozzo's manual, section 7.4), and the check may take one hour.
@@ -137,12 +137,11 @@ impl MissingFix {
     pub fn of_builds(builds: &[AvailableUpdate<PackageName>]) -> Option<Self> {
         let newest = builds.iter().rfind(|build| build.security.is_some())?;
         let fix = SecurityFix::combine(builds.iter().filter_map(|build| build.security.as_ref()));
-        let source = newest.source.as_deref().unwrap_or(newest.name.name());
 
         Some(Self {
             build: newest.name.clone(),
             installed: newest.installed.clone(),
-            source: advisory_name(source).to_owned(),
+            source: newest.fix_source().to_owned(),
             advisories: fix.names,
             advisory_count: fix.count,
             severity: fix.severity,

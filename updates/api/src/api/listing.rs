@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::schema;
 use crate::values::string_enum::choice;
-use crate::{PackageName, UpdateImpact};
+use crate::{PackageName, UpdateImpact, advisory_name};
 
 /// Result of a check for updates.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -154,6 +154,11 @@ impl<T> AvailableUpdate<T> {
 }
 
 impl AvailableUpdate<PackageName> {
+    /// Returns the name of the source package under which the fixes of this build count.
+    pub fn fix_source(&self) -> &str {
+        advisory_name(self.source.as_deref().unwrap_or(self.name.name()))
+    }
+
     /// Returns true if the node is drained before the installation or for its reboot.
     pub fn needs_drain(&self) -> bool {
         self.disruptive_trigger || UpdateImpact::of_package(self.name.name()).is_some()

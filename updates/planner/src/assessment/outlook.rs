@@ -18,10 +18,6 @@ const LIVE_PATCH: &str = "live patch";
 #[derive(Default)]
 pub(super) struct Openings(RefCell<BTreeMap<(usize, Timestamp), WindowGate>>);
 
-fn source_of(build: &AvailableUpdate<PackageName>) -> &str {
-    build.source.as_deref().unwrap_or(build.name.name())
-}
-
 impl Assessor<'_> {
     /// Sets the fixes and the time of the next update in `assessment`.
     pub(super) fn add_outlook(
@@ -60,7 +56,7 @@ impl Assessor<'_> {
                 _ => self.outlook(&self.permission_status(permission)),
             };
             let is_due = !matches!(permission, Permission::TooNew(_) | Permission::HostManaged);
-            add(source_of(build), outlook, is_due);
+            add(build.fix_source(), outlook, is_due);
         }
 
         let blocked = self.listing().into_iter().flat_map(|l| &l.blocked);
@@ -70,7 +66,7 @@ impl Assessor<'_> {
             } else {
                 self.outlook(&self.block_status(blocked))
             };
-            add(source_of(&blocked.update), outlook, true);
+            add(blocked.update.fix_source(), outlook, true);
         }
 
         let patches = self

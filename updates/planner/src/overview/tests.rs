@@ -303,3 +303,14 @@ fn the_overview_of_a_large_cluster_stays_small_and_names_the_bans() {
     assert!(overview.findings.iter().all(|f| !f.message.contains('\n')));
     assert_eq!(overview.findings.last().unwrap().message, "vim=9");
 }
+
+#[test]
+fn the_source_packages_of_a_kernel_count_as_one_fix() {
+    let kernel = [
+        fix("linux-image-amd64", "linux-signed-amd64", OLD),
+        fix("linux-image-generic", "linux-meta", OLD),
+        fix("linux-libc-dev", "linux", OLD),
+    ];
+    let overview = overview_with(json!({}), &[lacking("h1", &kernel)], &[], 0);
+    assert_eq!(overview.due_fixes, 1);
+}
