@@ -10,7 +10,7 @@ use updates_api::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, Suspect,
     UpdateListing, UpdateManagerSpec,
 };
-use updates_api::{FixReport, MissingFix, PackageName, PatchStatus};
+use updates_api::{FixReport, MissingFix, PackageName, PatchStatus, UpdateImpact};
 
 use self::outlook::Openings;
 use super::canary::results::with_failures;
@@ -356,6 +356,7 @@ impl Assessor<'_> {
 
         // A kernel that has failed can stay installed, but does not run.
         let build = &blocked.update.name;
+        let is_kernel = UpdateImpact::of_package(build.name()) == Some(UpdateImpact::Kernel);
         let mut reports = self.node.status().into_iter();
         let reboots = reports.any(|report| wants_reboot(report, self.scope));
         if self.rules.is_banned(build)
@@ -365,7 +366,7 @@ impl Assessor<'_> {
         } else if reboots {
             self.due_status()
         } else if self.rules.failure_hold(build) == Some(Permission::Suspect)
-            || self.rules.has_suspect_kernel()
+            || is_kernel && self.rules.has_suspect_kernel()
         {
             suspect_status(self.needs_person)
         } else {

@@ -196,3 +196,21 @@ fn a_report_keeps_a_cause_that_only_the_controller_observes() {
         PatchStatus::Blocked(Reason::ClusterUnhealthy)
     );
 }
+
+#[test]
+fn a_suspect_kernel_does_not_explain_another_fix_that_is_not_running() {
+    let stored = json!({ "canary": { "suspects": [{
+        "node": "h1", "transaction": "0123456789abcdef",
+        "versions": ["kernel/6.2"], "candidates": ["kernel/6.2"],
+        "failure": { "reason": "RebootFailed", "message": "", "at": NOW },
+    }] } });
+    for (build, reason) in [
+        ("linux-image-6.2=6.2", Reason::Suspect),
+        ("ssl=2", Reason::BlockedOnHost),
+    ] {
+        let update = json!({ "name": build, "since": OLD, "security": {} });
+        let packages = blocked(&update, "NotRunning");
+        let report = report_with(json!({}), stored.clone(), &packages, "no");
+        assert_eq!(report.fixes[0].1.reason(), Some(&reason), "{build}");
+    }
+}
