@@ -166,7 +166,7 @@ impl Notice {
         (!behind.is_empty()).then(|| Self::new(kind, subject, None, &behind))
     }
 
-    /// Returns one complete sentence for a user.
+    /// Returns the notice in complete sentences for a user.
     pub fn text(&self) -> String {
         let subject = &self.subject;
         let date = |format: &str| {
@@ -201,7 +201,7 @@ impl Notice {
             NoticeKind::K3sPatchAvailable => format!("k3s {subject} is available for {nodes}."),
             NoticeKind::K3sPatchUnknown => format!(
                 "The latest patch of k3s {subject} is unknown, because its release channel is \
-                 unreachable."
+                 unreachable. Allow HTTPS to update.k3s.io, or check the k3s releases manually."
             ),
         }
     }
@@ -296,6 +296,12 @@ mod tests {
         assert_eq!(notices[0].date, Some(Time(day("2027-02-28"))));
         assert_eq!(notices[0].nodes, ["h2"]);
         assert!(notices[1].is_unknown() && !notices[1].needs_action());
+    }
+
+    #[test]
+    fn an_unreachable_release_channel_has_advice() {
+        let notice = Notice::of_k3s_patch(&[node("h1", "v1.36.5+k3s1")], &[]).unwrap();
+        insta::assert_snapshot!(notice.text(), @"The latest patch of k3s 1.36 is unknown, because its release channel is unreachable. Allow HTTPS to update.k3s.io, or check the k3s releases manually.");
     }
 
     #[test]
