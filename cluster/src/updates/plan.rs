@@ -483,15 +483,10 @@ fn plan_row(planned: &PlannedUpdate, now: &Zoned) -> Vec<String> {
         PlannedReboot::IfNeeded => "if needed",
         PlannedReboot::Yes => "yes",
     };
-    let starts = planned
-        .start_time
-        .to_zoned(now.time_zone().clone())
-        .strftime("%a %Y-%m-%d %H:%M %Z")
-        .to_string();
     let starts = if planned.start_time <= now.timestamp() {
         "now".into()
     } else {
-        starts
+        time_format::in_zone(planned.start_time, now.time_zone())
     };
     let numbers = [
         planned.packages.len().to_string(),

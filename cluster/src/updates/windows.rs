@@ -4,7 +4,7 @@ use host::format_table;
 use jiff::{Timestamp, Zoned};
 use serde::Serialize;
 use serde_json::Value;
-use updates_api::time_format::TIME_FORMAT;
+use updates_api::time_format::{TIME_FORMAT, in_zone};
 use updates_api::{
     Blackout, MaintenanceWindow, StoredSpec, WindowGate, describe_blackouts, window_gate,
 };
@@ -121,10 +121,7 @@ fn window_rows(
     ];
 
     let cells = |prefix: &str, at: Timestamp| {
-        [zone.get(), now.time_zone()].map(|zone| {
-            let time = at.to_zoned(zone.clone());
-            format!("{prefix}{}", time.strftime("%a %Y-%m-%d %H:%M %Z"))
-        })
+        [zone.get(), now.time_zone()].map(|zone| format!("{prefix}{}", in_zone(at, zone)))
     };
 
     let open = open_until(window, blackouts, now.timestamp()).map(|at| cells("open until ", at));

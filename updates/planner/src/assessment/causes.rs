@@ -3,6 +3,7 @@
 use jiff::SignedDuration;
 use updates_api::api::{BlockCause, Outcome, Reason, Tristate, UpdateFailure, UpdateListing};
 use updates_api::names::POLICY_LABEL;
+use updates_api::time_format::TIME_FORMAT;
 use updates_api::{FIX_OVERDUE_AGE, PatchStatus};
 
 use super::{Assessor, PackageBuilds};
@@ -51,11 +52,8 @@ impl Assessor<'_> {
             None if !self.node.ready && self.hold == Some(Hold::NodeSuspended) => return causes,
             None if !self.node.ready && self.node.other_tool(self.rules.now).is_none() => {
                 let since = self.node.unready_since;
-                let since = since.map(|at| {
-                    self.rules
-                        .spec
-                        .format_time(at, " since %a %Y-%m-%d %H:%M %Z")
-                });
+                let since = since
+                    .map(|at| format!(" since {}", self.rules.spec.format_time(at, TIME_FORMAT)));
                 let message = format!(
                     "down{}, with no update in progress",
                     since.unwrap_or_default()
@@ -166,11 +164,8 @@ impl Assessor<'_> {
         };
 
         let end = self.suspension.as_ref().and_then(PatchStatus::until);
-        let until = end.map(|end| {
-            self.rules
-                .spec
-                .format_time(end, " until %a %Y-%m-%d %H:%M %Z")
-        });
+        let until =
+            end.map(|at| format!(" until {}", self.rules.spec.format_time(at, TIME_FORMAT)));
         let holds_fix =
             end.is_none() && (!assessment.due_fixes.is_empty() || assessment.has_unclassified);
         let cause = Cause {
