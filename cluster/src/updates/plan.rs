@@ -42,21 +42,6 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     Ok(shown)
 }
 
-/// Returns the status and the missing security fixes of each node, by node name.
-///
-/// # Errors
-/// Fails if the `UpdateManager` spec is invalid, or if an API request fails.
-pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String, FixReport>> {
-    let sources = PlanSources::read(objects).await?;
-    Ok(current_fixes(
-        &sources.spec,
-        &sources.status,
-        &sources.nodes,
-        &sources.locks,
-        sources.now,
-    ))
-}
-
 /// Approves the packages, live patches and reboots of the plan with the ID `id`. `report` receives
 /// a description of each change.
 ///
@@ -92,17 +77,18 @@ pub async fn approve_plan(objects: &UpdateObjects, id: &str, report: impl Fn(&st
 }
 
 /// The cluster state from which an update plan is computed.
-struct PlanSources {
+pub(super) struct PlanSources {
     spec: UpdateManagerSpec,
-    status: UpdateManagerStatus,
+    pub(super) status: UpdateManagerStatus,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
     /// The time of the API server, because the clock of this machine may be wrong.
-    now: Timestamp,
+    pub(super) now: Timestamp,
 }
 
 impl PlanSources {
-    async fn read(objects: &UpdateObjects) -> Result<Self> {
+    /// Fails if the `UpdateManager` spec is invalid, or if an API request fails.
+    pub(super) async fn read(objects: &UpdateObjects) -> Result<Self> {
         let manager = objects.read_manager().await?;
         let spec = manager.valid_spec()?.clone();
         let status = manager.status()?.clone();
@@ -151,6 +137,11 @@ impl PlanSources {
             locks: leases.items.iter().filter_map(UpdateSlot::of).collect(),
             now,
         })
+    }
+
+    /// Returns the status and the missing security fixes of each node, by node name.
+    pub(super) fn fix_reports(&self) -> BTreeMap<String, FixReport> {
+        current_fixes(&self.spec, &self.status, &self.nodes, &self.locks, self.now)
     }
 }
 

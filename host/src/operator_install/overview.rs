@@ -44,9 +44,21 @@ pub async fn read_overview(client: &Client, now: Timestamp) -> Result<Option<Ove
     };
     let stored = Overview::deserialize(stored).context("cannot parse the UpdateManager")?;
     let leases = Api::namespaced(client.clone(), NAMESPACE);
-    Ok(Some(if has_controller(&leases, now).await? {
+    current_overview(stored, &leases, now).await.map(Some)
+}
+
+/// Returns `stored`, or the overview that replaces it while no controller runs.
+///
+/// # Errors
+/// Fails like [`has_controller`].
+pub async fn current_overview(
+    stored: Overview,
+    leases: &Api<Lease>,
+    now: Timestamp,
+) -> Result<Overview> {
+    Ok(if has_controller(leases, now).await? {
         stored
     } else {
         Overview::without_controller(Some(stored), Time(now))
-    }))
+    })
 }

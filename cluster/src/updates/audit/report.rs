@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use host::job::audit::{GetReleases, HostReleases, PackageCheck};
-use host::operator_install::overview::read_overview;
+use host::operator_install::overview::current_overview;
 use jiff::Timestamp;
 use serde::Serialize;
 use system::Result;
@@ -13,7 +13,7 @@ use updates_api::api::{ChangeOutcome, Reason, Severity, State, UpdateListing};
 use updates_api::{FixReport, NodeReleases, Notice, PackageName, PatchStatus};
 
 use super::sources::{AuditSources, NodeRecords};
-use crate::updates::plan::read_fix_reports;
+use crate::updates::plan::PlanSources;
 
 /// The security fixes of the selected nodes, and the notices about k3s and the end of support.
 #[derive(Debug, Serialize)]
@@ -245,11 +245,13 @@ pub async fn read_report(sources: &AuditSources, selected: &[String]) -> Result<
     let (mut planned, mut notices) = (BTreeMap::new(), Vec::new());
     let mut headline = None;
     if let Some(api) = &sources.api {
-        let overview =
-            read_overview(&api.nodes.clone().into_client(), api.api_time().await?).await?;
-        headline = overview.map(|overview| overview.headline());
-        planned = read_fix_reports(api).await?;
-        notices.clone_from(&api.read_manager().await?.status()?.notices);
+        let state = PlanSources::read(api).await?;
+        planned = state.fix_reports();
+        notices = state.status.notices;
+        if let Some(stored) = state.status.overview {
+            let overview = current_overview(stored, &api.leases, state.now).await?;
+            headline = Some(overview.headline());
+        }
     }
 
     let nodes = nodes.into_iter().map(|n| (planned.remove(&n.node), n));
