@@ -71,7 +71,7 @@ pub use os::host_root::resolve_in;
 pub use os::image_host::ImageTool;
 pub use os::kernel::{ModulesStep, SysctlStep, is_built_in, read_sysctl, swap_sysctl_separators};
 pub use os::package_step::PackageStep;
-pub use os::packages::PackageInstaller;
+pub use os::packages::{OS_RELEASE_PATHS, PackageInstaller, os_release_field};
 pub use output_tail::OutputTail;
 pub use preflight::{CheckVerdict, PreflightFinding, PreflightReport};
 pub use redactor::Redactor;

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use crate::{CommandOutput, Error, Machine, Result};
 
+/// The locations of os-release(5). The first readable file applies.
+pub const OS_RELEASE_PATHS: [&str; 2] = ["/etc/os-release", "/usr/lib/os-release"];
+
 /// The native package manager of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PackageInstaller {
@@ -40,9 +43,9 @@ impl PackageInstaller {
     /// native package manager. If the distribution is unknown or its package manager is missing,
     /// returns the first available package manager.
     pub fn detect_at(root: &Path, can_run: impl Fn(Self) -> bool) -> Option<Self> {
-        let os_release = ["etc/os-release", "usr/lib/os-release"]
+        let os_release = OS_RELEASE_PATHS
             .iter()
-            .find_map(|path| fs::read_to_string(root.join(path)).ok())
+            .find_map(|path| fs::read_to_string(root.join(path.trim_start_matches('/'))).ok())
             .unwrap_or_default();
         let native = distribution_ids(&os_release)
             .find_map(Self::of_distribution)
@@ -203,10 +206,17 @@ impl PackageInstaller {
 
 /// Returns the distribution IDs from os-release(5): first `ID`, then the entries of `ID_LIKE`.
 fn distribution_ids(os_release: &str) -> impl Iterator<Item = &str> {
-    ["ID=", "ID_LIKE="]
+    ["ID", "ID_LIKE"]
         .into_iter()
-        .filter_map(move |key| os_release.lines().find_map(|line| line.strip_prefix(key)))
-        .flat_map(|ids| ids.trim_matches(['"', '\'']).split(' '))
+        .filter_map(move |key| os_release_field(os_release, key))
+        .flat_map(|ids| ids.split(' '))
+}
+
+/// Returns the value of `key` in the text of os-release(5), without quotes.
+pub fn os_release_field<'a>(os_release: &'a str, key: &str) -> Option<&'a str> {
+    let mut pairs = os_release.lines().filter_map(|line| line.split_once('='));
+    let (_, value) = pairs.find(|(name, _)| *name == key)?;
+    Some(value.trim_matches(['"', '\'']))
 }
 
 /// The timeout for package manager commands. The value allows for a slow mirror and a slow

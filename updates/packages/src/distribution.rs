@@ -2,7 +2,7 @@
 
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use system::Machine;
+use system::{Machine, OS_RELEASE_PATHS, os_release_field};
 use updates_api::Distribution;
 
 /// The files with which Ubuntu Pro enables Expanded Security Maintenance.
@@ -16,12 +16,8 @@ const ESM_SOURCES: [&str; 2] = [
 /// os-release is unreadable.
 pub fn distribution(host: &Machine) -> Option<Distribution> {
     let read = |path: &str| host.fs.read_to_string(path).ok();
-    let os_release = read("/etc/os-release").or_else(|| read("/usr/lib/os-release"))?;
-    let field = |key: &str| {
-        let mut pairs = os_release.lines().filter_map(|line| line.split_once('='));
-        let (_, value) = pairs.find(|(name, _)| *name == key)?;
-        Some(value.trim_matches(['"', '\'']))
-    };
+    let os_release = OS_RELEASE_PATHS.into_iter().find_map(read)?;
+    let field = |key: &str| os_release_field(&os_release, key);
 
     let name = format!("{} {}", field("NAME")?, field("VERSION_ID")?);
     let end = field("SUPPORT_END").and_then(|date| date.parse::<Date>().ok());
