@@ -2,12 +2,12 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use system::{
-    Context as _, Error, FileStep, Host, Machine, OnChange, Result, SeLinux, StateChange, Step,
+    Context as _, Error, FileStep, Host, LoadDropInsStep, Machine, OnChange, Result, SeLinux, Step,
     StepPlan, StepState, UnitStep,
 };
 
@@ -43,10 +43,10 @@ pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
     plan.push(ConfigStep {
         settings: settings.clone(),
     });
-    plan.push(DropInsStep {
-        k3s_unit: settings.k3s_unit.clone(),
-        k3s_drop_in: settings.k3s_drop_in_path(),
-    });
+    plan.push(
+        LoadDropInsStep::new(paths::UNIT, paths::DROP_IN)
+            .with(&settings.k3s_unit, settings.k3s_drop_in_path()),
+    );
     plan.push(StateFileStep {
         k3s_unit: settings.k3s_unit.clone(),
     });
@@ -165,41 +165,6 @@ fn mask_password(line: &str) -> String {
     match line.split_once("auth_pass") {
         Some((indent, _)) => format!("{indent}auth_pass (redacted)"),
         None => line.to_owned(),
-    }
-}
-
-/// The step that reloads systemd if the drop-in of the keepalived unit or of the k3s unit has not
-/// been loaded. The step does not restart k3s.
-struct DropInsStep {
-    k3s_unit: String,
-    k3s_drop_in: PathBuf,
-}
-
-#[async_trait(?Send)]
-impl Step for DropInsStep {
-    fn name(&self) -> String {
-        "systemd drop-ins".into()
-    }
-
-    async fn check(&self, host: &Host) -> Result<StepState> {
-        let mut changes = Vec::new();
-        for (unit, drop_in) in [
-            (paths::UNIT, Path::new(paths::DROP_IN)),
-            (self.k3s_unit.as_str(), self.k3s_drop_in.as_path()),
-        ] {
-            let state = host.systemd.unit_state(unit).await?;
-            let unread = state.exists()
-                && host.fs.exists(drop_in)?
-                && !state.drop_ins.iter().any(|d| d == drop_in);
-            if state.stale || unread {
-                changes.push(StateChange::new(format!("reload the unit files of {unit}")));
-            }
-        }
-        Ok(StepState::from_changes(changes))
-    }
-
-    async fn apply(&self, host: &Host) -> Result<()> {
-        host.systemd.daemon_reload().await
     }
 }
 

@@ -80,7 +80,7 @@ pub use step::{RunMode, RunSummary, Step, StepPlan, StepRun, StepState, run_plan
 pub use systemd::manager::{ServiceManager, UnitAction};
 pub use systemd::marker::mark_changed;
 pub use systemd::state::{ActiveState, LoadState, UnitFileState};
-pub use systemd::steps::{OnChange, ReloadUnitStep, UnitStep};
+pub use systemd::steps::{LoadDropInsStep, OnChange, ReloadUnitStep, UnitStep};
 pub use systemd::unit_command::UnitCommand;
 pub use systemd::unit_log::last_lines;
 pub use systemd::{Systemd, UnitState, UnitUptime};

@@ -13,13 +13,12 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use system::{Context as _, Error, FileStep, Result, RetryPolicy, StepPlan};
+use system::{Context as _, Error, FileStep, LoadDropInsStep, Result, RetryPolicy, StepPlan};
 use templates::health::HandoverDropIn;
 use tokio::time::{sleep, timeout};
 
 use super::admin_client;
 use super::api_endpoints::{ApiEndpoints, etcd_client};
-use crate::health::LoadDropInStep;
 
 /// The file in which [`before_stop`] leaves a [`PlannedStop`] for [`after_stop`].
 const RECORD: &str = "/run/smartup-planned-stop.json";
@@ -63,10 +62,7 @@ pub(crate) fn plan(binary: &str, k3s_unit: &str) -> Result<StepPlan> {
 
     let mut plan = StepPlan::default();
     plan.push(FileStep::new(&path, HandoverDropIn { binary }.render()?));
-    plan.push(LoadDropInStep {
-        unit: k3s_unit.to_owned(),
-        path: path.into(),
-    });
+    plan.push(LoadDropInsStep::new(k3s_unit, path));
     Ok(plan)
 }
 

@@ -30,7 +30,7 @@ use self::monitor::ApiMonitor;
 use self::paths::{k3s_drop_in, stop_marker};
 pub use self::probe::probe;
 use self::state::{ENDPOINT_UNREADY_TIMEOUT, Health};
-pub(crate) use self::steps::{LoadDropInStep, drop_in_plan, verification_plan};
+pub(crate) use self::steps::{drop_in_plan, verification_plan};
 pub(crate) use self::vip::report_to_keepalived;
 use crate::error_log::ErrorLog;
 use crate::membership::Membership;

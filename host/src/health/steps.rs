@@ -1,10 +1,7 @@
 //! The steps that install the health endpoint.
 
-use std::path::PathBuf;
-
-use async_trait::async_trait;
 use k3s::K3sHost;
-use system::{FileStep, Host, Result, Step, StepPlan, StepState};
+use system::{FileStep, LoadDropInsStep, Result, StepPlan};
 use templates::daemon::UNIT;
 use templates::health::WithdrawalDropIn;
 
@@ -28,10 +25,7 @@ pub(crate) fn drop_in_plan(k3s_unit: &str) -> Result<StepPlan> {
 
     let mut plan = StepPlan::default();
     plan.push(FileStep::new(&path, drop_in.render()?).read_by(UNIT));
-    plan.push(LoadDropInStep {
-        unit: k3s_unit.to_owned(),
-        path: path.into(),
-    });
+    plan.push(LoadDropInsStep::new(k3s_unit, path));
     Ok(plan)
 }
 
@@ -49,35 +43,6 @@ pub(crate) fn verification_plan(k3s: &K3sHost, membership: &Membership) -> StepP
         });
     }
     plan
-}
-
-/// A step that makes systemd load a drop-in, so that the drop-in applies to the next stop of a
-/// running unit.
-pub(crate) struct LoadDropInStep {
-    pub(crate) unit: String,
-    pub(crate) path: PathBuf,
-}
-
-#[async_trait(?Send)]
-impl Step for LoadDropInStep {
-    fn name(&self) -> String {
-        "systemd drop-ins".into()
-    }
-
-    async fn check(&self, host: &Host) -> Result<StepState> {
-        let state = host.systemd.unit_state(&self.unit).await?;
-        let is_unread =
-            state.exists() && host.fs.exists(&self.path)? && !state.drop_ins.contains(&self.path);
-        Ok(if state.stale || is_unread {
-            StepState::drifted(format!("reload the unit files of {}", self.unit))
-        } else {
-            StepState::InSync
-        })
-    }
-
-    async fn apply(&self, host: &Host) -> Result<()> {
-        host.systemd.daemon_reload().await
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The steps that enable, start and reload systemd units.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use async_trait::async_trait;
 
@@ -200,5 +201,48 @@ impl Step for ReloadUnitStep {
     async fn apply(&self, host: &Host) -> Result<()> {
         host.systemd.reload_unit(&self.unit).await?;
         host.fs.remove_file(restart_marker(&self.unit))
+    }
+}
+
+/// A step that makes systemd load drop-ins, so that the drop-ins apply to the next stop of a running
+/// unit. The step restarts no unit.
+#[derive(Debug, Clone)]
+pub struct LoadDropInsStep(Vec<(String, PathBuf)>);
+
+impl LoadDropInsStep {
+    /// Creates the step for the drop-in of `unit` at `path`.
+    pub fn new(unit: &str, path: impl Into<PathBuf>) -> Self {
+        Self(Vec::new()).with(unit, path)
+    }
+
+    /// Adds the drop-in of another unit.
+    #[must_use]
+    pub fn with(mut self, unit: &str, path: impl Into<PathBuf>) -> Self {
+        self.0.push((unit.to_owned(), path.into()));
+        self
+    }
+}
+
+#[async_trait(?Send)]
+impl Step for LoadDropInsStep {
+    fn name(&self) -> String {
+        "systemd drop-ins".into()
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let mut changes = Vec::new();
+        for (unit, path) in &self.0 {
+            let state = host.systemd.unit_state(unit).await?;
+            let is_unread =
+                state.exists() && host.fs.exists(path)? && !state.drop_ins.contains(path);
+            if state.stale || is_unread {
+                changes.push(StateChange::new(format!("reload the unit files of {unit}")));
+            }
+        }
+        Ok(StepState::from_changes(changes))
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        host.systemd.daemon_reload().await
     }
 }
