@@ -51,7 +51,7 @@ pub use install::binary::{
     source_version, version_of,
 };
 pub use install::cgroups::check_cgroups;
-pub use install::datastore::{examine_datastore, remove_data_guard, starts_empty};
+pub use install::datastore::{examine_datastore, owns_data, remove_data_guard, starts_empty};
 pub use install::images::{ImageArchive, ImageSources, ImagesStep};
 pub use install::installation::{DropIn, Installation, Origin};
 pub use install::preflight::{

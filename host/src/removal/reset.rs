@@ -171,7 +171,7 @@ pub(crate) fn record_removal(k3s: &K3sHost, host: &Host) -> Result<()> {
     let Some(membership) = Membership::load(k3s)? else {
         return Ok(());
     };
-    if !journal_covers_data(host) {
+    if !k3s::owns_data(host) {
         let tokens = serde_json::to_vec(&k3s::known_tokens(k3s, membership.role)?);
         host.fs.write_atomically(
             removal_marker(),
@@ -182,16 +182,9 @@ pub(crate) fn record_removal(k3s: &K3sHost, host: &Host) -> Result<()> {
     Membership::forget(k3s)
 }
 
-/// True if smartup created the data of k3s on this host, so that a reset deletes the data.
-fn journal_covers_data(host: &Host) -> bool {
-    host.journal.entries().iter().any(
-        |entry| matches!(&entry.undo, UndoRecord::Other { component, .. } if component == "k3s"),
-    )
-}
-
 /// Returns the state of a k3s whose data outlives a reset, if this host has such a k3s.
 fn existing_k3s(k3s: &K3sHost, host: &Host) -> Result<Option<Handover>> {
-    if journal_covers_data(host) {
+    if k3s::owns_data(host) {
         return Ok(None);
     }
     Handover::prepare(k3s)
@@ -211,7 +204,7 @@ pub async fn check_departure(k3s: &K3sHost, host: &Host) -> Result<()> {
     let node_ip = match Membership::load(k3s)? {
         Some(member) if member.role == Role::Server => Some(member.node_ip),
         // A server that has lost its membership record can still be a member of etcd.
-        None if journal_covers_data(host) => None,
+        None if k3s::owns_data(host) => None,
         _ => return Ok(()),
     };
     k3s::may_depart(k3s, host, node_ip).await.map_err(|e| {
@@ -283,7 +276,7 @@ pub(crate) async fn undo_changes(
     host.fs.remove_file(pending_tokens_path())?;
 
     let Some(marker) = host.fs.read_optional(removal_marker())? else {
-        let deletes_k3s = journal_covers_data(host);
+        let deletes_k3s = k3s::owns_data(host);
         let mut undone = undo_and_restore_k3s(k3s, host, packages).await?;
         if deletes_k3s {
             undone.extend(routes.remove(k3s).await);

@@ -35,8 +35,9 @@ pub async fn starts_empty(k3s: &K3sHost, host: &Host) -> Result<bool> {
     Ok(examine_datastore(k3s, host)?.starts_empty(last_start(k3s).await?))
 }
 
-/// Returns true if the journal shows that the host had no k3s data before smartup set up k3s.
-pub(crate) fn owns_data(host: &Host) -> bool {
+/// Returns true if the journal shows that the host had no k3s data before smartup set up k3s. A reset
+/// then deletes the data.
+pub fn owns_data(host: &Host) -> bool {
     host.journal.entries().iter().any(
         |entry| matches!(&entry.undo, UndoRecord::Other { component, .. } if component == "k3s"),
     )
