@@ -165,12 +165,7 @@ fn start_problem(pod: &Pod, now: Timestamp) -> Option<String> {
     };
 
     // After a reboot, the containers of an old pod are created again, so its age does not count.
-    let ready = status
-        .conditions
-        .iter()
-        .flatten()
-        .find(|c| c.type_ == "Ready");
-    let since = ready
+    let since = k3s::pod_ready_condition(pod)
         .and_then(|condition| condition.last_transition_time.as_ref())
         .or(pod.metadata.creation_timestamp.as_ref())?;
     let waited = now.duration_since(since.0);

@@ -159,15 +159,9 @@ pub(super) async fn list_unready(k3s: &K3sHost, node_ip: IpAddr) -> Result<BTree
 }
 
 fn unready_names(pods: &[Pod], api_servers: &EndpointSlice, node_ip: IpAddr) -> BTreeSet<String> {
-    let is_ready = |pod: &Pod| {
-        let conditions = pod.status.iter().flat_map(|s| s.conditions.iter());
-        conditions
-            .flatten()
-            .any(|c| c.type_ == "Ready" && c.status == "True")
-    };
     let mut names: BTreeSet<String> = pods
         .iter()
-        .filter(|pod| !is_ready(pod))
+        .filter(|pod| !k3s::pod_reports_ready(pod))
         .map(|pod| {
             format!(
                 "pod {}/{}",

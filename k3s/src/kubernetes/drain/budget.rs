@@ -11,7 +11,7 @@ use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::core::{Selector, SelectorExt as _};
 use kube::{Client, ResourceExt as _};
 
-use super::pod_filter::{is_ready, may_serve_other_pods};
+use super::pod_filter::{may_serve_other_pods, pod_reports_ready};
 
 /// A `PodDisruptionBudget` (PDB) with its current status.
 #[derive(Debug, Clone)]
@@ -58,7 +58,8 @@ impl DisruptionBudget {
     /// other pods needs no replacement, because its operator removes the PDB during the drain.
     pub(super) fn pods_to_replace<'p>(&self, evicted: &[&'p Pod]) -> Vec<&'p Pod> {
         let mut covered = evicted.to_vec();
-        covered.retain(|pod| self.covers(pod) && is_ready(pod) && !may_serve_other_pods(pod));
+        covered
+            .retain(|pod| self.covers(pod) && pod_reports_ready(pod) && !may_serve_other_pods(pod));
 
         if i32::try_from(covered.len()).is_ok_and(|count| count <= self.allowed) {
             covered.clear();

@@ -36,6 +36,7 @@ pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for
 pub use placement::{fits_node, may_run_on};
 pub use pod_filter::{
     DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_pod_finished, is_probe_pod,
+    pod_ready_condition, pod_reports_ready,
 };
 
 /// The options for [`drain_node`].

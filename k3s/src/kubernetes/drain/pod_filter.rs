@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use derive_more::Display;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Pod, PodCondition, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
 use system::Clock;
@@ -229,7 +229,7 @@ impl<'a> DrainPlan<'a> {
     /// Returns the number of ready pods that the drain must remove. A blocking pod counts as ready.
     pub(super) fn ready_pods(&self) -> usize {
         let pods = self.evict.iter().chain(&self.terminating);
-        pods.filter(|pod| is_ready(pod)).count() + self.blocked.len()
+        pods.filter(|pod| pod_reports_ready(pod)).count() + self.blocked.len()
     }
 }
 
@@ -355,12 +355,14 @@ pub(super) fn may_serve_other_pods(pod: &Pod) -> bool {
 }
 
 /// Returns true if the pod's `Ready` condition is `True`.
-pub(super) fn is_ready(pod: &Pod) -> bool {
-    let mut conditions = pod
-        .status
-        .iter()
-        .flat_map(|s| s.conditions.iter().flatten());
-    conditions.any(|c| c.type_ == "Ready" && c.status == "True")
+pub fn pod_reports_ready(pod: &Pod) -> bool {
+    pod_ready_condition(pod).is_some_and(|condition| condition.status == "True")
+}
+
+/// Returns the pod's `Ready` condition, if the pod has one.
+pub fn pod_ready_condition(pod: &Pod) -> Option<&PodCondition> {
+    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|c| c.type_ == "Ready")
 }
 
 fn tolerates_a_cordon(t: &Toleration) -> bool {

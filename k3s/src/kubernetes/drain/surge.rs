@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use system::{Result, RetryPolicy};
 use tokio::time::Instant;
 
-use super::pod_filter::{PodName, RELEASED_FROM, controller_of, is_ready, released_from};
+use super::pod_filter::{PodName, RELEASED_FROM, controller_of, pod_reports_ready, released_from};
 use crate::kubernetes::api_error::{api_failure, describe_api_error, is_transient};
 
 /// The annotation with which a Deployment opts in. The value must be `true`.
@@ -58,7 +58,7 @@ impl Surge {
         if released_from(pod).is_some() {
             return Ok(Self::On);
         }
-        let Some(name) = deployment_of(pod).filter(|_| is_ready(pod)) else {
+        let Some(name) = deployment_of(pod).filter(|_| pod_reports_ready(pod)) else {
             return Ok(Self::Off);
         };
 
@@ -156,7 +156,7 @@ impl Replacement {
             i32::try_from(count).unwrap_or(i32::MAX) >= desired
         };
 
-        if all(is_ready) && available.unwrap_or(0) >= desired {
+        if all(pod_reports_ready) && available.unwrap_or(0) >= desired {
             Self::Ready
         } else if all(|pod| pod.spec.as_ref().is_some_and(|s| s.node_name.is_some())) {
             Self::Starting
@@ -219,7 +219,7 @@ impl Surges {
             }
             // The kubelet has restored the condition, so Services use the pod again.
             Some(Stage::Withdrawn { since, .. })
-                if is_ready(pod) && since.elapsed() < WITHDRAWAL_TIMEOUT =>
+                if pod_reports_ready(pod) && since.elapsed() < WITHDRAWAL_TIMEOUT =>
             {
                 self.withdraw(pod, since).await
             }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
-    Container, ContainerStateTerminated, ContainerStatus, Node, NodeCondition, Pod, PodCondition,
+    Container, ContainerStateTerminated, ContainerStatus, Node, NodeCondition, Pod,
 };
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::ResourceExt as _;
@@ -120,13 +120,7 @@ pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
 
 /// Returns true if a pod is ready and not terminating.
 pub fn is_pod_ready(pod: &Pod) -> bool {
-    pod.metadata.deletion_timestamp.is_none()
-        && ready_condition(pod).is_some_and(|condition| condition.status == "True")
-}
-
-fn ready_condition(pod: &Pod) -> Option<&PodCondition> {
-    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|c| c.type_ == "Ready")
+    pod.metadata.deletion_timestamp.is_none() && k3s::pod_reports_ready(pod)
 }
 
 /// Returns the state of a pod relative to `node`, or `None` if the pod is finished or terminating.
@@ -159,7 +153,7 @@ pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
     let detection_seconds = containers.filter_map(detection_seconds).max().unwrap_or(0);
 
     // The API has no history of readiness. A late transition is a flap or a slow start.
-    let changed_at = ready_condition(pod).and_then(|c| c.last_transition_time.as_ref());
+    let changed_at = k3s::pod_ready_condition(pod).and_then(|c| c.last_transition_time.as_ref());
     let startup = SignedDuration::from_secs(detection_seconds.into()).max(MIN_RUN);
     let has_flapped = changed_at
         .zip(statuses().filter_map(started_at).max())
