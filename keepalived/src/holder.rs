@@ -32,29 +32,41 @@ pub async fn find_vip_holders(
     vip: IpAddr,
     vrrp: Option<&VrrpSettings>,
 ) -> Result<VipHolders> {
-    let (claims, routers) = tokio::try_join!(
-        wire::who_has(machine, interface, vip, ProbePace::Careful),
-        wire::listen_for_advertisements(
-            machine,
-            interface,
-            vip.is_ipv6(),
-            listen_duration(vrrp),
-            |_| false
-        )
-    )?;
-    let claims = wire::without_sibling_nics(machine, interface, vip, claims, &routers).await?;
+    let (claimed_by, routers) = observe_vip(machine, interface, vip, listen_duration(vrrp)).await?;
     Ok(VipHolders {
         advertised_by: routers
             .iter()
             .filter(|h| claims_vip(h, vip))
             .map(|h| h.advertisement.source)
             .collect(),
-        claimed_by: claims
-            .into_iter()
-            .filter(|c| c.kind == ClaimKind::Holds)
-            .map(|c| c.mac)
-            .collect(),
+        claimed_by,
     })
+}
+
+/// Returns the MAC addresses of the other hosts that hold the VIP, and the VRRP routers that advertise
+/// within `duration`.
+///
+/// # Errors
+/// Fails if the interface cannot be used to send or receive raw packets.
+pub async fn observe_vip(
+    machine: &Machine,
+    interface: &InterfaceName,
+    vip: IpAddr,
+    duration: Duration,
+) -> Result<(BTreeSet<MacAddress>, Vec<ObservedRouter>)> {
+    let (claims, routers) = tokio::try_join!(
+        wire::who_has(machine, interface, vip, ProbePace::Careful),
+        wire::listen_for_advertisements(machine, interface, vip.is_ipv6(), duration, |_| false)
+    )?;
+    let claims = wire::without_sibling_nics(machine, interface, vip, claims, &routers).await?;
+    // Other hosts can be probing at the same time. A host that probes for the VIP does not hold the
+    // VIP.
+    let responders = claims
+        .into_iter()
+        .filter(|c| c.kind == ClaimKind::Holds)
+        .map(|c| c.mac)
+        .collect();
+    Ok((responders, routers))
 }
 
 /// Returns the node address of the other host that holds the VIP, or `None` if no other host holds

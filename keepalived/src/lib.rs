@@ -38,7 +38,7 @@ pub mod wire;
 mod wire_checks;
 
 pub use config::KeepalivedSettings;
-pub use holder::{VipHolders, find_vip_holder, find_vip_holders};
+pub use holder::{VipHolders, find_vip_holder, find_vip_holders, observe_vip};
 pub use learn::learn_vrrp;
 pub use networkd::networkd_plan;
 pub use preflight::{manual_vrrp_settings, move_preflight, preflight, wire_preflight};

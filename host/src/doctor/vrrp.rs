@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use config::{AdvertInterval, InterfaceName};
-use keepalived::wire::{self, ClaimKind, MacAddress, ObservedRouter, ProbePace};
+use keepalived::wire::{self, ClaimKind, MacAddress, ObservedRouter};
 use keepalived::{KeepalivedSettings, WireObservation};
 use system::{HostFacts, Machine, Result};
 
@@ -41,18 +41,7 @@ pub async fn observe_network(
     interval: Option<AdvertInterval>,
 ) -> Result<NetworkState> {
     let duration = interval.unwrap_or(AdvertInterval::SECOND).listen_duration();
-    let (claims, routers) = tokio::try_join!(
-        wire::who_has(machine, interface, vip, ProbePace::Careful),
-        wire::listen_for_advertisements(machine, interface, vip.is_ipv6(), duration, |_| false)
-    )?;
-    let claims = wire::without_sibling_nics(machine, interface, vip, claims, &routers).await?;
-    // Other hosts can be probing at the same time. A host that probes for the VIP does not hold the
-    // VIP.
-    let responders = claims
-        .into_iter()
-        .filter(|c| c.kind == ClaimKind::Holds)
-        .map(|c| c.mac)
-        .collect();
+    let (responders, routers) = keepalived::observe_vip(machine, interface, vip, duration).await?;
     Ok(NetworkState {
         responders,
         routers,
