@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use config::{InterfaceName, NodeName, Subnet};
+use config::{InterfaceName, Subnet};
 use serde::Deserialize;
 
 use crate::network::routes::{Family, Route, default_interface, parse_routes};
@@ -99,17 +99,6 @@ impl HostFacts {
             root: machine.is_root(),
             systemd: machine.fs.exists("/run/systemd/system")?,
         })
-    }
-
-    /// Returns the hostname as a node name. The k3s setting `node-name` overrides this default.
-    ///
-    /// # Errors
-    /// Fails if the hostname is not a valid node name.
-    pub fn host_name(&self) -> Result<NodeName> {
-        let name: NodeName = self.hostname.parse().map_err(|e| {
-            Error::from(e).hint("set a unique hostname with `hostnamectl set-hostname NAME`")
-        })?;
-        Ok(name)
     }
 
     /// Returns true if the address is assigned to an interface of this host.
