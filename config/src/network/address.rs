@@ -30,12 +30,6 @@ impl Vip {
         self.addr
     }
 
-    /// Returns the prefix length that the user specified for the VIP, or `None` if the user
-    /// specified only an address.
-    pub fn prefix(&self) -> Option<u8> {
-        self.prefix
-    }
-
     /// Returns the VIP without a prefix length.
     #[must_use]
     pub fn without_prefix(self) -> Self {
