@@ -9,6 +9,7 @@ mod adopt;
 mod api_address;
 mod apt_listing;
 mod bad_updates;
+mod certificates;
 mod cluster_dns;
 mod contract;
 mod distributions;
