@@ -23,6 +23,7 @@ mod full_update;
 mod host_network;
 mod how_tos;
 mod installs;
+mod integrations;
 mod k3s;
 mod k3s_updates;
 mod lab;
