@@ -24,6 +24,7 @@ mod host_network;
 mod how_tos;
 mod installs;
 mod integrations;
+mod interruption;
 mod k3s;
 mod k3s_updates;
 mod lab;
