@@ -120,11 +120,6 @@ pub fn etcd(k3s: &K3sHost) -> PathBuf {
     data(k3s).join("server/db/etcd")
 }
 
-/// Returns the directory whose manifests a k3s server applies to the cluster automatically.
-pub fn manifests(k3s: &K3sHost) -> PathBuf {
-    data(k3s).join("server/manifests")
-}
-
 /// Returns the kubeconfig of the k3s agent, which can read all Nodes. A kubelet cannot read other
 /// Nodes in Kubernetes 1.32 and later.
 pub fn agent_kubeconfig(k3s: &K3sHost) -> PathBuf {

@@ -890,7 +890,7 @@ mod tests {
     fn linked_manifests_are_reported_without_an_access() {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
-        let (fs, link) = (&k3s.fs, paths::manifests(&k3s));
+        let (fs, link) = (&k3s.fs, paths::data(&k3s).join("server/manifests"));
         write_mounts(fs, &[]);
         fs.create_dir_all(link.parent().unwrap()).unwrap();
         fs.symlink("/unreachable", &link).unwrap();
