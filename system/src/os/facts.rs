@@ -37,8 +37,6 @@ pub struct NetworkLink {
 /// Facts about a host: interfaces, routes, memory, SELinux.
 #[derive(Debug, Clone)]
 pub struct HostFacts {
-    /// The raw hostname. The field is private because only a validated name identifies a node.
-    hostname: String,
     /// All network interfaces of the host.
     pub links: Vec<NetworkLink>,
     /// The interfaces of the IPv4 default route and the IPv6 default route, in that order. `None`
@@ -86,7 +84,6 @@ impl HostFacts {
         };
 
         Ok(Self {
-            hostname: machine.hostname(),
             links,
             default_routes: [default_interface(&ipv4), default_interface(&ipv6)],
             routes: [ipv4, ipv6].concat(),
@@ -215,7 +212,6 @@ pub(crate) mod tests {
 
     pub(crate) fn facts() -> HostFacts {
         HostFacts {
-            hostname: "h1".into(),
             links: parse_links(ADDR).unwrap(),
             default_routes: [None, None],
             routes: Vec::new(),
