@@ -4,6 +4,7 @@ use std::fmt::{self, Write as _};
 
 use jiff::Timestamp;
 
+use crate::faults::is_tracing;
 use crate::{HostId, NAMES};
 
 /// The lines of a run, oldest first.
@@ -19,12 +20,12 @@ pub(super) struct Timeline {
 impl Timeline {
     /// Adds a line that is not a change, such as a notification.
     pub fn note(&mut self, now: Timestamp, subject: &str, text: impl fmt::Display) {
-        writeln!(
-            self.text,
-            "{}  {subject:2}  {text}",
-            now.strftime("%a %d %b %H:%M")
-        )
-        .unwrap();
+        let line = format!("{}  {subject:2}  {text}\n", now.strftime("%a %d %b %H:%M"));
+        if is_tracing() {
+            print!("{line}");
+        }
+
+        self.text.push_str(&line);
         self.phases_of = None;
     }
 
