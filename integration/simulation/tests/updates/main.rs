@@ -115,6 +115,7 @@ scenarios! {
     partition_after_the_node_checks,
     pdb_during_a_rollback,
     pinned_application_fails_anyway,
+    pinned_node_is_off,
     pinned_pods_leave_last,
     pod_tolerates_the_cordon,
     power_cut_during_an_installation,

@@ -12,6 +12,9 @@ use crate::{HostId, NAMES, State};
 const TOLERATION_TIMEOUT: Duration = Duration::from_secs(300);
 /// The `tolerationSeconds` in the operator's manifest.
 const CONTROLLER_TOLERATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which a new pod with a `nodeName` stays on an unreachable node. Kubernetes replaces such a
+/// pod every five minutes, which would keep the time from jumping for the whole outage.
+const REPLACEMENT_TOLERATION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The time for which the pods of a workload have run when a scenario adds the workload.
 const INITIAL_AGE: Duration = Duration::from_secs(24 * 3600);
 
@@ -70,10 +73,15 @@ impl Workloads {
                 _ => TOLERATION_TIMEOUT,
             };
 
-            if self.nodes[&host]
-                .unready_since
-                .is_some_and(|since| since + timeout <= now)
-            {
+            let Some(since) = self.nodes[&host].unready_since else {
+                continue;
+            };
+            let deadline = if pod.created > since {
+                pod.created + REPLACEMENT_TOLERATION_TIMEOUT
+            } else {
+                since + timeout
+            };
+            if deadline <= now {
                 pod.shown.deleted = Some(now);
             }
         }

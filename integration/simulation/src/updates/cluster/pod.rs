@@ -56,6 +56,7 @@ pub(crate) struct Pod {
     pub name: String,
     pub path: String,
     pub owner: Owner,
+    pub created: Timestamp,
     pub container: Container,
     pub restarts: u32,
     /// True if the container waits for a person.
@@ -93,6 +94,7 @@ impl Pod {
             name: name.into(),
             path: format!("/api/v1/namespaces/{namespace}/pods/{name}"),
             owner,
+            created: now,
             restarts: 0,
             is_sealed: false,
             shown: Shown {
