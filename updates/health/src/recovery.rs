@@ -13,7 +13,9 @@ use k3s::PodName;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 use system::{Error, Result};
-use updates_api::api::{NodeUpdateSpec, Phase, UpdateManagerSpec, UpdateTransaction, WorkloadName};
+use updates_api::api::{
+    NodeUpdateSpec, Phase, UpdateManagerSpec, UpdateTransaction, WorkloadBaseline, WorkloadName,
+};
 use updates_api::{
     Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait, TransactionId,
 };
@@ -124,6 +126,21 @@ struct Shortfall<'w> {
 /// The results of [`queries::workloads`].
 type Observed = (Vec<Workload>, Vec<FailedQuery>);
 
+/// Returns the number of working pods, including the local pods that have failed since the baseline.
+///
+/// A pod that has failed on another node does not count. A leader on a dead node still appears ready
+/// next to its successor, and the workload would never have that many ready pods again.
+fn pods_to_recover(workload: &Workload, before: Option<&WorkloadBaseline>) -> usize {
+    let working = workload.working_pods();
+    let Some(before) = before else {
+        return working;
+    };
+
+    let local = workload.local_pods().filter(|pod| pod.works()).count();
+    let missing = before.replicas.saturating_sub(before.unready + working);
+    working + before.pods.len().saturating_sub(local).min(missing)
+}
+
 impl RecoveryCheck<'_> {
     /// Returns `before` with the entries for the drain of `transaction`. Store the result before the
     /// first eviction. An earlier entry remains until its recovery.
@@ -161,11 +178,10 @@ impl RecoveryCheck<'_> {
             let mut known = after.workloads.iter();
             if !known.any(|w| w.owner == workload.name && w.revision == revision) {
                 let before = baseline(&workload.name).filter(|b| b.revision == revision);
-                let ready = before.map_or(0, |b| b.replicas.saturating_sub(b.unready));
                 after.workloads.push(DisruptedWorkload {
                     transaction: transaction.id.clone(),
                     revision,
-                    ready: workload.working_pods().max(ready),
+                    ready: pods_to_recover(&workload, before),
                     owner: workload.name,
                     wait: None,
                 });

@@ -107,6 +107,7 @@ scenarios! {
     good_update,
     groups_in_order,
     image_is_gone,
+    leader_dies_before_the_baseline,
     many_nodes_are_off,
     member_needs_a_person,
     node_is_off_for_weeks,
