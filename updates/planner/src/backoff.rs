@@ -11,8 +11,9 @@ const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
 const DEFERRAL_DELAY: SignedDuration = SignedDuration::from_mins(15);
 /// Initial delay before a download ahead of an update is retried.
 const DOWNLOAD_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(5);
-/// Maximum delay before a failed or deferred update of a node is retried.
-const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Maximum delay before a failed or deferred update of a node is retried. With a full week, each attempt
+/// would start later in a weekly window than the last attempt, until the node misses a window.
+const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(6 * 24);
 
 /// Returns true if `reason` means that a drain or a reboot was prevented. A later harmful failure
 /// replaces such a reason, so the list must include every deferral that can follow an installation.
@@ -130,7 +131,7 @@ fn initial_retry_delay(timeouts: &PhaseTimeouts) -> SignedDuration {
 }
 
 /// Returns the delay after `attempts` failures. The delay starts at `first` and doubles with each
-/// further failure, up to one week.
+/// further failure, up to [`MAX_RETRY_DELAY`].
 fn doubled_delay(first: SignedDuration, attempts: u32) -> SignedDuration {
     // The exponent is capped at 10, because 2^10 times 15 minutes already exceeds a week.
     first
@@ -168,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delay_doubles_up_to_a_week() {
+    fn delay_doubles_up_to_six_days() {
         let now: Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
         let failure = |reason| UpdateFailure {
             reason,
@@ -193,8 +194,8 @@ mod tests {
             };
             [(); 8].map(|()| next_delay()).join(", ")
         };
-        insta::assert_snapshot!(delays(Reason::InstallFailed), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 168h, 8: 168h");
-        insta::assert_snapshot!(delays(Reason::PodDisruptionBudget), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 168h, 8: 168h");
+        insta::assert_snapshot!(delays(Reason::InstallFailed), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 144h, 8: 144h");
+        insta::assert_snapshot!(delays(Reason::PodDisruptionBudget), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 144h, 8: 144h");
         insta::assert_snapshot!(delays(Reason::NodeNotReady), @"1: 15m, 2: 30m, 3: 1h, 4: 2h, 5: 4h, 6: 8h, 7: 16h, 8: 32h");
     }
 
@@ -363,7 +364,7 @@ mod tests {
             Some(15),
             "after the last reboot"
         );
-        assert_eq!(delay_hours(&[rebooted; 10]), Some(7 * 24));
+        assert_eq!(delay_hours(&[rebooted; 10]), Some(6 * 24));
     }
 
     #[test]
