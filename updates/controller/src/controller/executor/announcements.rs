@@ -204,7 +204,7 @@ fn describe_runs(
     };
 
     let rebooted = nodes_with(|run| run.rebooted).map(|nodes| format!("Rebooted {nodes}."));
-    let installed = describe_installations(&runs);
+    let installed = describe_installations(cluster, &runs);
     let rebooted = rebooted.or(installed.as_ref().map(|_| "No node was rebooted.".into()));
 
     let failed = nodes_with(|run| run.failure.iter().any(|f| f.reason.is_failure()));
@@ -225,9 +225,21 @@ fn describe_runs(
 }
 
 /// Names the packages that succeeded, with one sentence for all nodes that have installed the same.
-fn describe_installations(runs: &[(&str, &UpdateRun)]) -> Option<String> {
+fn describe_installations(
+    cluster: &ObservedCluster,
+    runs: &[(&str, &UpdateRun)],
+) -> Option<String> {
+    // A drain can be blocked after the installation. The host then has a record for the rollback.
+    let has_installed = |node: &str, run: &UpdateRun| {
+        let report = cluster.updates.get(node).and_then(|u| u.status.as_ref());
+        let mut records = report.into_iter().flat_map(|report| &report.rollbacks);
+        run.failure.as_ref().is_none_or(|failure| {
+            failure.reason.blocks_only_drains() && records.any(|r| r.transaction == run.transaction)
+        })
+    };
+
     let mut by_node = BTreeMap::<_, (u32, BTreeSet<_>)>::new();
-    for (node, run) in runs.iter().filter(|(_, run)| run.failure.is_none()) {
+    for (node, run) in runs.iter().filter(|(node, run)| has_installed(node, run)) {
         let (count, names) = by_node.entry(*node).or_default();
         *count = count
             .saturating_add(run.packages)
