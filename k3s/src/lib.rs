@@ -74,9 +74,9 @@ pub use kubernetes::delete_node::{
 pub use kubernetes::drain::{
     ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DrainFailure, DrainObstacles,
     DrainOptions, DrainProgress, DrainResult, DrainRules, DrainSession, PodName, SkipReason,
-    check_replacements, controller_of, cordon_node, drain_node, find_obstacles, fits_node,
-    is_cordoned_for, is_pod_finished, is_probe_pod, may_run_on, pod_ready_condition,
-    pod_reports_ready, preview_drain, uncordon_for,
+    check_replacements, controller_of, cordon_node, denied_replacements, drain_node,
+    find_obstacles, fits_node, is_cordoned_for, is_pod_finished, is_probe_pod, may_run_on,
+    pod_ready_condition, pod_reports_ready, preview_drain, uncordon_for,
 };
 pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};
 pub use kubernetes::kured::{Kured, find_kured};

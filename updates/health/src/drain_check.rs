@@ -1,9 +1,11 @@
 //! Finds the pods that block the update of a node.
 
+use std::collections::BTreeMap;
+
 use crate::compare::is_pod_ready;
 use crate::queries;
 use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
-use crate::shutdown::check_remaining_pods;
+use crate::shutdown::{check_remaining_pods, pods_on};
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName};
 use k8s_openapi::api::core::v1::Pod;
@@ -107,6 +109,8 @@ pub struct NodeDrain {
     /// evictions can make them unhealthy.
     has_started: bool,
     released: Released,
+    /// The result of [`denied_pods`] for a faulty node. Other drains do not start with such pods.
+    denied: BTreeMap<PodName, String>,
 }
 
 impl NodeDrain {
@@ -117,6 +121,7 @@ impl NodeDrain {
             ignores_budgets: rules.disable_eviction,
             has_started: false,
             released: Released::new(),
+            denied: BTreeMap::new(),
         }
     }
 
@@ -144,7 +149,13 @@ impl NodeDrain {
             });
         }
 
-        let pods = match check.protected_pods(earlier, &mut self.released).await {
+        let protected = async {
+            if earlier.is_urgent && !self.has_started {
+                self.denied = denied_pods(check).await?;
+            }
+            check.protected_pods(earlier, &mut self.released).await
+        };
+        let pods = match protected.await {
             Ok(pods) => pods,
             Err(error) => {
                 let error = k3s::describe_api_error(&error);
@@ -154,14 +165,24 @@ impl NodeDrain {
                 });
             }
         };
-        self.session.protect(
-            pods.into_iter()
-                .map(|pod| (pod.name, pod.message))
-                .collect(),
-        );
+
+        let pods = pods.into_iter().map(|pod| (pod.name, pod.message));
+        self.session
+            .protect(pods.chain(self.denied.clone()).collect());
         self.has_started = true;
         self.session.advance().await
     }
+}
+
+/// Returns the pods on a node whose replacement a policy denies, each with the reason.
+async fn denied_pods(check: RecoveryCheck<'_>) -> kube::Result<BTreeMap<PodName, String>> {
+    let excluded = excluded_pods(check.client, check.node, check.spec, check.now).await?;
+    let mut pods = pods_on(check.client, check.node).await?;
+    pods.retain(|pod| !k3s::is_pod_finished(pod));
+
+    let mut denied = k3s::denied_replacements(check.client, &pods).await;
+    denied.retain(|pod, _| !excluded.contains(pod));
+    Ok(denied)
 }
 
 fn describe_wait(wait: &RecoveryWait) -> String {

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, EvictParams, ListParams};
 use kube::{Client, ResourceExt as _};
 
-async fn pods_on(client: &Client, node: &str) -> kube::Result<Vec<Pod>> {
+pub(crate) async fn pods_on(client: &Client, node: &str) -> kube::Result<Vec<Pod>> {
     let params = ListParams::default().fields(&format!("spec.nodeName={node}"));
     Ok(Api::all(client.clone()).list(&params).await?.items)
 }

@@ -159,8 +159,8 @@ impl Model {
         namespace: &str,
         request: &ApiRequest,
     ) -> (u16, Value) {
-        if let Some(error) = self.workloads.admission_error(namespace) {
-            return status(500, &format!("Internal error occurred: {error}"));
+        if let Some((code, message)) = self.workloads.admission_error(namespace) {
+            return status(code, &message);
         }
         if request.is_dry_run() {
             return (201, request.body.clone());

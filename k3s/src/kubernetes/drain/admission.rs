@@ -31,7 +31,8 @@ pub struct Admission {
 
 enum Verdict {
     Admitted,
-    Rejected(String),
+    /// The HTTP status and the message.
+    Rejected(u16, String),
     Unchecked,
 }
 
@@ -56,12 +57,31 @@ pub async fn check_replacements(client: &Client, pods: &[&Pod]) -> kube::Result<
     for verdict in verdicts.try_collect::<Vec<_>>().await? {
         match verdict {
             Verdict::Admitted => {}
-            Verdict::Rejected(message) => admission.rejected.push(message),
+            Verdict::Rejected(_, message) => admission.rejected.push(message),
             Verdict::Unchecked => admission.is_unchecked = true,
         }
     }
     admission.rejected.sort();
     Ok(admission)
+}
+
+/// Returns the pods of a faulty node whose replacement a policy denies, each with a message.
+///
+/// A webhook that fails or hangs denies nothing, because the webhook can run on that node, and only the
+/// drain then ends its outage. All dry runs are concurrent, so that such a webhook costs one timeout.
+pub async fn denied_replacements(client: &Client, pods: &[Pod]) -> BTreeMap<PodName, String> {
+    let mut checks = Vec::new();
+    for pod in pods {
+        checks.push(async move {
+            match check_replacement(client, pod, controller_of(pod)?).await {
+                Ok(Verdict::Rejected(..500, message)) => Some((PodName::of_pod(pod), message)),
+                _ => None,
+            }
+        });
+    }
+
+    let denials = futures::future::join_all(checks).await;
+    denials.into_iter().flatten().collect()
 }
 
 async fn check_replacement(
@@ -92,10 +112,11 @@ async fn check_replacement(
     } else if status.code == 403 && !may_check(client, &name.namespace).await? {
         Verdict::Unchecked
     } else {
-        Verdict::Rejected(format!(
+        let message = format!(
             "the API would reject the replacement of {name}: {}. Change the workload or the policy",
             status.message
-        ))
+        );
+        Verdict::Rejected(status.code, message)
     })
 }
 

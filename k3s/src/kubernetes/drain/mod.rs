@@ -31,7 +31,7 @@ use order::EvictionOrder;
 use pod_filter::{DrainBlocker, DrainPlan, workload_uid};
 use surge::{Surge, SurgeStep, Surges};
 
-pub use admission::{Admission, check_replacements};
+pub use admission::{Admission, check_replacements, denied_replacements};
 pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
 pub use placement::{fits_node, may_run_on};
 pub use pod_filter::{

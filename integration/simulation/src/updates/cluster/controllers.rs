@@ -192,14 +192,14 @@ impl Workloads {
         best.map(|(host, _)| *host)
     }
 
-    /// Returns the reason why the API rejects a new pod in `namespace`.
-    pub fn admission_error(&self, namespace: &str) -> Option<String> {
+    /// Returns the HTTP status and the message with which the API rejects a new pod in `namespace`.
+    pub fn admission_error(&self, namespace: &str) -> Option<(u16, String)> {
         if self
             .apps
             .iter()
             .any(|app| app.is_rejected && app.namespace == namespace)
         {
-            return Some("the admission policy denied the request".into());
+            return Some((400, "the admission policy denied the request".into()));
         }
 
         let responds =
@@ -210,9 +210,10 @@ impl Workloads {
                 && !self.pods_of(*index).any(responds)
         })?;
 
-        Some(format!(
-            "failed calling webhook \"{}\": context deadline exceeded",
+        let message = format!(
+            "Internal error occurred: failed calling webhook \"{}\": context deadline exceeded",
             webhook.name
-        ))
+        );
+        Some((500, message))
     }
 }
