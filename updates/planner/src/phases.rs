@@ -509,7 +509,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
         match self.evict() {
             Some(_) if self.is_past_deadline() => self.on_drain_timeout(),
-            Some(step) => step,
+            Some(step) => self.check_during_drain().unwrap_or(step),
             None => {
                 let drained_at = self.drain_observation().map(|observation| observation.at);
                 let until = drained_at

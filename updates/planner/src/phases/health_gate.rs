@@ -93,6 +93,19 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
+    /// Returns the step that checks a node whose drain takes long after an installation, or that ends the
+    /// drain. The remaining pods must not wait without a network for `timeouts.drain`.
+    pub(super) fn check_during_drain(&self) -> Option<NextStep> {
+        match self.node.health {
+            _ if !self.transaction.host_modified || self.time_in_phase() < RESTART_TIME => None,
+            None => Some(CHECK_HEALTH),
+            Some(Verdict::Failed(Fault::Network, checks)) => {
+                Some(self.abort_update(Reason::DrainFailed, checks))
+            }
+            Some(_) => None,
+        }
+    }
+
     /// Appends the checks that fail on a ready node to `message`.
     pub(super) fn with_failed_checks(&self, message: &str) -> String {
         match self.node.health {
