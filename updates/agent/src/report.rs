@@ -385,6 +385,7 @@ mod tests {
             baseline: None,
             recovering: false,
             keeps_pods: false,
+            activates: None,
             waiting_for: None,
             failure: None,
         }

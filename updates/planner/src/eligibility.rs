@@ -400,6 +400,7 @@ pub(super) fn update_transaction(
         reboot_was_blocked: status.reboot.blocked_by.is_some(),
         rebooted: false,
         kernel: None,
+        activates: None,
         limits: None,
         rollback: None,
         failed_checks: None,

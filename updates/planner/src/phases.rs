@@ -101,6 +101,8 @@ pub(super) fn enter_phase(
         phase,
         since: Time(ctx.now),
         deadline: deadline.map(Time),
+        host_modified: transaction.host_modified
+            || matches!(phase, Phase::Installing | Phase::RollingBack),
         recovering: phase == Phase::Recovering
             || transaction.recovering && phase == Phase::Finalizing,
         isolating: transaction.isolating
@@ -318,6 +320,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
         let not_rebooted = UpdateTransaction {
             rebooted: false,
+            activates: None,
             ..t.clone()
         };
         let update = ActiveUpdate {
@@ -760,7 +763,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             | Reason::PodDisruptionBudget
             | Reason::DrainFailed => Some(eligibility::digest_of(&t.packages, &t.patches)),
             // The failed versions are suspect or banned, so only a reboot waits.
-            reason if t.work == Work::Install && t.host_modified && reason.is_harmful() => {
+            reason
+                if matches!(t.work, Work::Install | Work::Reboot)
+                    && t.host_modified
+                    && reason.is_harmful() =>
+            {
                 Some(eligibility::digest_of(&[], &[]))
             }
             _ => None,
@@ -817,7 +824,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// reports a reboot blocker. A rollback does not use this function, because a rollback boots
     /// the previous system.
     fn begin_reboot(&self, transaction: UpdateTransaction) -> NextStep {
-        let transaction = self.with_pending_kernel(transaction);
+        let transaction = UpdateTransaction {
+            activates: self.activated_update(),
+            ..self.with_pending_kernel(transaction)
+        };
         self.refuse_reboot()
             .unwrap_or_else(|| self.enter_disruptive_phase(transaction, Phase::Rebooting))
     }
@@ -887,13 +897,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             .status
             .and_then(|s| s.boot_id.clone())
             .or(transaction.boot_id);
-        let host_modified =
-            transaction.host_modified || matches!(phase, Phase::Installing | Phase::RollingBack);
         let rebooted = transaction.rebooted || phase == Phase::Rebooting;
         self.move_to(
             UpdateTransaction {
                 boot_id,
-                host_modified,
                 rebooted,
                 ..transaction
             },

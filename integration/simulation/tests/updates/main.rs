@@ -101,6 +101,7 @@ scenarios! {
     controller_restarts,
     controller_stops_before_the_node_checks,
     daemon_loses_its_config,
+    deferred_reboot_exposes_the_fault,
     drain_and_reboot,
     fails_with_and_without,
     fault_does_not_return,

@@ -55,6 +55,7 @@ fn transaction(phase: Phase) -> UpdateTransaction {
         baseline: None,
         recovering: false,
         keeps_pods: false,
+        activates: None,
         waiting_for: None,
         failure: None,
     }

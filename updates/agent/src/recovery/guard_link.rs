@@ -54,7 +54,8 @@ impl GuardOrders {
         let rules = &object.spec.host;
 
         let has_installed = (t.host_modified || t.phase == Phase::Installing)
-            && t.packages.iter().any(|package| !package.is_k3s_update());
+            && t.packages.iter().any(|package| !package.is_k3s_update())
+            || t.activates.is_some();
         // Any other phase follows the node checks, or the controller's verdict that they have failed.
         let awaits_verdict = t.rollback.is_none()
             && !t.isolating

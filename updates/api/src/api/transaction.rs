@@ -267,6 +267,11 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub kernel: Option<String>,
+    /// ID of an earlier update whose packages take effect with the reboot of this update. An automatic
+    /// rollback undoes the earlier update instead of this update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "TransactionId")]
+    pub activates: Option<TransactionId>,
     /// Time limits that the host enforces without the controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "HostLimits")]
@@ -338,7 +343,7 @@ impl UpdateTransaction {
     pub fn rollback_target(&self) -> RollbackTarget {
         let requested = self.rollback_request().and_then(|r| r.rollback.clone());
         requested.unwrap_or_else(|| RollbackTarget {
-            transaction: self.id.clone(),
+            transaction: self.activates.as_ref().unwrap_or(&self.id).clone(),
             package: None,
         })
     }

@@ -209,7 +209,7 @@ fn record_failure(
     input: &PlanInput<'_>,
 ) {
     let tried = tried_versions(results, node, t, input);
-    let record = node.rollback_record(&t.id);
+    let record = node.rollback_record(t.activates.as_ref().unwrap_or(&t.id));
     let result = match record.and_then(|record| record.trigger) {
         Some(RollbackTrigger::Local) => AttemptResult::NotRolledBack,
         _ => experiment::result_of(t, node.rollback_policy(input.spec)),
@@ -323,7 +323,8 @@ fn exonerate(suspect: &mut Suspect, t: &UpdateTransaction, restored: Option<&Rol
 
     let (removed, kept): (BTreeSet<_>, BTreeSet<_>) =
         suspect.candidates.iter().cloned().partition(is_removed);
-    if !removed.is_empty() {
+    // The rollback of an earlier update can remove only a banned version, which is no candidate.
+    if !removed.is_empty() || t.activates.is_some() && restored.is_some() {
         release(suspect, |version| kept.contains(version));
     }
 }

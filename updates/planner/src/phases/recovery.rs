@@ -1,16 +1,20 @@
 //! The steps of an update that isolate a faulty node, roll its host back, and start the next trial.
 
+use std::collections::HashSet;
+
 use jiff::SignedDuration;
 use updates_api::api::{
     CheckGroup, Outcome, Phase, Reason, Reboots, RecordState, RetrialKind, Rollback,
     RollbackOutcome, RollbackRecord, RollbackTrigger, Rollbacks, TrialState, UpdateTransaction,
+    Version, Work,
 };
-use updates_api::{Fault, NodeCordon, Verdict, WindowGate};
+use updates_api::{Fault, NodeCordon, TransactionId, Verdict, WindowGate};
 
 use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, blocked_by, truncate_message, wait_until};
 use crate::canary::experiment;
 use crate::node_status::hold_reasons;
 use crate::plan::{NextStep, PlanAction};
+use crate::versions;
 
 /// Time that the network checks have after the drain of a rollback has timed out.
 const OVERRIDE_CHECK_TIME: SignedDuration = SignedDuration::from_mins(5);
@@ -566,6 +570,32 @@ impl ActiveUpdate<'_, '_> {
             }
             None => self.move_to(t.clone(), Phase::Recovering),
         }
+    }
+
+    /// Returns the earlier update that is the likely cause if the node fails after the reboot. That update
+    /// has a package that awaits the reboot and is banned, or is unproven while this update installs
+    /// nothing. A kernel does not count, because its trial boot falls back.
+    pub(super) fn activated_update(&self) -> Option<TransactionId> {
+        let t = self.transaction;
+        let mut reboots = self.ctx.canary.awaiting_reboot.iter();
+        let deferred = reboots.find(|deferred| deferred.node == self.node.name());
+        let deferred = deferred.filter(|_| t.retrial.is_none() && t.request.is_none())?;
+
+        // The records start with the newest, so the first version of each package is installed.
+        let mut names = HashSet::new();
+        let records = self.status?.rollbacks.iter();
+        let (record, is_banned) = records
+            .filter(|record| record.state == RecordState::Available)
+            .flat_map(|record| record.packages.iter().map(move |package| (record, package)))
+            .filter(|&(_, package)| {
+                let version = Version::Package(package.clone());
+                names.insert(package.name())
+                    && deferred.versions.contains(&version)
+                    && !versions::is_kernel(&version)
+            })
+            .map(|(record, package)| (record, self.ctx.rules.is_banned(package)))
+            .min_by_key(|(_, is_banned)| !is_banned)?;
+        (is_banned || t.work == Work::Reboot).then(|| record.transaction.clone())
     }
 
     fn rollback_record(&self) -> Option<&RollbackRecord> {
