@@ -95,8 +95,10 @@ pub(super) fn next_backoff(
     let not_before = Time(now.saturating_add(delay).unwrap_or(Timestamp::MAX));
 
     // A harmful failure stays on record, because a deferred attempt does not fix the update.
-    // `BlockedOnHost` replaces the record, because skipped packages cannot harm the node.
-    let replaces_record = failure.reason.is_harmful() || failure.reason == Reason::BlockedOnHost;
+    // Skipped packages and a blocked drain replace the record, because they select the next update.
+    let replaces_record = failure.reason.is_harmful()
+        || failure.reason.blocks_only_drains()
+        || failure.reason == Reason::BlockedOnHost;
     match before.filter(|b| b.failure.reason.is_harmful() && !replaces_record) {
         Some(harm) => UpdateBackoff {
             failure: harm.failure.clone(),
@@ -295,21 +297,23 @@ mod tests {
             ClusterUnhealthy,
             InstallFailed,
             Crashed,
-            PodDisruptionBudget,
             ClusterUnhealthy,
             DownloadFailed,
             InstallFailed,
             BlockedOnHost,
+            Crashed,
+            PodDisruptionBudget,
         ];
         insta::assert_snapshot!(all.map(&mut fail_with).join("\n"), @r"
         ClusterUnhealthy 1 15m
         InstallFailed 1 4h
         Crashed 2 8h
-        Crashed 2 4h
         Crashed 2 15m
         Crashed 3 1h
         InstallFailed 4 32h
         BlockedOnHost 5 4h
+        Crashed 1 4h
+        PodDisruptionBudget 1 4h
         ");
     }
 

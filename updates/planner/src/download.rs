@@ -227,6 +227,13 @@ fn fail_download(
         gate,
         ctx.now,
     ));
+
+    // Skipped packages must not end the backoff of a blocked drain, which would then repeat at once.
+    let blocked = node.blocked_drain().filter(|b| ctx.now < b.not_before.0);
+    if let Some(blocked) = blocked.filter(|_| failure.reason == Reason::BlockedOnHost) {
+        retry.clone_from(blocked);
+    }
+
     retry.due_digest = Some(eligibility::due_digest(node, status, ctx.rules));
     NextStep::Act(PlanAction::FailDownload { failure, retry })
 }

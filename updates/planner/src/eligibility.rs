@@ -82,7 +82,9 @@ pub(super) fn active_backoff<'a>(
 pub(super) fn delays_trial(node: &NodeInput<'_>, now: Timestamp) -> bool {
     let retry = node.spec().and_then(|spec| spec.retry.as_ref());
     retry.is_some_and(|retry| {
-        retry.not_before.0 > now && retry.due_digest != Some(digest_of(&[], &[]))
+        let delays_only_reboot =
+            retry.due_digest == Some(digest_of(&[], &[])) && node.blocked_drain().is_none();
+        retry.not_before.0 > now && !delays_only_reboot
     })
 }
 
@@ -250,27 +252,34 @@ fn due_builds<'r>(
 }
 
 /// Returns the due packages of the next update. The packages that no automatic rollback would undo
-/// wait until the others are installed, unless the host has skipped the others.
+/// wait until the others are installed, unless the host has skipped the others. After a blocked drain,
+/// so do the packages that need a drain.
 fn next_packages(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Vec<PackageName> {
-    let due: Vec<_> = due_builds(status, scope, rules).collect();
-    let forecast = status.rollback_forecast.as_ref();
-    let is_final = |build: &AvailableUpdate<PackageName>| {
-        forecast.is_some_and(|forecast| forecast.excludes(build.name.name()))
+    let mut due: Vec<_> = due_builds(status, scope, rules).collect();
+    let mut postpone = |is_last: &dyn Fn(&AvailableUpdate<PackageName>) -> bool| {
+        if due.iter().any(|build| is_last(build)) {
+            let last = selection::groups::dependent_groups(&due, is_last);
+            if last.len() < due.len() {
+                due.retain(|build| !last.contains(&build.name));
+            }
+        }
     };
 
-    let mut packages: Vec<_> = due.iter().map(|build| build.name.clone()).collect();
-    if due.iter().any(|build| is_final(build)) && !are_packages_stuck(node) {
-        let last = selection::groups::dependent_groups(&due, is_final);
-        if last.len() < packages.len() {
-            packages.retain(|package| !last.contains(package));
-        }
+    let is_requested = node.has_fresh_request(rules.now) || scope.fix.is_released();
+    if node.blocked_drain().is_some() && !is_requested {
+        postpone(&|build| scope.drains_for(build));
     }
-    packages
+    if let Some(forecast) = &status.rollback_forecast
+        && !are_packages_stuck(node)
+    {
+        postpone(&|build| forecast.excludes(build.name.name()));
+    }
+    due.iter().map(|build| build.name.clone()).collect()
 }
 
 /// Returns the listed builds of a node, each with its choice. Reuses the result of

@@ -315,10 +315,15 @@ impl<'a> GroupObservation<'a> {
         };
         let scope = ctx.rules.node_scope(node);
 
+        // Later groups do not wait for a blocked drain if another node has tested the package.
+        let is_blocked = node.blocked_drain().is_some();
+        let is_awaited = |name: &PackageName| !is_blocked || !ctx.rules.is_proven(name);
+
         // A reboot requirement that persists after a reboot does not block later groups.
         let reboot_delayed = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
             .is_some_and(|next_reboot| next_reboot > ctx.now);
-        self.needs_reboot |= eligibility::needs_reboot(status, scope) && !reboot_delayed;
+        self.needs_reboot |=
+            eligibility::needs_reboot(status, scope) && !reboot_delayed && !is_blocked;
 
         // Updates that were due but skipped by the host do not block later groups either.
         let skipped_attempt = node.spec().and_then(|spec| spec.retry.as_ref());
@@ -340,7 +345,7 @@ impl<'a> GroupObservation<'a> {
                 };
                 let lacks = could_install(&item.since, &is_due);
                 let known = self.packages.entry(&item.name).or_default();
-                known.lacks |= lacks;
+                known.lacks |= lacks && is_awaited(&item.name);
             }
         }
 
@@ -364,7 +369,7 @@ impl<'a> GroupObservation<'a> {
                 ),
             upstream_state: None,
         };
-        for name in &transaction.packages {
+        for name in transaction.packages.iter().filter(|name| is_awaited(name)) {
             self.packages.entry(name).or_default().add(listed);
         }
         for name in &transaction.patches {

@@ -7,7 +7,7 @@ use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses,
     UpdateManagerSpec, UpdateTransaction,
 };
-use updates_api::api::{RollbackRecord, Rollbacks};
+use updates_api::api::{RollbackRecord, Rollbacks, UpdateBackoff};
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{
     DrainObservation, NodeCordon, NodeRequest, OtherMaintenance, SlotLease, UpdateStage,
@@ -116,13 +116,20 @@ impl<'a> NodeInput<'a> {
         self.ready && self.other_tool(now).is_none()
     }
 
+    /// Returns the backoff after the node's last drain, if that drain was blocked. The backoff may
+    /// have ended. No other node waits for such a node, because the blocker can last for months.
+    pub(super) fn blocked_drain(&self) -> Option<&'a UpdateBackoff> {
+        let has_drained = self
+            .transaction()
+            .is_some_and(|t| t.rebooted || t.drain_first && t.host_modified);
+        let retry = self.spec()?.retry.as_ref();
+        retry.filter(|retry| retry.failure.reason.blocks_only_drains() && !has_drained)
+    }
+
     /// Returns the reason why the updates that need a drain wait.
     pub(super) fn drain_hold_reason(&self) -> Reason {
-        let retry = self.spec().and_then(|spec| spec.retry.as_ref());
-        let reason = retry.map(|retry| retry.failure.reason.clone());
-        reason
-            .filter(Reason::blocks_only_drains)
-            .unwrap_or(Reason::PodDisruptionBudget)
+        let retry = self.blocked_drain();
+        retry.map_or(Reason::PodDisruptionBudget, |r| r.failure.reason.clone())
     }
 
     /// Returns true if a user has requested the update of the node within the last hour.

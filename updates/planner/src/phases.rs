@@ -7,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
     AgentProgress, FailureCause, NodeUpdateStatus, Outcome, Phase, Reason, Reboots, RetrialKind,
-    RollbackOutcome, Tristate, UpdateFailure, UpdateTransaction, Work,
+    RollbackOutcome, Tristate, UpdateBackoff, UpdateFailure, UpdateTransaction, Work,
 };
 use updates_api::{
     CronJobName, DrainObservation, NodeCordon, NodeRequest, PackageName, PodBlocker, SlotLease,
@@ -750,7 +750,19 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             );
             retry.due_digest = Some(eligibility::digest_of(&t.packages, &t.patches));
         }
+
+        let retry = retry.or_else(|| self.remaining_block().cloned());
         NextStep::Act(PlanAction::Finish { retry })
+    }
+
+    /// Returns the backoff of an earlier blocked drain, until that backoff has ended and the node needs no
+    /// drain. An update without a drain does not show that a drain would succeed now.
+    fn remaining_block(&self) -> Option<&UpdateBackoff> {
+        let (t, rules) = (self.transaction, self.ctx.rules);
+        let retry = self.node.blocked_drain()?;
+        let applies = t.started_at < retry.not_before
+            || eligibility::will_drain(self.status?, rules.node_scope(self.node), rules);
+        (applies && t.work == Work::Install).then_some(retry)
     }
 
     /// Returns the digest of the updates that must wait after this failed update, or `None` if the

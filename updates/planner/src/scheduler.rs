@@ -106,6 +106,18 @@ impl<'a, 'i> UpdateCandidate<'a, 'i> {
         updates.into_iter().flatten().chain(task)
     }
 
+    /// Returns true if the node would repeat a blocked drain without a request.
+    fn retries_drain(&self, ctx: &PlanContext<'_, '_>) -> bool {
+        // Every installation is followed by a pending reboot, even during the backoff.
+        let reboots = || {
+            self.task.is_none()
+                && eligibility::needs_reboot(self.status, ctx.rules.node_scope(self.node))
+        };
+        self.node.blocked_drain().is_some()
+            && !self.requested
+            && (reboots() || will_drain(self.node, self.task, ctx))
+    }
+
     /// Returns true if the node is the server that holds the VIP.
     fn has_vip(&self) -> bool {
         self.node.server && self.status.has_vip
@@ -325,6 +337,7 @@ fn order_candidates<'a: 'i, 'i>(
     let has_broken_server = ctx.input.nodes.iter().any(|n| n.server && is_broken(n));
     let groups = GroupBudget::new(ctx, is_broken);
 
+    let mut able = HashSet::new();
     for candidate in candidates.iter().filter(|c| c.task.is_none()) {
         let node = candidate.node;
         let is_blocked = node.server && has_broken_server
@@ -334,7 +347,8 @@ fn order_candidates<'a: 'i, 'i>(
         // A node that is deferred in each of its windows must not block nodes with other windows.
         let missed_window =
             candidate.hold.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
-        if !is_blocked && !missed_window {
+        if !is_blocked && !missed_window && !candidate.retries_drain(ctx) {
+            able.insert(candidate.at);
             let hold = candidate.hold.as_ref();
             let is_closed = hold.is_some_and(|hold| hold.reason == Reason::WindowClosed);
             let due = candidate.versions(ctx);
@@ -351,6 +365,14 @@ fn order_candidates<'a: 'i, 'i>(
     {
         let gate = if candidate.is_fix { &fix_gate } else { &gate };
         candidate.order_hold = gate.order_hold(candidate.node, candidate.versions(ctx));
+    }
+
+    // A drain that is blocked again can use up the window, so that attempt comes last.
+    let mut others = candidates.iter().filter(|c| able.contains(&c.at));
+    if others.any(|c| c.hold.is_none() && c.order_hold.is_none()) {
+        for candidate in candidates.iter_mut().filter(|c| c.retries_drain(ctx)) {
+            candidate.order_hold = Some(Reason::Queued);
+        }
     }
 
     gate

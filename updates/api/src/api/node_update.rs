@@ -156,24 +156,14 @@ impl NodeUpdateSpec {
     }
 
     /// Returns the `NodeUpdate` spec after the current update has finished. `backoff` is the
-    /// backoff that results from a failed update. `None` clears the previous backoff, except
-    /// for the backoff of a blocked drain after an update without a drain.
+    /// backoff that results from a failed update. `None` clears the previous backoff.
     #[must_use]
     pub fn after_update(&self, backoff: Option<UpdateBackoff>) -> Self {
         let mut after = self.clone();
-
-        // An update without a drain does not show that a blocked drain would succeed now.
-        let of_drain = self.retry.clone().filter(|retry| {
-            retry.failure.reason.blocks_only_drains()
-                && self.transaction.as_ref().is_some_and(|t| {
-                    !t.drain_first && !t.rebooted && t.started_at < retry.not_before
-                })
-        });
-
         match after.transaction.take().map(|t| (t.plan, t.request)) {
             // A requested command or reboot is attempted only once, so no backoff applies.
             Some((None, Some(_))) => {}
-            None | Some((None, None)) => after.retry = backoff.or(of_drain),
+            None | Some((None, None)) => after.retry = backoff,
             Some((Some(run), _)) => {
                 after.plan_backoffs.retain(|known| known.plan != run.name);
                 after

@@ -116,6 +116,13 @@ impl Assessor<'_> {
         let has_downloaded = report.download.iter().any(|d| d.outcome == Outcome::Done);
         let attempts = match &failure.reason {
             Reason::DownloadFailed if has_downloaded => return None,
+            reason
+                if reason.blocks_only_drains()
+                    && self.node.transaction().is_some()
+                    && self.node.blocked_drain().is_none() =>
+            {
+                return None;
+            }
             Reason::PodDisruptionBudget
             | Reason::HostProblem
             | Reason::RebootBlocked

@@ -186,6 +186,7 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
             let is_away = !node.ready || !hold_reasons(input.spec, &node.node, now).is_empty();
             (
                 is_away,
+                node.blocked_drain().map(|retry| retry.not_before.0),
                 node.name() != suspect.node,
                 node.update_stage(),
                 node.server,
@@ -349,11 +350,11 @@ pub(crate) fn trial_kind(
     }
 }
 
-/// Returns true if the stage delays and the approvals allow `node` to install the suspect packages.
+/// Returns true if the stage delays and the approvals allow `node` to install the next part.
 fn would_be_due(node: &NodeInput<'_>, suspect: &Suspect, ctx: &PlanContext<'_, '_>) -> bool {
     let no_results = CanaryStatus::default();
     let rules = UpdateFilter::new(ctx.spec, ctx.input, &no_results, ctx.now);
-    let (packages, _) = lacking(node, suspect);
+    let packages = search::next_part(suspect, &lacking_builds(node, suspect), false).packages;
 
     node.status().is_some_and(|status| {
         let due: Vec<_> =

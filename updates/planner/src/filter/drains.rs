@@ -73,9 +73,8 @@ impl<'a> DrainHolds<'a> {
             return Some(Permission::DrainPostponed(None));
         }
 
-        let retry = node.spec()?.retry.as_ref()?;
-        let applies = retry.failure.reason.blocks_only_drains()
-            && self.now < retry.not_before.0
+        let retry = node.blocked_drain()?;
+        let applies = self.now < retry.not_before.0
             && node.transaction().is_none()
             && !has_requested_fix
             && node.run_requested.is_none_or(|at| at <= retry.failure.at.0);

@@ -73,11 +73,13 @@ fn is_undone(node: &NodeInput<'_>, suspect: &Suspect) -> bool {
     records.any(|r| r.transaction == suspect.transaction && r.state == RecordState::Restored)
 }
 
-/// Returns true if the host of a canary cannot reboot, or if its reboot was deferred again.
+/// Returns true if a canary cannot drain or reboot, or if its reboot was deferred again.
 pub(crate) fn is_stalled(node: &NodeInput<'_>, deferred: &DeferredReboot) -> bool {
     node.status().is_some_and(|status| {
         let runs = status.history.iter();
         let mut later = runs.take_while(|run| run.transaction != deferred.transaction);
-        status.reboot.blocked_by.is_some() || later.any(|run| run.failure.is_some())
+        status.reboot.blocked_by.is_some()
+            || node.blocked_drain().is_some()
+            || later.any(|run| run.failure.is_some())
     })
 }

@@ -130,6 +130,20 @@ fn update_that_can_install_nothing_does_not_start() {
 }
 
 #[test]
+fn skipped_packages_keep_the_backoff_of_a_blocked_drain() {
+    let mut h1 = due("h1")
+        .downloading(&["a"], 5)
+        .with_download_result("Done", &["a"])
+        .after_failures("PodDisruptionBudget");
+    let retry = h1.update.spec.retry.as_mut().unwrap();
+    retry.not_before.0 = now() + SignedDuration::from_hours(3);
+    retry.due_digest = Some(DOWNLOAD_ID.parse().unwrap());
+
+    let step = next_steps(&json!({}), &[h1]);
+    assert!(step.starts_with("h1 backs off for 3h"), "{step}");
+}
+
+#[test]
 fn server_downloads_k3s_after_the_update_of_another_server() {
     const RELEASE: &str = "k3s=1.37.3+k3s1";
     let step = |other_is_server: bool, outcome: Option<&str>| {
