@@ -41,7 +41,11 @@ pub(super) fn clients(shared: &Shared, host: HostId, is_alive: &Arc<AtomicBool>)
     ClusterClients::new(connection.clone().client(), clock, move |config| {
         let server = config.cluster_url.host().unwrap_or_default();
         if server == upstream::HOST {
-            return Ok(upstream::client(connection.shared.clone()));
+            let shared = connection.shared.clone();
+            return Ok(upstream::client(move || {
+                let (model, state) = shared.lock();
+                model.upstream_status.at(state.now)
+            }));
         }
 
         let address = server.parse().context("invalid address")?;

@@ -394,7 +394,7 @@ impl Run {
         }
         model.judge_tick(state.now);
 
-        if upstream::is_shared(&state) {
+        if shares_status(&state) {
             self.shared_status.record(&state);
         }
     }
@@ -418,12 +418,17 @@ impl Run {
     }
 }
 
+/// Returns true if the cluster publishes its rollout status.
+fn shares_status(state: &State) -> bool {
+    manager(state)["spec"]["rollout"]["shareStatus"] == true
+}
+
 /// Returns the next time at which the wall clock can make smartup act.
 fn next_stop(model: &Model, state: &State) -> Timestamp {
     let now = state.now;
     let time = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
     // A shared status expires after two hours.
-    let period = if calendar::open_window(now).is_some() || upstream::is_shared(state) {
+    let period = if calendar::open_window(now).is_some() || shares_status(state) {
         HOUR
     } else {
         WEEK

@@ -14,7 +14,6 @@ use kube::client::Body;
 use serde_json::json;
 use updates_api::names::{NAMESPACE, ROLLOUT_CONFIG_MAP, UPSTREAM_CLUSTERS};
 
-use super::model::{Shared, manager};
 use crate::State;
 
 /// The DNS name of the upstream cluster's API.
@@ -32,18 +31,13 @@ impl SharedStatus {
         self.0.insert(state.now, response);
     }
 
-    fn at(&self, now: Timestamp) -> Option<String> {
+    pub fn at(&self, now: Timestamp) -> Option<String> {
         self.0.range(..=now).next_back()?.1.clone()
     }
 }
 
 fn config_map_path() -> String {
     format!("/api/v1/namespaces/{NAMESPACE}/configmaps/{ROLLOUT_CONFIG_MAP}")
-}
-
-/// Returns true if the cluster publishes its rollout status.
-pub(super) fn is_shared(state: &State) -> bool {
-    manager(state)["spec"]["rollout"]["shareStatus"] == true
 }
 
 /// Creates the `ConfigMap` of an upstream cluster, and the Secret of a downstream cluster.
@@ -62,14 +56,12 @@ pub(super) fn create_objects(objects: &mut Objects) {
     );
 }
 
-/// Returns a client for the API of the upstream cluster.
-pub(super) fn client(shared: Shared) -> kube::Client {
+/// Returns a client for the API of the upstream cluster. `current` returns the response for the current time.
+pub(super) fn client(current: impl Fn() -> Option<String> + Send + 'static) -> kube::Client {
     let service = tower::service_fn(move |request: Request<Body>| {
         assert_eq!(request.uri().path(), config_map_path());
 
-        let (model, state) = shared.lock();
-        let json = model.upstream_status.at(state.now);
-        let response = json.map(|json| Response::new(Body::from(json.into_bytes())));
+        let response = current().map(|json| Response::new(Body::from(json.into_bytes())));
         std::future::ready(response.ok_or(io::Error::from(io::ErrorKind::ConnectionRefused)))
     });
     kube::Client::new(service, "default")
