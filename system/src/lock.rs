@@ -11,7 +11,7 @@ use crate::{Context as _, Error, Machine, Result};
 /// An exclusive lock that allows only one run at a time on a host. The lock never becomes stale,
 /// because the kernel releases the lock when the process exits for any reason.
 #[derive(Debug)]
-pub struct HostLock(#[expect(dead_code, reason = "held, not read")] File);
+pub struct HostLock(File);
 
 impl HostLock {
     /// The path of the lock file. The file is on a tmpfs, so a dry run makes no persistent change.
@@ -46,6 +46,14 @@ impl HostLock {
     }
 }
 
+impl Drop for HostLock {
+    /// Closing the file does not release the lock while a child process has a copy of the
+    /// descriptor, which is the case between fork(2) and execve(2).
+    fn drop(&mut self) {
+        let _ = flock(&self.0, FlockOperation::Unlock);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -62,6 +70,8 @@ mod tests {
                 .kind,
             ErrorKind::Refused
         );
+
+        let _copy_in_a_child = first.0.try_clone().unwrap();
         drop(first);
         HostLock::acquire(&Machine::local(), &path).unwrap();
     }
