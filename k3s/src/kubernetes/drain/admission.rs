@@ -16,6 +16,7 @@ use serde::de::IgnoredAny;
 
 use super::pod_filter::{PodName, bypasses_scheduler, controller_of};
 use super::quota::is_freed_by_eviction;
+use crate::kubernetes::api_error::describe_api_error;
 
 /// The maximum number of concurrent dry runs. An admission webhook may take seconds per request.
 const MAX_CONCURRENT_DRY_RUNS: usize = 8;
@@ -75,7 +76,12 @@ pub async fn denied_replacements(client: &Client, pods: &[Pod]) -> BTreeMap<PodN
         checks.push(async move {
             match check_replacement(client, pod, controller_of(pod)?).await {
                 Ok(Verdict::Rejected(..500, message)) => Some((PodName::of_pod(pod), message)),
-                _ => None,
+                Ok(_) => None,
+                Err(error) => {
+                    let (name, error) = (PodName::of_pod(pod), describe_api_error(&error));
+                    tracing::warn!("cannot check the replacement of {name}: {error}");
+                    None
+                }
             }
         });
     }
