@@ -933,6 +933,8 @@ impl NodeAgent {
             || matches!(result.patches, Some(Err(_)))
             || !result.unreachable.is_empty();
 
+        // With whole seconds, the listing equals its copy in the API.
+        let now = Timestamp::from_second(now.as_second()).context("invalid time")?;
         let before = object.status.as_ref();
         let mut seen = StateDir::of(host).first_seen()?;
         let seen_before = seen.clone();

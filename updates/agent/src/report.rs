@@ -97,7 +97,6 @@ pub(super) fn status_due(
         .cloned()
         .unwrap_or_else(|| NodeUpdateStatus::new(Time(now)));
     status.agent_version = input.version.into();
-    status.reported_at = Time(now);
 
     if let Some(found) = input.listings {
         status.check.clone_from(&found.check);
@@ -151,17 +150,18 @@ pub(super) fn status_due(
         record_run(transaction, &mut status, now);
     }
 
-    // The serialized forms are compared, because the API stores times without fractions of a second.
-    let is_current = before.is_some_and(|b| {
-        let current = NodeUpdateStatus {
-            reported_at: b.reported_at.clone(),
-            ..status.clone()
-        };
-        let forms = (serde_json::to_vec(&current), serde_json::to_vec(b));
-        matches!(forms, (Ok(current), Ok(stored)) if current == stored)
-            && is_fresh(b, interval, now)
-    });
+    let is_current = before.is_some_and(|b| is_fresh(b, interval, now) && is_stored(&status, b));
+    status.reported_at = Time(now);
     (!is_current).then_some(status)
+}
+
+/// Returns true if the API would store `status` as `stored`. The API drops fractions of a second.
+fn is_stored(status: &NodeUpdateStatus, stored: &NodeUpdateStatus) -> bool {
+    status == stored
+        || matches!(
+            (serde_json::to_vec(status), serde_json::to_vec(stored)),
+            (Ok(status), Ok(stored)) if status == stored
+        )
 }
 
 /// Adds the trial boot, the rollbacks and the state of the host guard to the status.
