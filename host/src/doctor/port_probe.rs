@@ -126,12 +126,18 @@ fn classify_error(e: &std::io::Error) -> PortProbeResult {
 
 #[cfg(test)]
 mod tests {
+    use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
     use tokio::net::{TcpListener, UdpSocket};
 
     use super::*;
 
+    /// Returns a loopback address on which no other test can take a released port.
     fn localhost() -> IpAddr {
-        "127.0.0.1".parse().unwrap()
+        let test = (std::process::id(), std::thread::current().id());
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(test);
+        let [first, second, ..] = hash.to_le_bytes();
+        [127, first, second, 2].into()
     }
 
     /// Returns a port that is currently unused.
