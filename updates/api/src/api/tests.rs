@@ -228,10 +228,28 @@ fn schema<T: schemars::JsonSchema>() -> Value {
 
 /// Returns true if the API server would accept `text`, based on the patterns and the maximum length
 /// in `schema`.
-fn schema_accepts(schema: &Value, text: &str) -> bool {
-    let short =
-        u64::try_from(text.chars().count()).unwrap() <= schema["maxLength"].as_u64().unwrap();
-    short && pattern(schema).iter().all(|p| p.is_match(text))
+/// The compiled validation rules of a string in a schema.
+struct StringRules {
+    max_length: u64,
+    patterns: Vec<regex::Regex>,
+}
+
+/// Compiling the patterns of a schedule is slow.
+static SCHEDULE_RULES: std::sync::LazyLock<StringRules> =
+    std::sync::LazyLock::new(|| StringRules::of(&schema::<CronSchedule>()));
+
+impl StringRules {
+    fn of(schema: &Value) -> Self {
+        Self {
+            max_length: schema["maxLength"].as_u64().unwrap(),
+            patterns: pattern(schema),
+        }
+    }
+
+    fn accepts(&self, text: &str) -> bool {
+        u64::try_from(text.chars().count()).unwrap() <= self.max_length
+            && self.patterns.iter().all(|p| p.is_match(text))
+    }
 }
 
 fn assert_parser_matches_schema<T: schemars::JsonSchema + std::str::FromStr + std::fmt::Display>(
@@ -242,13 +260,13 @@ fn assert_parser_matches_schema<T: schemars::JsonSchema + std::str::FromStr + st
         Ok(value) => {
             let shown = value.to_string();
             assert!(
-                schema_accepts(&schema, &shown),
+                StringRules::of(&schema).accepts(&shown),
                 "{text} is {shown}, which the API server refuses"
             );
             assert_eq!(shown.parse::<T>().map(|v| v.to_string()).ok(), Some(shown));
         }
         Err(_) => assert!(
-            !schema_accepts(&schema, text),
+            !StringRules::of(&schema).accepts(text),
             "the API server accepts {text}"
         ),
     }
@@ -452,9 +470,9 @@ proptest! {
     #[test]
     fn parser_and_schema_agree_on_schedules(fields in prop::collection::vec(cron_field(), 4..=6)) {
         let text = fields.join(" ");
-        let server = schema_accepts(&schema::<CronSchedule>(), &text);
+        let server = SCHEDULE_RULES.accepts(&text);
         match text.parse::<CronSchedule>() {
-            Ok(schedule) => prop_assert!(server && schema_accepts(&schema::<CronSchedule>(), &schedule.to_string()), "the API server refuses {text}"),
+            Ok(schedule) => prop_assert!(server && SCHEDULE_RULES.accepts(&schedule.to_string()), "the API server refuses {text}"),
             // A pattern cannot detect descending ranges or dates that do not exist.
             Err(e) => prop_assert!(!server || e.reason.contains("ascending order") || e.reason.contains("does not exist"), "{e}"),
         }
