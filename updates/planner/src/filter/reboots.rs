@@ -1,7 +1,9 @@
 //! Finds the pending reboots that must not happen, or that other nodes must not wait for.
 
 use updates_api::BannedPackages;
-use updates_api::api::{CanaryStatus, DeferredReboot, RecordState, Suspect, Version};
+use updates_api::api::{
+    AttemptResult, CanaryStatus, DeferredReboot, RecordState, Suspect, Version,
+};
 
 use crate::input::NodeInput;
 use crate::permission::Permission;
@@ -69,8 +71,19 @@ fn is_banned(node: &NodeInput<'_>, results: &CanaryStatus, bans: &BannedPackages
 
 /// Returns true if a rollback has removed the packages of a failed update from `node`.
 fn is_undone(node: &NodeInput<'_>, suspect: &Suspect) -> bool {
-    let mut records = node.status().into_iter().flat_map(|s| &s.rollbacks);
-    records.any(|r| r.transaction == suspect.transaction && r.state == RecordState::Restored)
+    use AttemptResult::{ApplicationBroken, Inconclusive, RollbackHelped};
+
+    if let Some(record) = node.rollback_record(&suspect.transaction) {
+        return record.state == RecordState::Restored;
+    }
+
+    // A host keeps only its latest records, and a suspect can outlast them.
+    let result = suspect.attempt(&suspect.transaction).map(|a| a.result);
+    suspect.kernel.is_none()
+        && matches!(
+            result,
+            Some(RollbackHelped | Inconclusive | ApplicationBroken)
+        )
 }
 
 /// Returns true if a canary cannot drain or reboot, or if its reboot was deferred again.
