@@ -316,7 +316,7 @@ impl<'a> GroupObservation<'a> {
         let scope = ctx.rules.node_scope(node);
 
         // Later groups do not wait for a blocked drain if another node has tested the package.
-        let is_blocked = node.blocked_drain().is_some();
+        let is_blocked = node.blocked_drain().is_some() || ctx.rules.drains.is_overdue(node);
         let is_awaited = |name: &PackageName| !is_blocked || !ctx.rules.is_proven(name);
 
         // A reboot requirement that persists after a reboot does not block later groups.

@@ -306,6 +306,19 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let force_reboot = self.ctx.spec.drain.force_reboot;
         let blockers = observation.blockers.iter();
         let (reason, message) = blocked_by(blockers.filter(|b| b.prevents_start(force_reboot)))?;
+
+        // A recovery holds the reboot of installed packages by itself. The backoff of a blocked drain
+        // would outlast both a slow start and the window.
+        let awaits_recovery = reason == Reason::PodDisruptionBudget
+            && self.transaction.host_modified
+            && self.transaction.retrial.is_none()
+            && self.node.blocked_drain().is_none()
+            && self.ctx.rules.drains.is_overdue(self.node);
+        let reason = if awaits_recovery {
+            Reason::Deferred
+        } else {
+            reason
+        };
         Some(self.abort_update(reason, &message))
     }
 

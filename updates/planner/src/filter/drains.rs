@@ -55,11 +55,14 @@ impl<'a> DrainHolds<'a> {
         self.deadline(node).filter(|deadline| self.now < *deadline)
     }
 
-    /// Returns true if a node waits for a recovery that is overdue.
+    /// Returns true if an overdue recovery prevents the drain of a node.
+    pub(crate) fn is_overdue(&self, node: &NodeInput<'_>) -> bool {
+        !self.ignores_budgets && self.deadline(node).is_some_and(|at| at <= self.now)
+    }
+
+    /// Returns true if an idle node waits for a recovery that is overdue.
     pub(super) fn is_blocked(&self, node: &NodeInput<'_>) -> bool {
-        !self.ignores_budgets
-            && node.transaction().is_none()
-            && self.deadline(node).is_some_and(|at| at <= self.now)
+        node.transaction().is_none() && self.is_overdue(node)
     }
 
     /// Returns the refusal for all updates that would drain a node: because of an overdue recovery,

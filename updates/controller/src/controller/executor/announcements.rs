@@ -234,7 +234,8 @@ fn describe_installations(
         let report = cluster.updates.get(node).and_then(|u| u.status.as_ref());
         let mut records = report.into_iter().flat_map(|report| &report.rollbacks);
         run.failure.as_ref().is_none_or(|failure| {
-            failure.reason.blocks_only_drains() && records.any(|r| r.transaction == run.transaction)
+            (failure.reason.blocks_only_drains() || failure.reason == Reason::Deferred)
+                && records.any(|r| r.transaction == run.transaction)
         })
     };
 
