@@ -3,6 +3,8 @@
 //!
 //! docs/development/updates.md describes the phases and the effects of restarts.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod api_patch;
 mod assessment;
 mod backoff;
