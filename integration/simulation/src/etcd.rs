@@ -129,8 +129,9 @@ impl Endpoint {
 
     /// Delivers a request that needs quorum, and returns the cluster.
     async fn deliver_to_quorum(&self, method: &str, is_change: bool) -> Result<usize, EtcdError> {
-        let (cluster, _) = self.deliver(method, is_change).await?;
-        if !self.world.state().has_quorum(cluster) {
+        let (cluster, member) = self.deliver(method, is_change).await?;
+        let is_connected = self.world.state().is_up(cluster, &member);
+        if !is_connected || !self.world.state().has_quorum(cluster) {
             return Err(self.time_out().await);
         }
         Ok(cluster)
@@ -181,7 +182,10 @@ impl EtcdEndpoint for Endpoint {
         let (cluster, member) = self.deliver("status", false).await?;
 
         let mut state = self.world.state();
-        let leader = state.etcd_leader(cluster);
+        // An isolated member loses its leader after an election timeout.
+        let leader = state
+            .etcd_leader(cluster)
+            .filter(|_| state.is_up(cluster, &member));
         let EtcdState {
             size,
             alarms,

@@ -106,6 +106,9 @@ impl State {
                     generated.get_or_insert_with(|| generate_certificate(self.now, false));
                 write(&format!("{name}.crt"), certificate);
                 write(&format!("{name}.key"), key);
+
+                let file = std::fs::File::open(disk.path(format!("{DATA}/{name}.crt"))).unwrap();
+                file.set_modified(self.now.into()).unwrap();
             }
         }
 
