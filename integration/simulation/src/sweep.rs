@@ -102,7 +102,7 @@ impl<'a, F: AsyncFn(&World) -> Result<()> + Sync> Sweep<'a, F> {
         } else {
             let mut positions = HashSet::new();
             faults.retain(|(_, position)| positions.insert(position.clone()));
-            std::env::var("SIM_SAMPLE").map_or(sample, |count| count.parse().unwrap())
+            sample_size(sample)
         };
 
         let mut reached = HashSet::new();
@@ -236,6 +236,15 @@ impl<'a, F: AsyncFn(&World) -> Result<()> + Sync> Sweep<'a, F> {
                 error.chain()
             ));
         }
+    }
+}
+
+/// Returns the number of positions that the environment selects for a sweep with this `sample`.
+pub(crate) fn sample_size(sample: usize) -> usize {
+    match std::env::var("SIM_SAMPLE") {
+        Ok(count) => count.parse().unwrap(),
+        Err(_) if std::env::var_os("SIM_QUICK").is_some() => sample.div_ceil(10),
+        Err(_) => sample,
     }
 }
 

@@ -294,8 +294,8 @@ impl Objects {
             {
                 status(422, "field is immutable")
             }
-            ("PATCH", Some(found)) => {
-                let mut found = found.clone();
+            ("PATCH", Some(_)) => {
+                let mut found = self.by_path.get_mut(path).unwrap().value.take();
                 apply_merge_patch(&mut found, body);
                 (200, self.put(path, found))
             }

@@ -146,7 +146,10 @@ impl Model {
             // Events expire, and nothing reads them.
             ("POST", _) if path.ends_with("/events") => (201, request.body.clone()),
             ("DELETE", _) if path.contains("/pods/") => {
-                self.workloads.pods.retain(|pod| pod.path != path);
+                if let Some(pod) = self.workloads.pods.iter().position(|pod| pod.path == path) {
+                    self.judge_pod_loss(state.now, pod);
+                    self.workloads.pods.remove(pod);
+                }
                 state.cluster_mut().objects.handle(request)
             }
             ("POST" | "PATCH", _) if path.contains(updates_api::names::GROUP) => {

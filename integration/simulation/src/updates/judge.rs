@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use jiff::Timestamp;
 
+use super::calendar::WINDOW_DURATION;
 use super::truth::{Build, Versions};
 use crate::HostId;
 
@@ -63,7 +65,7 @@ pub(super) struct Daemons {
 #[derive(Debug, Default)]
 pub(super) struct Judge {
     pub violations: BTreeSet<Violation>,
-    /// The time of the last notification about a problem.
+    /// The time of the last notification that reported a missing fix or an unknown status.
     pub notified: Timestamp,
     /// The end of the period in which a sweep injects its fault.
     pub faults_until: Timestamp,
@@ -87,8 +89,10 @@ pub(super) struct Window {
     pub opened: Timestamp,
     /// True if a bad build was installed, so that the search for that build can use up the window.
     pub has_search: bool,
-    /// The hosts that could not be updated at all.
-    pub stopped: BTreeSet<HostId>,
+    /// True if any host has installed a package.
+    pub has_installation: bool,
+    /// The times at which each host could not be updated at all, in ascending order.
+    pub stopped: BTreeMap<HostId, Vec<Timestamp>>,
     /// The hosts whose drain would have hurt a workload.
     pub undrainable: BTreeSet<HostId>,
     /// The names and the versions of the builds that were suspect because of a `DaemonSet`.
@@ -96,6 +100,14 @@ pub(super) struct Window {
 }
 
 impl Window {
+    /// Returns true if the window had a period of this length in which `host` did not have to wait.
+    pub fn had_time(&self, host: HostId, length: Duration) -> bool {
+        let mut times = vec![self.opened];
+        times.extend(self.stopped.get(&host).into_iter().flatten());
+        times.push(self.opened + WINDOW_DURATION);
+        times.windows(2).any(|gap| gap[0] + length <= gap[1])
+    }
+
     /// Returns true if a suspect version has held `fix` or its dependency. A suspect version also
     /// holds the older versions of its package.
     pub fn withholds(&self, fix: &Build) -> bool {

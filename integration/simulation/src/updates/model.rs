@@ -102,9 +102,10 @@ impl Host {
         self.is_partitioned || self.is_faulty || matches!(self.power, Power::Off | Power::Hung)
     }
 
-    /// Returns true if the host has `build` or a later version. A kernel must be running.
+    /// Returns true if the host has `build` or a later version. A build that needs a reboot counts
+    /// only after that reboot.
     pub fn has(&self, build: &Build) -> bool {
-        let versions = if build.is_kernel() {
+        let versions = if build.needs_reboot() {
             &self.booted
         } else {
             &self.installed
@@ -216,7 +217,11 @@ impl Model {
             "",
             format_args!("notify \"{}\"", text.replace('\n', CONTINUATION)),
         );
-        self.judge.notified = now;
+
+        let verdict = text.lines().next().unwrap_or_default();
+        if verdict.contains(" missing on ") || verdict.contains(" is unknown") {
+            self.judge.notified = now;
+        }
     }
 
     /// Records the packages that the package database of a host lists.

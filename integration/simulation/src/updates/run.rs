@@ -4,7 +4,7 @@
 //! happens, only the wall clock jumps ahead, as after a suspension of all hosts.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE};
 
 use super::api::write_custom_resource;
-use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, WEEK, WINDOW_SCHEDULE};
+use super::calendar::{self, CHECK_INTERVAL, DAY, HOUR, MINUTE, START, WEEK, WINDOW_SCHEDULE};
 use super::cluster::{App, Node};
 use super::judge::Violation;
 use super::model::{Host, Model, Power, Shared, manager, manager_path, node_update};
@@ -25,7 +25,8 @@ use super::script::{Command, Script};
 use super::truth::{Build, Versions};
 use super::upstream::{self, SharedStatus};
 use crate::faults::{Effect, Position, Trigger};
-use crate::{API_PORT, HostId, SERVERS, State, World};
+use crate::world::Image;
+use crate::{API_PORT, HostId, NODES, SERVERS, State, World};
 
 /// The leader must renew its Lease within 13 seconds.
 const TICK_INTERVAL: Duration = Duration::from_secs(10);
@@ -73,7 +74,7 @@ impl Script {
     }
 
     fn run_cluster(&self, upstream: SharedStatus, fault: Option<&(Effect, Position)>) -> Outcome {
-        let world = World::with_nodes(&self.hosts, START - 10 * MINUTE);
+        let world = new_cluster(&self.hosts);
         world.state().has_fine_clock = true;
 
         world.run_without_clock(async || {
@@ -87,6 +88,16 @@ impl Script {
             run.finish().await
         })
     }
+}
+
+/// Returns a cluster of `hosts`. `apply` builds each combination of hosts once per process.
+fn new_cluster(hosts: &[HostId]) -> World {
+    static APPLIED: [OnceLock<Image>; 1 << NODES.len()] =
+        [const { OnceLock::new() }; 1 << NODES.len()];
+
+    let combination: usize = hosts.iter().map(|host| 1 << host).sum();
+    let apply = || Image::of(&World::with_nodes(hosts, START - 10 * MINUTE));
+    APPLIED[combination].get_or_init(apply).start()
 }
 
 struct Run {
@@ -228,6 +239,11 @@ impl Run {
             Command::RejectPods(app) => model.workloads.apps[*app].is_rejected = true,
             Command::Repair(app) => model.workloads.repair(*app),
             Command::Suspend(host) => model.suspend(&mut state, *host),
+            Command::Cordon(host) => {
+                let path = format!("/api/v1/nodes/{}", state.hosts[*host].name);
+                let objects = &mut state.cluster_mut().objects;
+                objects.change(&path, |node| node["spec"]["unschedulable"] = true.into());
+            }
             Command::PowerOff(host) => model.cut_power(&mut state, *host),
             Command::PowerOn(host) => model.restore_power(&state, *host),
             Command::Partition(host) | Command::Heal(host) => {
@@ -401,7 +417,14 @@ impl Run {
 
     /// Runs until nothing happens anymore, and checks the final state.
     async fn finish(mut self) -> Outcome {
+        let deadline = self.now() + DAY;
         while !self.is_at_rest() {
+            let is_in_time = self.now() < deadline;
+            assert!(
+                is_in_time,
+                "the run does not come to rest:\n{}",
+                self.shared.lock().0.timeline.text()
+            );
             self.tick(&|_| false).await;
         }
 

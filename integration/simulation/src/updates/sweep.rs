@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use super::judge::Violation;
 use super::script::Script;
-use crate::sweep::{describe, faults_by_priority};
+use crate::sweep::{describe, faults_by_priority, sample_size};
 
 impl Script {
     /// Injects a fault at `sample` distinct positions within the command `faults`, and returns each
@@ -23,7 +23,7 @@ impl Script {
         } else {
             let mut positions = HashSet::new();
             faults.retain(|(_, position)| positions.insert(position.clone()));
-            std::env::var("SIM_SAMPLE").map_or(sample, |count| count.parse().unwrap())
+            sample_size(sample)
         };
 
         let mut violations: BTreeMap<_, Vec<_>> = BTreeMap::new();

@@ -61,8 +61,12 @@ impl Build {
         self.name == KERNEL
     }
 
+    pub fn needs_reboot(&self) -> bool {
+        self.is_kernel() || self.requests_reboot
+    }
+
     pub fn needs_drain(&self) -> bool {
-        self.is_kernel() || self.requests_reboot || self.name == "containerd"
+        self.needs_reboot() || self.name == "containerd"
     }
 
     /// Returns true if a host can return from this build without a person.

@@ -2,8 +2,11 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
+mod judge;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::panic::{catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -14,6 +17,8 @@ use strum::VariantArray as _;
 const WEEKS_PER_YEAR: u64 = 52;
 /// The length of the random period in `cargo test`. A year takes minutes without optimization.
 const DEFAULT_WEEKS: u64 = 8;
+/// The length of the random period with `SIM_QUICK`. Nothing new happens in the last two weeks.
+const QUICK_WEEKS: u64 = 3;
 
 fn path(directory: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -89,6 +94,7 @@ scenarios! {
     bad_for_a_movable_application,
     bad_kernel,
     bad_kernel_after_a_point_release,
+    bad_kernel_disconnects_a_server,
     bad_new_pods,
     bad_pinned_application,
     bad_pod_network,
@@ -111,15 +117,18 @@ scenarios! {
     drain_and_reboot,
     fails_with_and_without,
     fault_does_not_return,
+    fix_passes_while_a_node_is_off,
     good_update,
     groups_in_order,
     image_is_gone,
     isolation_keeps_a_rejected_pod,
+    kernel_after_a_long_search,
     leader_dies_before_the_baseline,
     many_nodes_are_off,
     member_needs_a_person,
     node_is_off_for_weeks,
     one_host_crashes_twice,
+    overdue_recovery_in_a_group,
     parallel_updates,
     partition_after_the_node_checks,
     pdb_during_a_rollback,
@@ -151,6 +160,7 @@ scenarios! {
     slow_boot,
     slow_readiness_probe,
     slow_start,
+    slow_start_defers_a_reboot,
     stage_delays,
     standby_is_never_ready,
     suspended_node_is_off,
@@ -190,7 +200,10 @@ fn sweep_bad_update() {
 /// there are any.
 fn run_random_period(seed: u64, weeks: u64) -> BTreeSet<Invariant> {
     let text = random_script(seed, weeks);
-    let outcome = text.parse::<Script>().unwrap().run();
+    let outcome = catch_unwind(|| text.parse::<Script>().unwrap().run()).unwrap_or_else(|panic| {
+        println!("{text}");
+        resume_unwind(panic)
+    });
 
     if !outcome.violations.is_empty() || setting("SIM_SEED").is_some() {
         println!("{text}\n{}", outcome.timeline);
@@ -201,7 +214,8 @@ fn run_random_period(seed: u64, weeks: u64) -> BTreeSet<Invariant> {
 /// `SIM_SEED` and `SIM_WEEKS` select another period, and print its script and its timeline.
 #[test]
 fn random_weeks() {
-    let weeks = setting("SIM_WEEKS").unwrap_or(DEFAULT_WEEKS);
+    let default = std::env::var_os("SIM_QUICK").map_or(DEFAULT_WEEKS, |_| QUICK_WEEKS);
+    let weeks = setting("SIM_WEEKS").unwrap_or(default);
     let violated = run_random_period(setting("SIM_SEED").unwrap_or(1), weeks);
     assert!(violated.is_empty(), "{violated:?}");
 }
@@ -227,8 +241,9 @@ fn many_random_years() {
         let results = seeds
             .take_while(|seed| *seed < first + years)
             .flat_map(|seed| {
+                let started = Instant::now();
                 let violated = run_random_period(seed, WEEKS_PER_YEAR);
-                println!("seed {seed}: {violated:?}");
+                println!("seed {seed} took {:.0?}: {violated:?}", started.elapsed());
                 violated
             });
         results.collect::<Vec<_>>()

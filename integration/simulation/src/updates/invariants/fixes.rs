@@ -3,7 +3,7 @@
 //! docs/concepts/updates.md promises a security fix within 9 days with a weekly window: a day for the
 //! check, a day for the stage delay, and the time until the window.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -22,6 +22,8 @@ const LEAD_TIME: Duration = CHECK_INTERVAL.saturating_add(DAY);
 const OUTAGE_GRACE_PERIOD: Duration = HOUR;
 /// The time for which a `Broken` node may count against `maxUnavailable`.
 const BROKEN_GRACE_PERIOD: Duration = DAY;
+/// The time without a required wait that suffices for a rollout, even with a slow application.
+const ROLLOUT_DURATION: Duration = Duration::from_secs(150 * 60);
 
 impl Model {
     /// Records the required waits while a window is open.
@@ -38,11 +40,14 @@ impl Model {
         let window = self.judge.window.get_or_insert_with(|| Window {
             opened,
             has_search: false,
-            stopped: BTreeSet::new(),
+            has_installation: false,
+            stopped: BTreeMap::new(),
             undrainable: BTreeSet::new(),
             suspects: BTreeSet::new(),
         });
-        window.stopped.extend(stopped);
+        for id in stopped {
+            window.stopped.entry(id).or_default().push(now);
+        }
         window.undrainable.extend(undrainable);
         window.suspects.extend(suspects);
     }
@@ -74,7 +79,6 @@ impl Model {
         let has_server_out = out.iter().any(is_server);
 
         self.lacks_controller
-            || now < self.judge.faults_until
             || self.hosts[&id].is_suspended
             || self.is_broken_by_daemon(id)
             || out.len() > 1
@@ -148,11 +152,12 @@ impl Model {
                 .is_none_or(|at| *at < due_since);
             let late = missing.into_iter().find(|build| {
                 let must_wait = window.has_search
-                    || build.published <= self.judge.slow_search
-                    || window.stopped.contains(&id)
+                    || (window.has_installation && build.published <= self.judge.slow_search)
+                    || window.opened < self.judge.faults_until
+                    || !window.had_time(id, ROLLOUT_DURATION)
                     || window.withholds(build)
                     || (build.needs_drain() && window.undrainable.contains(&id));
-                is_healthy && !must_wait && !self.needs_bad_build(build)
+                is_healthy && !must_wait && !self.needs_bad_build(build, due_since)
             });
             if let Some(build) = late {
                 self.violate(
@@ -165,7 +170,8 @@ impl Model {
             if !is_held_up || !is_healthy || !self.can_report(state) {
                 continue;
             }
-            if reported_status(state, id)["status"] == "UpToDate" {
+            let status = reported_status(state, id)["status"].as_str();
+            if status.is_none_or(|status| status == "UpToDate") {
                 let text = format!("{name} lacks a fix, but is reported as up to date");
                 self.violate(now, Invariant::DelaysAreReported, text);
             }
@@ -177,10 +183,14 @@ impl Model {
     }
 
     /// Returns true if a fix depends on a bad build, or if a bad build may have replaced the fix.
-    fn needs_bad_build(&self, fix: &Build) -> bool {
+    /// Considers each build that has been the newest of its package since `due_since`.
+    fn needs_bad_build(&self, fix: &Build, due_since: Timestamp) -> bool {
         let is_newest_bad = |name: &str| {
-            let newest = self.builds.iter().rfind(|build| build.name == name);
-            newest.is_some_and(|build| build.effect.is_some())
+            let builds = self.builds.iter().filter(|build| build.name == name);
+            let (earlier, later): (Vec<_>, Vec<_>) =
+                builds.partition(|build| build.published <= due_since);
+            let mut newest = later.iter().chain(earlier.last());
+            newest.any(|build| build.effect.is_some())
         };
         is_newest_bad(&fix.name)
             || fix

@@ -13,12 +13,14 @@ use serde_json::Value;
 
 use super::cluster::{Behavior, Kind, Software};
 use super::judge::{Debt, Invariant, Violation};
-use super::model::{Model, manager};
+use super::model::{Model, Power, manager};
 use super::truth::{Effect, Versions};
 use crate::{HostId, NAMES, State};
 
 /// The time without a controller that justifies a rollback: almost the default `timeouts.verify`.
 const LASTING_OUTAGE: Duration = Duration::from_secs(19 * 60);
+/// The installations of a bad build that suffice for a search among hundreds of packages.
+const MAX_SEARCH_INSTALLATIONS: usize = 12;
 
 impl Model {
     fn violate(&mut self, now: Timestamp, invariant: Invariant, text: String) {
@@ -81,7 +83,11 @@ impl Model {
         };
 
         let mut harm: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (id, host) in &self.hosts {
+        let running = self
+            .hosts
+            .iter()
+            .filter(|(_, host)| host.power != Power::Off);
+        for (id, host) in running {
             for index in &host.harmed_by {
                 let build = &self.builds[*index];
                 if build.is_reversible()
@@ -95,6 +101,8 @@ impl Model {
     }
 
     pub(super) fn judge_ban(&mut self, now: Timestamp, ban: &str) {
+        self.judge.slow_search = Timestamp::default();
+
         let mut bad = self.builds.iter().filter(|build| build.effect.is_some());
         if !bad.any(|build| build.to_string() == ban) {
             self.violate(
@@ -110,15 +118,17 @@ impl Model {
         let installed = &self.hosts[&id].installed;
         let has_bad_build = self.builds.iter().any(|build| {
             build.effect.is_some()
+                && build.installations < MAX_SEARCH_INSTALLATIONS
                 && installed[&build.name] == build.version
                 && before[&build.name] != build.version
         });
 
+        if let Some(window) = &mut self.judge.window {
+            window.has_installation = true;
+            window.has_search |= has_bad_build;
+        }
         if has_bad_build {
             self.judge.troubled.insert(id);
-            if let Some(window) = &mut self.judge.window {
-                window.has_search = true;
-            }
 
             let mut apps = self.workloads.apps.iter();
             if self.hosts.len() == 1
@@ -171,6 +181,17 @@ impl Model {
             .debts
             .entry(index)
             .or_insert(Debt { host, ready });
+
+        // Nobody can know about a power cut until Kubernetes has noticed it.
+        let unnoticed = self.workloads.pods_of(index).filter(|pod| {
+            let is_off = |host| {
+                self.hosts[&host].power == Power::Off
+                    && self.workloads.nodes[&host].unready_since.is_none()
+            };
+            pod.seems_ready() && !pod.is_ready() && pod.host().is_some_and(is_off)
+        });
+        let ready = ready + unnoticed.count();
+
         let text = if app
             .required_pods()
             .is_some_and(|required| ready <= required)
@@ -213,8 +234,14 @@ impl Model {
             for id in self.hosts.keys().copied().collect::<Vec<_>>() {
                 let is_withheld = self.workloads.nodes[&id].is_cordoned || state.is_on_trial(id);
                 let status = reported_status(state, id);
-                if is_withheld && !matches!(status["status"].as_str(), Some("Blocked" | "Unknown"))
-                {
+                let has_cause = match status["status"].as_str() {
+                    Some("Blocked") => status["reason"].is_string(),
+                    Some("Unknown") => {
+                        self.hosts[&id].is_out() || !self.hosts[&id].harmed_by.is_empty()
+                    }
+                    _ => false,
+                };
+                if is_withheld && !has_cause {
                     let text = format!(
                         "{} stays cordoned or on trial without a reported cause",
                         NAMES[id]
@@ -230,10 +257,8 @@ impl Model {
     pub(super) fn judge_end(&mut self, now: Timestamp) {
         for (build, hosts) in self.visible_harm() {
             for id in hosts {
-                if self.hosts[&id].power != super::model::Power::Off {
-                    let text = format!("{} still harms {}", self.builds[build], NAMES[id]);
-                    self.violate(now, Invariant::HarmIsContained, text);
-                }
+                let text = format!("{} still harms {}", self.builds[build], NAMES[id]);
+                self.violate(now, Invariant::HarmIsContained, text);
             }
         }
     }

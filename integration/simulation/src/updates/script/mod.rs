@@ -31,6 +31,7 @@ pub(super) enum Command {
     Repair(usize),
     /// Suspends the updates of a node.
     Suspend(HostId),
+    Cordon(HostId),
     PowerOff(HostId),
     PowerOn(HostId),
     Partition(HostId),
@@ -136,6 +137,7 @@ impl Script {
             "reject-pods" => Command::RejectPods(self.app(words.next()?)?),
             "repair" => Command::Repair(self.app(words.next()?)?),
             "suspend" => Command::Suspend(host(words.next()?, &self.hosts)?),
+            "cordon" => Command::Cordon(host(words.next()?, &self.hosts)?),
             "power-off" => Command::PowerOff(host(words.next()?, &self.hosts)?),
             "power-on" => Command::PowerOn(host(words.next()?, &self.hosts)?),
             "partition" => Command::Partition(host(words.next()?, &self.hosts)?),

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use fastrand::Rng;
 
-use crate::updates::calendar::{FIRST_WINDOW, START};
+use crate::updates::calendar::{CHECK_INTERVAL, FIRST_WINDOW, START};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 const WEEK_SECONDS: u64 = 7 * DAY_SECONDS;
@@ -78,8 +78,18 @@ pub fn random_script(seed: u64, weeks: u64) -> String {
         generator.add_incidents(week * WEEK_SECONDS);
     }
 
-    let mut now = 0;
-    for (at, commands) in generator.events {
+    let (mut now, mut last_fix) = (0, 0);
+    for (at, mut commands) in generator.events {
+        if commands
+            .iter()
+            .any(|line| line.starts_with("publish security"))
+        {
+            last_fix = at;
+        }
+        // Nothing could identify a fix that leaves the repository before the next daily check.
+        commands
+            .retain(|line| line != "drop-old-builds" || last_fix + CHECK_INTERVAL.as_secs() < at);
+
         writeln!(script, "run {}s\n{}", at - now, commands.join("\n")).unwrap();
         now = at;
     }
@@ -121,6 +131,9 @@ impl Generator {
         if self.happens(20) {
             self.add(at, "publish security kernel".into());
         }
+        if self.happens(4) {
+            self.add(at, "publish security libc reboot".into());
+        }
 
         // A point release replaces the old builds about every two months.
         let is_point_release = self.happens(11);
@@ -148,7 +161,6 @@ impl Generator {
             }
         }
 
-        // Nothing could identify a fix that leaves the repository before the next daily check.
         if is_point_release {
             self.add(at + 2 * DAY_SECONDS, "drop-old-builds".into());
         }

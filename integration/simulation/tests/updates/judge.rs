@@ -1,0 +1,73 @@
+//! Shows that each invariant can fail. In these scripts, an administrator causes the violation.
+
+use integration_simulation::updates::{Invariant, Script};
+
+#[track_caller]
+fn assert_violates(expected: &[Invariant], script: &str) {
+    let outcome = script.parse::<Script>().unwrap().run();
+    let violated = Vec::from_iter(crate::violated(&outcome));
+    assert_eq!(violated, expected, "{}", outcome.timeline);
+}
+
+#[test]
+fn detects_the_ban_of_a_good_version() {
+    assert_violates(
+        &[Invariant::NoFalseBlame],
+        r#"cluster servers=1
+           publish openssl
+           set bannedPackages=["openssl=2"]"#,
+    );
+}
+
+#[test]
+fn detects_lasting_harm() {
+    assert_violates(
+        &[Invariant::HarmIsContained],
+        "cluster servers=1
+         set host.rollback=manual
+         publish security resolver breaks=dns
+         run until=s1:Broken",
+    );
+}
+
+/// Neither a brief outage nor a notification that claims success is an excuse.
+#[test]
+fn detects_a_fix_that_is_late_and_unreported() {
+    assert_violates(
+        &[Invariant::FixesArrive, Invariant::DelaysAreReported],
+        "cluster servers=1 agents=1
+         run 10m
+         publish security openssl
+         publish openssl
+         publish security sudo
+         drop-old-builds
+         run until=window
+         run 3h
+         partition a1
+         run 20s
+         heal a1
+         run 1d",
+    );
+}
+
+#[test]
+fn detects_a_broken_budget() {
+    assert_violates(
+        &[Invariant::DisruptionIsSafe],
+        "cluster servers=1 agents=1
+         app ledger pdb=0 on=a1
+         set drain.forceReboot=true
+         set timeouts.drain=3m
+         publish security kernel
+         run until=a1:Rebooting",
+    );
+}
+
+#[test]
+fn detects_a_cordon_without_a_cause() {
+    assert_violates(
+        &[Invariant::NoNodeIsForgotten],
+        "cluster servers=1 agents=1
+         cordon a1",
+    );
+}
