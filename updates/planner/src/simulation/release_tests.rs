@@ -481,8 +481,13 @@ fn simulate_year(seed: u64, kept: usize, spec: Value, until_window: i64, for_gro
     }
 }
 
+/// Returns true if `make test` requests a small sample.
+fn is_quick() -> bool {
+    std::env::var_os("SIM_QUICK").is_some()
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2, max_shrink_iters: 0, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: if is_quick() { 1 } else { 2 }, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
     fn every_release_of_a_year_is_installed_in_time(seed: u64) {
@@ -490,7 +495,9 @@ proptest! {
         let mut groups = weekly_groups();
         groups["groups"][0]["soakTime"] = json!("48h");
 
-        for kept in [1, 3, ALL] {
+        // A repository that keeps a single build is the hardest case.
+        let count = if is_quick() { 1 } else { 3 };
+        for kept in [1, 3, ALL].into_iter().take(count) {
             simulate_year(seed, kept, json!({}), 0, 0);
             simulate_year(seed, kept, weekly.clone(), 6, 0);
             simulate_year(seed, kept, groups.clone(), 6, 14 + 2);
