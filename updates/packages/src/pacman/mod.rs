@@ -816,9 +816,19 @@ mod tests {
         let text = path.to_string_lossy();
         let host = Machine::local();
         assert!(!remove_stale_lock(&host, &text).unwrap());
-        let held = fs::File::create(&path).unwrap();
+
+        // If this process opened the file, the child of another test could inherit the descriptor.
+        let mut holder = std::process::Command::new("sh")
+            .args(["-c", r#"exec 3> "$0"; echo; read -r line"#, &text])
+            .stdin(std::process::Stdio::piped())
+            .stdout(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
+        std::io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut [0]).unwrap();
         assert!(remove_stale_lock(&host, &text).is_err() && path.exists());
-        drop(held);
+
+        // Waiting closes the standard input.
+        holder.wait().unwrap();
         assert!(remove_stale_lock(&host, &text).unwrap() && !path.exists());
     }
 
