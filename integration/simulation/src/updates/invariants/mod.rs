@@ -182,7 +182,7 @@ impl Model {
             .entry(index)
             .or_insert(Debt { host, ready });
 
-        // Nobody can know about a power cut until Kubernetes has noticed it.
+        // smartup cannot detect a power cut while the Node is still `Ready`.
         let unnoticed = self.workloads.pods_of(index).filter(|pod| {
             let is_off = |host| {
                 self.hosts[&host].power == Power::Off
