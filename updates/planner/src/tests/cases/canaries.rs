@@ -724,3 +724,26 @@ fn power_cut_before_a_trial_boot_stops_no_version() {
         assert_eq!(cluster.stored.canary.awaiting_reboot.is_empty(), is_suspect);
     }
 }
+
+#[test]
+fn a_trial_avoids_a_server_that_the_quorum_needs() {
+    let mut status = lacks(&["a"]);
+    status["rollbackForecast"] = json!({});
+    let transaction = json!({ "hostModified": true, "failure": failure("HealthCheckFailed") });
+
+    for (servers, expected) in [
+        (&["s2", "s3"][..], "a1"),
+        (&["s2", "s3", "s4", "s5"][..], "s2"),
+    ] {
+        let mut hosts = vec![
+            server(host("s1", &json!({})).in_phase("Broken", &["a"], &transaction)),
+            in_stage(host("a1", &status), UpdateStage::Stable),
+        ];
+        hosts.extend(servers.iter().map(|&name| server(host(name, &status))));
+
+        let mut cluster = Cluster::new();
+        cluster.pass(&hosts);
+        let next = cluster.stored.canary.suspects[0].next_trial.as_ref();
+        assert_eq!(next.unwrap().node, expected);
+    }
+}
