@@ -77,6 +77,15 @@ pub(crate) fn is_set_aside(node: &NodeInput<'_>, now: Timestamp) -> bool {
     Outage::of(node, now).is_some_and(|outage| outage.is_set_aside(now))
 }
 
+/// Returns true if so many servers are `Broken` or set aside that the quorum needs all other servers.
+/// The state of etcd cannot show this, because that state is not current in every pass.
+pub(crate) fn needs_remaining_servers(input: &PlanInput<'_>, now: Timestamp) -> bool {
+    let servers = || input.nodes.iter().filter(|node| node.server);
+    let remaining = servers().filter(|node| !node.is_broken() && !is_set_aside(node, now));
+    let (remaining, total) = (remaining.count(), servers().count());
+    remaining < total && remaining.saturating_sub(1) <= total / 2
+}
+
 /// The unavailable nodes of a cluster, except for the nodes that an update has taken down as planned.
 pub(crate) struct Outages<'a> {
     all: Vec<Outage<'a>>,

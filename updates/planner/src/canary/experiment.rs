@@ -16,6 +16,7 @@ use crate::eligibility::{self, listed_updates};
 use crate::filter::UpdateFilter;
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::hold_reasons;
+use crate::outage::needs_remaining_servers;
 use crate::plan::Ban;
 
 /// Time within which crashes of two hosts can have a common cause, such as a power failure.
@@ -186,6 +187,7 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
             let is_away = !node.ready || !hold_reasons(input.spec, &node.node, now).is_empty();
             (
                 is_away,
+                node.server && needs_remaining_servers(input, now),
                 node.blocked_drain().map(|retry| retry.not_before.0),
                 node.name() != suspect.node,
                 node.update_stage(),
