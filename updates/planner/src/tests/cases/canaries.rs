@@ -747,3 +747,21 @@ fn a_trial_avoids_a_server_that_the_quorum_needs() {
         assert_eq!(next.unwrap().node, expected);
     }
 }
+
+#[test]
+fn a_crashed_installation_without_a_record_holds_no_unrelated_kernel() {
+    for (crashed, is_held) in [("a", false), ("kernel", true)] {
+        let mut cluster = Cluster::new();
+        cluster.pass(&[failed(&[crashed], "Crashed")]);
+
+        let mut status = lacks(&[crashed]);
+        status["reboot"] = json!({ "needed": "yes", "kernel": "6.2" });
+        let id = "1111111111111111";
+        let transaction = json!({ "id": id, "hostModified": true });
+        let h1 = host("h1", &status).in_phase("Installing", &["kernel-rt"], &transaction);
+        let step = cluster.pass(&[h1.reports("Done", &json!({ "transaction": id }))]);
+
+        assert_eq!(cluster.suspects(), [package(crashed)]);
+        assert_eq!(step.contains("Suspect"), is_held, "{crashed}: {step}");
+    }
+}
