@@ -69,9 +69,9 @@ fn is_banned(node: &NodeInput<'_>, results: &CanaryStatus, bans: &BannedPackages
         .any(|version| versions::is_banned_kernel(&version, bans))
 }
 
-/// Returns true if a rollback has removed the packages of a failed update from `node`.
+/// Returns true if the packages of a failed update are not installed on `node`.
 fn is_undone(node: &NodeInput<'_>, suspect: &Suspect) -> bool {
-    use AttemptResult::{ApplicationBroken, Inconclusive, RollbackHelped};
+    use AttemptResult::{ApplicationBroken, Inconclusive, InstallFailed, RollbackHelped};
 
     if let Some(record) = node.rollback_record(&suspect.transaction) {
         return record.state == RecordState::Restored;
@@ -80,10 +80,14 @@ fn is_undone(node: &NodeInput<'_>, suspect: &Suspect) -> bool {
     // A host keeps only its latest records, and a suspect can outlast them.
     let result = suspect.attempt(&suspect.transaction).map(|a| a.result);
     suspect.kernel.is_none()
-        && matches!(
-            result,
-            Some(RollbackHelped | Inconclusive | ApplicationBroken)
-        )
+        && match result {
+            Some(RollbackHelped | Inconclusive | ApplicationBroken) => true,
+            // This result does not imply a rollback, and a listed kernel can be partially installed.
+            Some(InstallFailed) => suspect.versions.iter().all(|version| {
+                !versions::is_kernel(version) && versions::outstanding(node).any(|v| v == *version)
+            }),
+            _ => false,
+        }
 }
 
 /// Returns true if a canary cannot drain or reboot, or if its reboot was deferred again.
