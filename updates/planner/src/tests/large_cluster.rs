@@ -254,17 +254,19 @@ fn another_server_starts_instead_of_the_server_with_the_vip() {
 #[test]
 #[ignore = "prints the duration of a planner pass"]
 fn benchmark_planner_pass() {
-    for (description, age_in_days) in [
-        ("all are due", 100),
-        ("all have 300 updates within their delay", 0),
+    for (nodes, description, age_in_days) in [
+        (500, "all are due", 100),
+        (5000, "all are due", 100),
+        (500, "all have 300 updates within their delay", 0),
+        (5000, "all have 300 updates within their delay", 0),
     ] {
-        let mut cluster = Cluster::new(5000, 300, age_in_days);
+        let mut cluster = Cluster::new(nodes, 300, age_in_days);
         cluster.finish_downloads();
         let passes = (0..5).map(|_| cluster.plan(cluster.spec.as_ref()).1);
         let mut times: Vec<_> = passes.collect();
         times.sort_unstable();
         println!(
-            "5000 nodes, {description}: shortest {:?}, median {:?}",
+            "{nodes} nodes, {description}: shortest {:?}, median {:?}",
             times[0], times[2]
         );
     }
