@@ -104,6 +104,7 @@ macos:
 
 # integration/demo/run numbers the other steps.
 demo: export SMARTUP_STEP = 1/5
+demo: export LAB_CARGO_FLAGS = --config integration/demo/profile.toml
 ## Lab: Show a cluster in containers (uses sudo; KEEP=1 keeps the cluster)
 demo: lab
 	@integration/demo/run $(if $(KEEP),--keep)
@@ -123,12 +124,12 @@ lab-setup:
 
 ## Lab: Build the `lab` command
 lab: lab-setup
-	@integration/scripts/progress "Compiling the lab" cargo build --workspace --bin lab
+	@integration/scripts/progress "Compiling the lab" cargo build $(LAB_CARGO_FLAGS) --workspace --bin lab
 
 # Builds the binaries for the lab hosts. The features match the tests' build.
 lab-binaries:
-	cargo rustc -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C strip=symbols
-	$(if $(SMARTUP_LAB_K3S),,cargo build --workspace --bin k3s)
+	cargo rustc $(LAB_CARGO_FLAGS) -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C strip=symbols
+	$(if $(SMARTUP_LAB_K3S),,cargo build $(LAB_CARGO_FLAGS) --workspace --bin k3s)
 
 ## Build: Build the documentation in target/site, and check the links
 site: $(TOOLS)/mdbook $(TOOLS)/lychee

@@ -31,6 +31,8 @@ enum K3s {
     /// k3s with the Kubernetes binaries that are fastest to obtain (prebuilt if possible), and
     /// without kine.
     Fastest,
+    /// [`K3s::Fastest`] with a packaged etcd and CoreDNS if possible.
+    Packaged,
     Current,
 }
 
@@ -101,6 +103,14 @@ impl LabSpec {
     #[must_use]
     pub fn with_fastest_kubernetes(mut self) -> Self {
         self.k3s = K3s::Fastest;
+        self
+    }
+
+    /// Like [`LabSpec::with_fastest_kubernetes`], but also prefers a packaged etcd and CoreDNS. Both
+    /// are older than the versions in k3s, so tests do not use them.
+    #[must_use]
+    pub fn with_packaged_programs(mut self) -> Self {
+        self.k3s = K3s::Packaged;
         self
     }
 
@@ -388,18 +398,22 @@ impl Drop for Lab {
 /// Builds the file system trees that `spec` requires, and returns the plan of the lab. `k3s` lists
 /// the k3s binaries, and is empty for a lab without k3s.
 fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
-    let mut recipes = Vec::new();
-    if spec.k3s != K3s::None {
-        recipes.extend([recipe::IMAGES, recipe::COREDNS]);
-    }
+    let mut recipes = match spec.k3s {
+        K3s::None => Vec::new(),
+        K3s::Packaged => vec![recipe::IMAGES, recipe::packaged(recipe::COREDNS)],
+        K3s::Fastest | K3s::Current => vec![recipe::IMAGES, recipe::COREDNS],
+    };
+
     let real_k3s = spec.k3s != K3s::None && !binaries::is_stand_in(k3s)?;
-    if spec.k3s != K3s::None && !real_k3s {
-        if spec.k3s == K3s::Fastest {
-            recipes.push(recipe::fastest_kubernetes());
-        } else {
-            recipes.extend([recipe::KUBERNETES, recipe::KINE]);
+    if !real_k3s {
+        match spec.k3s {
+            K3s::None => {}
+            K3s::Packaged => recipes.push(recipe::packaged(recipe::fastest_kubernetes())),
+            K3s::Fastest => recipes.push(recipe::fastest_kubernetes()),
+            K3s::Current => recipes.extend([recipe::KUBERNETES, recipe::KINE]),
         }
     }
+
     let count = recipes.len();
     recipes.extend(spec.hosts.iter().map(|variant| variant.recipe()));
     let mut shared = recipe::trees(&recipes)?;

@@ -114,11 +114,28 @@ const PREBUILT_KUBERNETES: Recipe<'static> = Recipe {
 /// Returns the recipe for the prebuilt Kubernetes if micromamba is available for the download, and
 /// otherwise the recipe that builds Kubernetes from source.
 pub(crate) fn fastest_kubernetes() -> Recipe<'static> {
-    if which::which("micromamba").is_ok() {
+    if has_micromamba() {
         PREBUILT_KUBERNETES
     } else {
         KUBERNETES
     }
+}
+
+/// Returns the variant of [`COREDNS`] or [`fastest_kubernetes`] that compiles nothing, and has an
+/// older CoreDNS or etcd. Without micromamba, returns `recipe`.
+pub(crate) fn packaged(recipe: Recipe<'static>) -> Recipe<'static> {
+    if has_micromamba() {
+        Recipe {
+            arguments: &["packaged"],
+            ..recipe
+        }
+    } else {
+        recipe
+    }
+}
+
+fn has_micromamba() -> bool {
+    which::which("micromamba").is_ok()
 }
 
 /// The recipe for kine, with which k3s stores its data in SQLite. The hosts also need
@@ -195,7 +212,8 @@ pub fn debian_with_archives(codename: &'static str) -> Result<PathBuf> {
     recipe.tree()
 }
 
-/// Returns the recipes with these names. `fastest` stands for [`fastest_kubernetes`].
+/// Returns the recipes with these names. `fastest` stands for [`fastest_kubernetes`], and the
+/// prefix `packaged-` for [`packaged`].
 pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
     let variants = [
         Variant::Debian13,
@@ -209,7 +227,11 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
         .into_iter()
         .chain(variants.map(Variant::recipe))
         .map(|recipe| (recipe.name, recipe))
-        .chain([("fastest", fastest_kubernetes())])
+        .chain([
+            ("fastest", fastest_kubernetes()),
+            ("packaged-kubernetes", packaged(fastest_kubernetes())),
+            ("packaged-coredns", packaged(COREDNS)),
+        ])
         .collect();
     let find = |name: &String| {
         let found = known.iter().find(|(known, _)| known == name);

@@ -112,6 +112,7 @@ enum Cmd {
 }
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a flag")]
 struct Up {
     /// Number of hosts with keepalived and firewalld
     hosts: u8,
@@ -134,6 +135,9 @@ struct Up {
     /// Avoid long builds: omit kine, and use the prebuilt Kubernetes if micromamba is installed.
     #[arg(long, conflicts_with = "debian12")]
     fastest: bool,
+    /// Like --fastest, but also use an older etcd and CoreDNS that need no build
+    #[arg(long, conflicts_with_all = ["debian12", "fastest"])]
+    packaged: bool,
     /// Do not install k3s or its dependencies on the hosts
     #[arg(long)]
     no_k3s: bool,
@@ -152,6 +156,9 @@ impl Up {
             .and(self.rhel_like, Variant::RhelLike);
         if self.fastest {
             spec = spec.with_fastest_kubernetes();
+        }
+        if self.packaged {
+            spec = spec.with_packaged_programs();
         }
         if self.no_k3s || self.bare {
             spec = spec.without_k3s();
