@@ -468,7 +468,8 @@ impl LeadingController {
         };
 
         let recovering = executor.recoveries.take_due(&cluster, now);
-        if plan.is_empty() && decided.is_idle() && recovering.is_empty() {
+        let rebooting = executor::ready_rebooting_nodes(&cluster);
+        if plan.is_empty() && decided.is_idle() && recovering.is_empty() && rebooting.is_empty() {
             return Ok(pace(false));
         }
 

@@ -333,6 +333,16 @@ fn transaction_of<'c>(cluster: &'c ObservedCluster, name: &str) -> Option<&'c Up
     cluster.updates.get(name)?.spec.transaction.as_ref()
 }
 
+/// Returns the ready nodes whose update agent has not reported the end of a reboot, each with its
+/// transaction.
+pub(super) fn ready_rebooting_nodes(cluster: &ObservedCluster) -> Vec<(&str, &UpdateTransaction)> {
+    let ready = cluster.nodes.iter().filter(|(_, node)| node.ready);
+    ready
+        .filter_map(|(name, _)| Some((name.as_str(), transaction_of(cluster, name)?)))
+        .filter(|(_, transaction)| transaction.phase.reboots())
+        .collect()
+}
+
 /// Returns true if a node's update is in `Draining` or an earlier phase. The node's pending-drain
 /// taint stays unchanged during these phases.
 fn is_undrained(cluster: &ObservedCluster, name: &str) -> bool {
@@ -660,15 +670,14 @@ impl Executor {
             self.drains.extend(drain.map(|drain| (node, drain)));
         }
 
-        let checked = decided.health_checks(cluster);
         // A DaemonSet waits up to 15 minutes before it replaces a failed pod, such as the update agent.
         // That delay doubles with each pod that a shutdown rejects, so a search soon reaches it.
-        for (name, transaction) in &checked {
-            if transaction.phase.reboots() && cluster.nodes.get(*name).is_some_and(|n| n.ready) {
-                phase_entry::remove_leftovers(client, name, transaction).await;
-            }
+        for (name, transaction) in ready_rebooting_nodes(cluster) {
+            phase_entry::remove_leftovers(client, name, transaction).await;
+            beat();
         }
 
+        let checked = decided.health_checks(cluster);
         executed.has_new_result |= self
             .health
             .observe(&self.clients, spec, checked, &beat)

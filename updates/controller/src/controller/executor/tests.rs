@@ -768,14 +768,14 @@ async fn a_rejected_update_agent_is_evicted_when_its_node_is_back_from_a_reboot(
         ("Rebooting", false, false),
         ("Installing", true, false),
     ] {
-        let mut update = transaction(phase);
-        update.baseline = Some(updates_api::api::Baseline::empty(now()));
-        let (api, mut cluster) = cluster(&[("h1", Some(update))], &json!({}));
+        let (api, mut cluster) = cluster(&[("h1", Some(transaction(phase)))], &json!({}));
         Arc::make_mut(cluster.nodes.get_mut("h1").unwrap()).ready = is_ready;
         let eviction = put_rejected_pod(&api, names::NAMESPACE);
 
-        let mut executor = new_executor(&api);
-        act(&mut executor, &api, &mut cluster, PlanAction::CheckHealth).await;
+        // The planner requests no action until the update agent has been silent for a while.
+        new_executor(&api)
+            .execute_decisions(&cluster, &[], &decisions([]), now(), || ())
+            .await;
         assert_eq!(api.changes().contains(&eviction), is_evicted, "{phase}");
     }
 }
