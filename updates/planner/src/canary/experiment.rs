@@ -178,6 +178,7 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
             && packages.iter().all(|package| listed.contains(package))
             && own.is_none_or(|own| group_of(own) == group_of(node))
     };
+    let are_servers_needed = needs_remaining_servers(input, now);
     let best = |is_allowed: &dyn Fn(&NodeInput<'_>) -> bool| {
         let able = input
             .nodes
@@ -187,7 +188,7 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
             let is_away = !node.ready || !hold_reasons(input.spec, &node.node, now).is_empty();
             (
                 is_away,
-                node.server && needs_remaining_servers(input, now),
+                node.server && are_servers_needed,
                 node.blocked_drain().map(|retry| retry.not_before.0),
                 node.name() != suspect.node,
                 node.update_stage(),
