@@ -24,11 +24,13 @@ help:
 		if (!(group in rows)) order[++count] = group; rows[group] = rows[group] sprintf("  %-14s %s\n", $$0, text) } \
 		END { print "Usage: make [TARGET]"; for (i = 1; i <= count; i++) printf "\n%s:\n%s", order[i], rows[order[i]] }' Makefile
 
-# By default, the fault sweeps use a tenth of their samples, and the property tests have a fixed seed. CI sets FULL=1.
+# By default, the update simulation skips its edge cases, the fault sweeps use a tenth of their samples, and the property
+# tests have a fixed seed. CI sets FULL=1.
 ## Test: Run the unit tests and both simulations (needs no root and no lab)
 test: export NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 test:
-	$(if $(FULL),,SIM_QUICK=1 PROPTEST_RNG_SEED=1 )cargo test
+	$(if $(FULL),cargo test,SIM_QUICK=1 PROPTEST_RNG_SEED=1 cargo test -- --skip edge_cases::)
+	@$(if $(FULL),,echo "Not run: 'make test FULL=1' (the edge cases of updates, and larger samples)")
 	@echo "Not run: 'make lint' (formatting and clippy), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
 
 ## Check: Check the formatting, the features and the layout, and run clippy
