@@ -34,7 +34,7 @@ jobs:
         run: test "v$(cargo pkgid --locked -p smartup | sed 's/.*[@#]//')" = "$GITHUB_REF_NAME"
       - run: sudo apt-get update && sudo apt-get install --yes gcc-aarch64-linux-gnu
       - run: rustup target add aarch64-unknown-linux-gnu
-      - run: make lint test
+      - run: make lint test FULL=1
       - run: .ci/test-sign
       - run: make dist ARCHES="x86_64 aarch64"
       - uses: actions/upload-artifact@v5

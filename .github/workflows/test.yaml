@@ -1,4 +1,4 @@
-# Runs `make lint test core` for every pull request.
+# Runs `make lint test core FULL=1` for every pull request.
 name: test
 on:
   pull_request:
@@ -15,4 +15,4 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/make
-        with: {arguments: lint test core}
+        with: {arguments: lint test core FULL=1}
