@@ -57,3 +57,27 @@ fn main() -> ExitCode {
         Err(e) => exit::report_error(&e),
     }
 }
+
+#[cfg(test)]
+#[cfg(all(target_os = "linux", target_env = "gnu", target_arch = "x86_64"))]
+mod tests {
+    use std::process::Command;
+
+    fn stdout(command: &mut Command) -> String {
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// The test binary has the same linker flags from `build.rs` as smartup.
+    #[test]
+    fn relocations_are_packed_if_glibc_supports_the_format() {
+        let version = stdout(Command::new("getconf").arg("GNU_LIBC_VERSION"));
+        let minor: u32 = version.trim().split('.').nth(1).unwrap().parse().unwrap();
+
+        let binary = std::env::current_exe().unwrap();
+        let sections = stdout(Command::new("readelf").arg("--sections").arg(binary));
+
+        assert_eq!(sections.contains(".relr.dyn"), minor >= 36, "{sections}");
+    }
+}
