@@ -248,11 +248,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     fn on_checking(&self) -> NextStep {
         // The reboot blockers in the status are current only after the update agent has reported.
-        if self.transaction.work == Work::Reboot
-            && self.agent_outcome() == Outcome::Done
-            && let Some(refusal) = self.refuse_reboot()
-        {
-            return refusal;
+        if self.transaction.work == Work::Reboot && self.agent_outcome() == Outcome::Done {
+            if let Some(refusal) = self.refuse_reboot() {
+                return refusal;
+            }
+            if self.is_needless_reboot() {
+                return self.abort_update(Reason::Deferred, "the host no longer needs a reboot");
+            }
         }
         if let Some(step) = self.check_pods() {
             return step;
@@ -290,6 +292,14 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         } else {
             self.begin_disruption(t.clone())
         }
+    }
+
+    /// Returns true if the update is an automatic reboot that the host no longer needs. For example,
+    /// the host has withheld its new kernel since the report that started the update.
+    fn is_needless_reboot(&self) -> bool {
+        let t = self.transaction;
+        let is_automatic = t.work == Work::Reboot && t.request.is_none() && t.retrial.is_none();
+        is_automatic && self.status.is_some_and(|s| s.reboot.needed == Tristate::No)
     }
 
     /// Returns the step that observes the pods or defers the update, or `None` if an observation
@@ -742,6 +752,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let before = self.node.spec().and_then(|spec| spec.backoff_of(t));
         let failure = t.failure.as_ref();
         let mut retry = failure
+            .filter(|f| f.reason != Reason::Deferred || !self.is_needless_reboot())
             .and_then(|f| backoff::backoff_after(f, before, &self.ctx.spec.timeouts, self.ctx.now));
         if let Some(retry) = &mut retry
             && let Some(digest) = self.delayed_updates()

@@ -179,6 +179,36 @@ fn every_path_to_a_reboot_checks_the_blocker() {
 }
 
 #[test]
+fn a_host_that_no_longer_needs_its_reboot_is_not_drained() {
+    let step = |needed: &str, transaction: Value| {
+        let h1 = host("h1", &json!({ "reboot": { "needed": needed } }));
+        let h1 = h1.in_phase("Checking", &[], &transaction);
+        decided(&json!({}), &[drained(h1.reports("Done", &json!({})))])
+    };
+    assert_eq!(
+        step("no", json!({})),
+        "h1 goes to Finalizing Some(Deferred)"
+    );
+
+    let drains = "h1 goes to Draining None";
+    assert_eq!(step("yes", json!({})), drains);
+    assert_eq!(step("unknown", json!({})), drains);
+    let request = json!({ "at": now(), "reboot": true });
+    assert_eq!(step("no", json!({ "request": request })), drains);
+}
+
+#[test]
+fn a_skipped_reboot_leaves_no_backoff() {
+    let failure = json!({ "reason": "Deferred", "message": "m", "at": now() });
+    for (needed, has_backoff) in [("no", false), ("yes", true)] {
+        let h1 = host("h1", &json!({ "reboot": { "needed": needed } }));
+        let h1 = h1.in_phase("Finalizing", &[], &json!({ "failure": failure }));
+        let backoff = resulting_backoff(h1.reports("Done", &json!({})));
+        assert_eq!(backoff.is_some(), has_backoff, "{needed}");
+    }
+}
+
+#[test]
 fn update_that_blocked_a_reboot_reaches_no_other_node() {
     let failure = json!({ "reason": "InstallFailed", "message": "m", "at": now() });
     let transaction = json!({ "hostModified": true, "failure": failure });
