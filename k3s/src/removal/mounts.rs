@@ -60,6 +60,8 @@ pub(crate) struct MountTable {
     mounts: Vec<String>,
     /// The data directory with its symlinks resolved, because the mount table lists canonical paths.
     pub(crate) data_dir: PathBuf,
+    /// The kubelet directory with its symlinks resolved.
+    kubelet: PathBuf,
     /// True if k3s owns everything in the data directory. Otherwise, other software can have mounts
     /// next to the [`DIRECTORIES`] of k3s.
     is_exclusive: bool,
@@ -71,6 +73,7 @@ impl MountTable {
         Ok(Self {
             mounts: list_mounts(fs)?,
             data_dir: resolve_if_present(fs, data_dir)?,
+            kubelet: resolve_if_present(fs, Path::new(KUBELET))?,
             is_exclusive,
         })
     }
@@ -107,11 +110,14 @@ impl MountTable {
             .map(Path::to_owned))
     }
 
-    /// Returns the administrator's mounts in the parts of the data directory that k3s owns.
+    /// Returns the administrator's mounts in the parts of the data directory that k3s owns, and on the
+    /// entries of the kubelet directory. The volumes of pods are nested more deeply.
     fn storage(&self) -> impl Iterator<Item = &Path> {
         let runtime = RUNTIME_DIRECTORIES.map(|name| self.data_dir.join(name));
         let is_owned = move |mount: &str| {
-            if self.is_exclusive {
+            if Path::new(mount).parent() == Some(&self.kubelet) {
+                true
+            } else if self.is_exclusive {
                 is_below(mount, std::slice::from_ref(&self.data_dir))
             } else {
                 belongs_to_k3s(Path::new(mount), &self.data_dir)
@@ -124,19 +130,25 @@ impl MountTable {
             .map(Path::new)
     }
 
-    /// Removes `path` like [`FileSystem::remove_tree`], except for the administrator's mounts in the
-    /// data directory. Those stay mounted, so that no reset can reach the files that they hide.
-    /// Returns true if anything was removed.
+    /// Removes `path` like [`FileSystem::remove_tree`], except for the administrator's mounts in, on or
+    /// above the data directory and the kubelet directory. Those stay mounted, so that no reset can
+    /// reach the files that they hide. Returns true if anything was removed.
     pub(crate) fn remove_around_storage(&self, fs: &FileSystem, path: &Path) -> Result<bool> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return fs.remove_tree(path);
         };
 
         let resolved = resolve_if_present(fs, parent)?.join(name);
-        if self.storage().any(|mount| resolved.starts_with(mount)) {
+        let roots = self.data_dir.ancestors().chain(self.kubelet.ancestors());
+        let disks: Vec<&Path> = roots.filter(|root| self.is_mounted(root)).collect();
+        if disks.contains(&resolved.as_path())
+            || self.storage().any(|mount| resolved.starts_with(mount))
+        {
             return Ok(false);
         }
-        if self.is_mounted(&resolved) || !self.storage().any(|mount| mount.starts_with(&resolved)) {
+
+        let mut kept = self.storage().chain(disks);
+        if !kept.any(|mount| mount.starts_with(&resolved)) {
             return fs.remove_tree(path);
         }
 
@@ -190,7 +202,7 @@ async fn require_response(machine: &Machine, directories: &[PathBuf]) -> Result<
             let message = format!("the storage of {} does not respond", directory.display());
             return Err(Error::refused(message).because(e).hint(
                 "restore access to the storage, or unmount the storage lazily. Then run the same \
-                 command again",
+                 command again. A reset can delete the files that the unmount reveals",
             ));
         }
     }
@@ -325,11 +337,7 @@ fn custom_volume_directories(k3s: &K3sHost) -> Vec<PathBuf> {
 /// Returns the mount points of the volumes, root file systems and network namespaces of the pods.
 /// Parents precede their children.
 fn pod_mounts(k3s: &K3sHost, data_dir: &Path) -> Result<Vec<String>> {
-    let MountTable {
-        mut mounts,
-        data_dir,
-        ..
-    } = MountTable::read(&k3s.fs, data_dir, false)?;
+    let table = MountTable::read(&k3s.fs, data_dir, false)?;
 
     // The mount table lists canonical paths, so resolve symlinks before comparing.
     let mut directories = Vec::new();
@@ -343,8 +351,10 @@ fn pod_mounts(k3s: &K3sHost, data_dir: &Path) -> Result<Vec<String>> {
         }
     }
 
-    directories.extend(RUNTIME_DIRECTORIES.map(|name| data_dir.join(name)));
+    directories.extend(RUNTIME_DIRECTORIES.map(|name| table.data_dir.join(name)));
 
+    let mut mounts = table.mounts;
+    mounts.retain(|mount| Path::new(mount).parent() != Some(&table.kubelet));
     mounts.retain(|mount| is_below(mount, &directories) || mount.starts_with(CNI_NETNS_PREFIX));
     mounts.sort();
     Ok(mounts)
@@ -430,6 +440,29 @@ pub(crate) mod tests {
         write_mounts(fs, &["/disk", "/disk/postgres", volume].map(PathBuf::from));
 
         assert_eq!(pod_mounts(&k3s, &paths::data(&k3s)).unwrap(), [volume]);
+    }
+
+    #[test]
+    fn a_disk_for_the_data_or_the_pods_stays_mounted() {
+        let volume = "/var/lib/kubelet/pods/1/volumes/kubernetes.io~secret/keys";
+        for (disk, removed) in [
+            (paths::DEFAULT_DATA, "/var/lib/rancher"),
+            ("/var/lib/rancher", "/var/lib/rancher"),
+            (KUBELET, KUBELET),
+            ("/var/lib/kubelet/pods", KUBELET),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let (k3s, data) = (K3sHost::at(root.path()), Path::new(paths::DEFAULT_DATA));
+            let fs = &k3s.fs;
+            fs.create_dir_all(data).unwrap();
+            fs.create_dir_all(volume).unwrap();
+            write_mounts(fs, &[disk, volume].map(PathBuf::from));
+            assert_eq!(pod_mounts(&k3s, data).unwrap(), [volume]);
+
+            let table = MountTable::read(fs, data, true).unwrap();
+            table.remove_around_storage(fs, Path::new(removed)).unwrap();
+            assert!(fs.exists(disk).unwrap(), "{disk}");
+        }
     }
 
     #[test]
