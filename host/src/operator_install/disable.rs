@@ -93,6 +93,11 @@ pub async fn disable_updates(
             let Some(gvk) = found.as_ref().map_or(Ok(None), defined_kind)? else {
                 continue;
             };
+            // These are deleted with their CRD, after the update agents have exited. An update agent
+            // whose transaction disappears accepts the kernel that is on trial.
+            if gvk.kind == "NodeUpdate" {
+                continue;
+            }
             match objects.delete_all(&gvk).await? {
                 0 => {}
                 n => result.deleted.push(config::pluralize(n, &gvk.kind)),

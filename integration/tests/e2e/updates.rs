@@ -312,6 +312,12 @@ fn check_disable(control: &Control<'_>, h1: &Host, before: &BTreeSet<String>) ->
             && has_entry(deleted, &[OLD_JOB]),
         "{report:#}"
     );
+
+    // An update agent that outlives its transaction would accept a kernel on trial.
+    let order = deleted.to_string().to_lowercase();
+    let (earlier, _) = order.split_once("daemonset").context("no DaemonSet")?;
+    ensure!(!earlier.contains("nodeupdate"), "{report:#}");
+
     let labels = &get(h1, "node h2")?["metadata"]["labels"];
     ensure!(
         labels["maintenance.virtuozzo.io/auto-updates-policy"].is_null(),
