@@ -101,13 +101,31 @@ pub fn during_installation(node: &Node<'_>) -> Result<()> {
     ensure!(node.running_kernel()? == node.old);
     let run = node.wait_for_result(&id)?;
     ensure!(run["failure"]["reason"] == "Crashed", "{run:#}");
+    node.ensure_healthy_on(&node.old)?;
 
     // The kernel has not failed, so it gets its trial.
+    wait_for_release(node, &good)?;
     node.updates(&["run", "--yes", Vm::NAME])?;
     let run = node.wait_for_result(&node.wait_for_transaction()?)?;
     ensure!(run["failure"].is_null(), "{run:#}");
     node.vm.sh("grep smartup.trial /proc/cmdline")?;
     node.ensure_healthy_on(&node.new)
+}
+
+/// Waits until neither the controller nor the host withholds a version of the new kernel.
+fn wait_for_release(node: &Node<'_>, version: &str) -> Result<()> {
+    let released = node.wait_until("the controller releases the kernel", |update| {
+        let withheld = update["spec"]["withheldKernels"].to_string();
+        !withheld.contains(version)
+    })?;
+
+    // An earlier check can still be withholding the kernel.
+    node.updates(&["check"])?;
+    node.wait_until("the VM reports the new kernel", |update| {
+        let status = &update["status"];
+        status["check"] != released["spec"]["check"] && status["reboot"]["kernel"] == node.new
+    })
+    .map(drop)
 }
 
 /// Creates the file `script`, which runs `command` and then waits. After a boot, it does nothing.
