@@ -224,6 +224,7 @@ fn grub_with_bls_entries() -> Result<()> {
         update-grub
 
         echo BOOT_ROOT=/boot >> /etc/kernel/install.conf
+        echo abcdef0123456789abcdef0123456789 > /etc/kernel/entry-token
         hook=/etc/kernel/postinst.d/zz-bls
         printf '#!/bin/sh\nkernel-install add $1 /boot/vmlinuz-$1 /boot/initrd.img-$1\n' > $hook
         chmod +x $hook
@@ -232,7 +233,12 @@ fn grub_with_bls_entries() -> Result<()> {
     let test = TestVm::start(&setup)?;
 
     test.expect("boot-tool no-fallback", "trialBoot: always")?;
-    test.fall_back_and_confirm()
+    test.fall_back_and_confirm()?;
+
+    // By default, the name of an entry starts with the random machine ID.
+    let rename = "cd /boot/loader/entries; for file in *; do mv $file 38-$file; done";
+    test.vm.sh(rename)?;
+    test.expect("boot-tool no-fallback", "starts with a digit")
 }
 
 #[test]

@@ -95,7 +95,11 @@ impl Grub {
     }
 
     /// Returns the reason why the override would be ignored, or would stop the boot.
-    pub fn override_obstacle(&self) -> Option<&'static str> {
+    pub fn override_obstacle(&self, entries: &[Entry]) -> Option<&'static str> {
+        // kernel-install(8) starts an ID with the machine ID. Unlike RHEL's `grub2`, upstream GRUB
+        // misreads it. See findings/grub-default-id-starts-with-digit.sh.
+        let is_misread = |entry: &Entry| entry.id.starts_with(|c: char| c.is_ascii_digit());
+
         if !values(&self.script, "source").any(|file| file.contains("/custom.cfg")) {
             Some("grub.cfg does not read custom.cfg")
         } else if self.is_signed {
@@ -104,14 +108,16 @@ impl Grub {
             && values(&self.script, "set").any(|v| v.starts_with("superusers="))
         {
             Some("GRUB's menu is protected by a password")
+        } else if self.name == "grub" && self.uses_bls() && entries.iter().any(is_misread) {
+            Some("GRUB cannot select a file in /boot/loader/entries whose name starts with a digit")
         } else {
             None
         }
     }
 
     /// Returns the reason why a one-time boot is not safe.
-    pub async fn obstacle(&self, machine: &Machine) -> Option<String> {
-        if let Some(reason) = self.override_obstacle() {
+    pub async fn obstacle(&self, machine: &Machine, entries: &[Entry]) -> Option<String> {
+        if let Some(reason) = self.override_obstacle(entries) {
             return Some(reason.into());
         }
         if !self.script.contains("save_env next_entry") {

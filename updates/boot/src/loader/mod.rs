@@ -133,15 +133,17 @@ impl Menu {
     }
 
     pub fn can_override(&self) -> bool {
-        let is_prevented =
-            matches!(&self.backend, Backend::Grub(grub) if grub.override_obstacle().is_some());
+        let is_prevented = match &self.backend {
+            Backend::Grub(grub) => grub.override_obstacle(&self.entries).is_some(),
+            Backend::SystemdBoot(_) => false,
+        };
         !is_prevented && !self.entries.is_empty()
     }
 
     /// Returns the reason why a one-time boot is not safe.
     pub async fn obstacle(&self, machine: &Machine) -> Result<Option<String>> {
         match &self.backend {
-            Backend::Grub(grub) => Ok(grub.obstacle(machine).await),
+            Backend::Grub(grub) => Ok(grub.obstacle(machine, &self.entries).await),
             Backend::SystemdBoot(_) => systemd_boot::obstacle(machine),
         }
     }

@@ -329,3 +329,16 @@ async fn unsafe_and_untested_setups_have_no_fallback() {
         assert_eq!(setup.no_fallback(true).is_none(), reason == "not tested");
     }
 }
+
+#[tokio::test]
+async fn an_entry_that_grub_cannot_select_is_no_fallback() {
+    let (host, machine) = TestHost::start(Loader::GrubBls);
+    assert_eq!(inspect(&machine).await.unwrap().no_fallback(true), None);
+
+    let file = |token: &str| format!("/boot/loader/entries/{token}-{OLD}.conf");
+    host.write(&file("38a0"), &host.read(&file("os")));
+    machine.fs.remove_file(file("os")).unwrap();
+
+    let setup = inspect(&machine).await.unwrap();
+    assert!(setup.no_fallback(true).unwrap().contains("digit"));
+}
