@@ -11,9 +11,9 @@
 #   38a0: first
 #   1fa0: second
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 package=grub-emu=2.06-13+deb12u2
 mapfile -t libraries < <(apt-get --simulate --no-install-recommends install $package | awk '/^Inst lib/ { print $2 }')
@@ -28,8 +28,8 @@ selected() {
         for name in first second third; do echo "menuentry $name --id $1-$name { echo ran=$name; exit; }"; done
     } > grub.cfg
     LD_LIBRARY_PATH=$(printf '%s:' root/{,usr/}lib/*-linux-gnu{,/pulseaudio}) timeout 20 root/usr/bin/grub-emu \
-        --root host --directory "$folder" --device-map device.map < /dev/null > said || true
-    grep -aoP 'ran=\K[a-z]+' said
+        --root host --directory "$directory" --device-map device.map < /dev/null > output || true
+    grep -aoP 'ran=\K[a-z]+' output
 }
 seen=$(for prefix in a8a0 38a0 1fa0; do echo "$prefix: $(selected $prefix)"; done)
 echo "$seen"
