@@ -24,7 +24,7 @@ const FNV_PRIME: u64 = 0x0100_0000_01b3;
 /// A process reads its entire relocation table at startup, and those pages stay resident. Without
 /// this flag, the table of the release binary has 3.4 MiB.
 const PACK_RELOCATIONS: &str = "-Wl,-z,pack-relative-relocs";
-/// A C program that compiles only with glibc 2.36, which added packed relocations, or later.
+/// C source code that requires glibc 2.36 or later. That version added packed relocations.
 const GLIBC_PROBE: &str = "#include <features.h>
 _Static_assert(__GLIBC_PREREQ(2, 36), \"glibc is too old\");
 int main(void) { return 0; }
