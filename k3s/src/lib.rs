@@ -31,8 +31,8 @@ pub use connector::{
     ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,
 };
 pub use etcd::client::{
-    EtcdClient, EtcdError, Member, MemberHealth, MemberId, MemberRemoval, MemberState,
-    etcd_members, etcd_members_for_display,
+    CLIENT_PORT as ETCD_CLIENT_PORT, EtcdClient, EtcdError, Member, MemberHealth, MemberId,
+    MemberRemoval, MemberState, etcd_members, etcd_members_for_display, etcd_members_via,
 };
 pub use etcd::endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
 pub use etcd::local_member::{may_depart, may_stop_here, quorum_needing_local_member};

@@ -1,7 +1,6 @@
 //! Finds the Node and the etcd member of a removal. [`k3s_safety::removal`] makes the decision.
 
-use config::Role;
-use k3s::{EtcdClient, K3sHost, MemberState, NodeInfo};
+use k3s::{K3sHost, MemberState, NodeInfo};
 use k3s_safety::removal::{self, Liveness};
 use kube::Client;
 use system::Result;
@@ -40,11 +39,7 @@ impl Inventory {
         }
 
         // The local etcd member may already be removed, so the other servers are the fallback.
-        let servers = nodes.iter().filter(|n| n.role == Role::Server);
-        let members = EtcdClient::connect_local(k3s)?
-            .with_fallback_servers(servers.filter_map(|n| n.address.parse().ok()))
-            .members_health()
-            .await?;
+        let members = k3s::etcd_members_via(k3s, &nodes).await?;
 
         Ok(Self { nodes, members })
     }

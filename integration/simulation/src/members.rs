@@ -88,6 +88,14 @@ impl State {
         disk.write(format!("{DATA}/server/db/etcd/config"), config);
     }
 
+    /// Removes the members from etcd's config file, as k3s does at each start with existing data.
+    pub(crate) fn forget_initial_cluster(&self, host: HostId) {
+        let (disk, etcd) = (&self.hosts[host].disk, format!("{DATA}/server/db/etcd"));
+        if let Some(name) = disk.read(format!("{etcd}/name")) {
+            disk.write(format!("{etcd}/config"), format!("name: {name}\n"));
+        }
+    }
+
     /// Returns the cluster and the member ID of the etcd data on `host`.
     pub fn stored_member(&self, host: HostId) -> Option<(usize, u64)> {
         let text = self.hosts[host]

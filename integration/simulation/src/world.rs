@@ -112,6 +112,11 @@ impl World {
             let world = World::empty();
             world.create_cluster();
 
+            // In a cluster that is in use, every server has restarted.
+            for host in NODES {
+                world.state().forget_initial_cluster(host);
+            }
+
             world.state().add_workloads();
             world.wait(60);
             world.assert_safe();

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use config::Role;
 use k3s_safety::member::host_of;
 pub use k3s_safety::member::{Member, MemberHealth, MemberId, MemberState};
 use system::{Machine, RetryPolicy};
@@ -14,7 +15,7 @@ use crate::connector::Connector;
 pub use crate::etcd::endpoint::EtcdError;
 use crate::etcd::endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
 pub(crate) use crate::etcd::proto;
-use crate::{K3sHost, paths};
+use crate::{K3sHost, NodeInfo, paths};
 
 /// The default timeout for an etcd request. A healthy member responds within milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,7 +38,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 const RECONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The client port of etcd. Every k3s server listens on this port on the loopback address and on
 /// the node's address.
-const CLIENT_PORT: u16 = 2379;
+pub const CLIENT_PORT: u16 = 2379;
 
 /// The result of removing a member from etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -362,12 +363,27 @@ impl EtcdClient {
 }
 
 /// Returns the health of each member of this server's etcd cluster. A member that does not respond
-/// within 4 s is unhealthy.
+/// within 4 s is unhealthy. If the local member can be down, use [`etcd_members_via`].
 ///
 /// # Errors
 /// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
 pub async fn etcd_members(k3s: &K3sHost) -> system::Result<Vec<MemberState>> {
     Ok(EtcdClient::connect_local(k3s)?.members_health().await?)
+}
+
+/// Like [`etcd_members`], but queries the servers among `nodes` if the local member does not
+/// respond.
+///
+/// # Errors
+/// Fails if this host has not joined a cluster as a server, or if no server returns the member list.
+pub async fn etcd_members_via(
+    k3s: &K3sHost,
+    nodes: &[NodeInfo],
+) -> system::Result<Vec<MemberState>> {
+    let servers = nodes.iter().filter(|node| node.role == Role::Server);
+    let client = EtcdClient::connect_local(k3s)?
+        .with_fallback_servers(servers.filter_map(|node| node.address.parse().ok()));
+    Ok(client.members_health().await?)
 }
 
 /// Returns the health of each etcd member, with a timeout of 1 s instead of the 4 s of
@@ -395,7 +411,8 @@ fn read_certificate(machine: &Machine, path: &Path) -> Result<String, EtcdError>
 
 /// The member name and the other members in the etcd config file that k3s writes on this server.
 /// The file is the only way for a learner to find the other members, because a learner rejects
-/// member list requests.
+/// member list requests. k3s lists the other members only until its first restart (`ETCD.Start` in
+/// k3s's `pkg/etcd/etcd.go`).
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct InitialCluster {
     name: Option<String>,

@@ -95,7 +95,12 @@ pub(crate) async fn lower_cluster_version(k3s: &K3sHost, host: &Host) -> Result<
     };
 
     let etcd = EtcdClient::connect_local(k3s)?;
-    if !has_risen(before, &etcd.members_health().await?) {
+    let members = etcd.members_health().await.map_err(|error| {
+        Error::failed("cannot check whether the previous etcd version can use the data")
+            .because(Error::from(error))
+            .hint("if the rollback fails, remove this server from the cluster and join it again")
+    })?;
+    if !has_risen(before, &members) {
         return Ok(());
     }
 

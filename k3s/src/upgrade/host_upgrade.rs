@@ -207,7 +207,7 @@ impl K3sUpgrade {
                 if self.k3s.uses_sqlite()? {
                     return Ok(());
                 }
-                let members = etcd::etcd_members(&self.k3s).await?;
+                let members = etcd::etcd_members_via(&self.k3s, &nodes).await?;
                 let allowed = may_change_etcd(&self.version, &members);
                 if allowed.is_err() {
                     // A member that is down reports no version. The risk to quorum matters more.

@@ -308,20 +308,13 @@ impl Etcd {
         self.start(&format!("{}={}", self.name, self.peer_url()), "new", false)
     }
 
-    /// Starts etcd with the existing data directory. etcd ignores all cluster flags in this case.
+    /// Starts etcd with the existing data directory. As with k3s, the new config file lists no
+    /// members.
     ///
     /// # Errors
     /// Fails if etcd cannot be started.
     pub fn start_existing(&self) -> Result<()> {
-        let old: Value = std::fs::read(self.data().join("config"))
-            .ok()
-            .and_then(|text| serde_json::from_slice(&text).ok())
-            .unwrap_or_default();
-        self.start(
-            old["initial-cluster"].as_str().unwrap_or_default(),
-            old["initial-cluster-state"].as_str().unwrap_or("new"),
-            false,
-        )
+        self.start("", "new", false)
     }
 
     /// Starts etcd as a new single-member cluster that keeps the existing data.

@@ -264,6 +264,7 @@ impl State {
                     "bootstrap data already found and encrypted with different token",
                 ));
             }
+            self.forget_initial_cluster(host);
             return Ok((cluster, member));
         }
         if disk.exists(format!("{etcd}/member/wal")) {

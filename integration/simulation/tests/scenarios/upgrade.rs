@@ -107,6 +107,19 @@ async fn upgrade_locally(world: &World) -> Result<()> {
 }
 
 #[test]
+fn the_upgrade_of_a_stopped_server_names_its_etcd_member() {
+    let world = cluster_with(NEXT_MINOR);
+    world.execute(S2, "systemctl stop k3s-server").unwrap();
+    world.wait(60);
+
+    let error = world.run(upgrade_locally).unwrap_err();
+
+    assert!(error.chain().contains("etcd version of s2-"), "{error}");
+    assert!(error.hint.is_some());
+    world.assert_safe();
+}
+
+#[test]
 fn sweep_local_upgrade_with_a_server_down() {
     let world = cluster_with(NEXT_MINOR);
     world.power_off(S3);

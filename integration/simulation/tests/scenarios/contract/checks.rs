@@ -161,12 +161,14 @@ async fn check_api(k3s: &K3sHost) -> Result<()> {
     Ok(())
 }
 
-/// A stopped server remains a member, and the other members respond in its place.
+/// A stopped server remains a member, and the other members respond in its place. After the restart,
+/// etcd's config file lists no other member.
 async fn check_restart(k3s: &K3sHost) -> Result<()> {
     let unit = paths::unit(k3s, Role::Server);
     let client = admin_client(k3s, None).await?;
+    let nodes = k3s::list_nodes(&client).await?;
     let has_healthy = async |count| {
-        let members = k3s::etcd_members(k3s).await.unwrap_or_default();
+        let members = k3s::etcd_members_via(k3s, &nodes).await.unwrap_or_default();
         members.len() == 3 && members.iter().filter(|member| member.is_healthy()).count() == count
     };
 
@@ -181,6 +183,12 @@ async fn check_restart(k3s: &K3sHost) -> Result<()> {
         k3s::list_nodes(&client).await.is_ok()
     })
     .await;
+
+    let config = k3s.fs.read_text(paths::etcd(k3s).join("config"))?.unwrap();
+    let name = k3s.node_name()?;
+    for other in nodes.iter().filter(|node| node.name != name.as_str()) {
+        assert!(!config.contains(&other.address), "{config}");
+    }
     Ok(())
 }
 
@@ -209,7 +217,7 @@ async fn check_node_deletion(k3s: &K3sHost) -> Result<()> {
     })
     .await;
     eventually("two members remain", async || {
-        k3s::etcd_members(k3s)
+        k3s::etcd_members_via(k3s, &nodes)
             .await
             .is_ok_and(|members| members.len() == 2)
     })
