@@ -87,6 +87,16 @@ impl NodeFilter {
         Ok(has_nft(machine)? && loaded_rules(machine).await?.is_some())
     }
 
+    /// Returns the node addresses in the saved ruleset, which are available while k3s is down. The
+    /// set is empty if the node daemon has saved no ruleset.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn saved_nodes(machine: &Machine) -> Result<BTreeSet<IpAddr>> {
+        let rules = machine.fs.read_text(Self::SAVED_RULES)?;
+        Ok(rules.as_deref().map(parse_nodes).unwrap_or_default())
+    }
+
     /// Replaces the node filter's nftables table atomically, and saves the ruleset for the next
     /// boot. An identical saved ruleset is not written again.
     async fn load(&self, machine: &Machine) -> Result<()> {
@@ -123,6 +133,16 @@ impl NodeFilter {
             restricted: ports.collect(),
         }
     }
+}
+
+/// Returns the elements of the address sets in a rendered ruleset.
+fn parse_nodes(rules: &str) -> BTreeSet<IpAddr> {
+    let sets = rules
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("elements ="));
+    sets.flat_map(|set| set.split([' ', ',']))
+        .filter_map(|element| element.parse().ok())
+        .collect()
 }
 
 fn source_network(network: &IpNet) -> SourceNetwork {
@@ -304,6 +324,19 @@ impl Step for RulesStep {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reads_the_nodes_from_a_rendered_ruleset() {
+        let nodes = ["10.0.0.11", "10.0.0.12", "fd00::11"];
+        let filter = NodeFilter {
+            nodes: nodes.map(|node| node.parse().unwrap()).into(),
+            pods: vec!["10.42.0.0/16".parse().unwrap()],
+            servers: vec!["10.0.0.13/32".parse().unwrap()],
+            ports: Vec::new(),
+        };
+
+        assert_eq!(parse_nodes(&filter.rules().render().unwrap()), filter.nodes);
+    }
 
     #[test]
     fn a_flushed_table_does_not_count_as_loaded() {

@@ -6,7 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use config::{ApiHost, Role};
-use k3s::{K3sHost, Quorum};
+use firewall::NodeFilter;
+use futures::StreamExt as _;
+use k3s::{EtcdClient, K3sHost, Quorum};
 use k3s_safety::restore::{OtherMembers, Peer, running_servers_error};
 use system::{Error, Host, HostFacts, Result, RetryPolicy};
 
@@ -20,6 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of requests to the API address if etcd provides no evidence. The requests span a
 /// failover of the VIP.
 const API_PROBES: u32 = 4;
+/// The maximum number of open connections, which is a quarter of the usual limit for open files.
+const CONCURRENT_PROBES: usize = 256;
 
 /// Returns the etcd quorum, if known, and the state of the other members. `stopped` contains the
 /// addresses of the servers that this restore has stopped.
@@ -29,7 +33,16 @@ pub(super) async fn observe(
     membership: &Membership,
     stopped: &[IpAddr],
 ) -> Result<(Option<Quorum>, OtherMembers)> {
-    let members = match k3s::etcd_members(k3s).await {
+    let mut listed = k3s::etcd_members(k3s).await;
+    if listed.is_err() {
+        let listeners = find_etcd_listeners(k3s).await?;
+        if let Ok(etcd) = EtcdClient::connect_local(k3s) {
+            let etcd = etcd.with_fallback_servers(listeners.into_iter());
+            listed = etcd.members_health().await.map_err(Into::into);
+        }
+    }
+
+    let members = match listed {
         Ok(members) => members,
         Err(error) => {
             // Without quorum, k3s exits and then remains in the state `activating`.
@@ -58,6 +71,20 @@ pub(super) async fn observe(
         Some(Quorum::of(&members)),
         OtherMembers::of(&peers, has_leader),
     ))
+}
+
+/// Returns the last known nodes that accept connections on etcd's client port. Needs neither the
+/// local etcd member nor the API address.
+async fn find_etcd_listeners(k3s: &K3sHost) -> Result<Vec<IpAddr>> {
+    let probe = async |node| {
+        let address = SocketAddr::new(node, k3s::ETCD_CLIENT_PORT);
+        let connection = k3s.connect_tcp(address, CONNECT_TIMEOUT).await;
+        connection.is_ok().then_some(node)
+    };
+
+    let probes = futures::stream::iter(NodeFilter::saved_nodes(k3s)?).map(probe);
+    let results: Vec<_> = probes.buffered(CONCURRENT_PROBES).collect().await;
+    Ok(results.into_iter().flatten().collect())
 }
 
 /// Refuses if another server runs the old cluster, or if the state of the other servers is unknown

@@ -37,6 +37,15 @@ pub(crate) fn damaged_cluster(host: HostId) -> World {
     let world = World::cluster();
     std::fs::copy(save_snapshot(&world, host), world.disk(host).path(SNAPSHOT)).unwrap();
 
+    // The node daemon, which saves the node filter, does not run in the simulation.
+    let nodes = NODES.map(crate::removal::address).join(", ");
+    for server in SERVERS {
+        let rules = format!("elements = {{ {nodes} }}\n");
+        world
+            .disk(server)
+            .write("/var/lib/smartup/nodes.nft", rules);
+    }
+
     world
         .state()
         .cluster_mut()
@@ -183,6 +192,25 @@ fn the_vip_holder_does_not_restore_if_etcd_does_not_respond() {
         }
         assert_restored(&world);
     }
+}
+
+#[test]
+fn a_stopped_server_finds_running_servers_without_the_api_address() {
+    let world = damaged_cluster(S1);
+    world.execute(S1, "systemctl stop k3s-server").unwrap();
+    for server in SERVERS {
+        world.execute(server, "systemctl stop keepalived").unwrap();
+    }
+
+    let refusal = world.run(restore_locally).unwrap_err();
+    assert!(refusal.chain().contains("are running: s2-"), "{refusal}");
+
+    world.fail(S2, Layer::Transport, "connect");
+    world.fail(S3, Layer::Transport, "connect");
+    let without = ["10.79.0.12", LOST_SERVER];
+    let result = world.run(async |world| restore_on(&world.hosts()?, &without).await);
+    assert!(result.unwrap_err().chain().contains("running etcd members"));
+    assert_eq!(world.state().clusters.len(), 1);
 }
 
 #[test]
