@@ -44,9 +44,12 @@ pub struct StatusReport {
 
 impl StatusReport {
     /// Ranks the host's view of the cluster, with the best view first. A witness or an agent node
-    /// can be outside the subnet of the VIP.
-    pub fn view_rank(&self) -> (bool, bool) {
-        (self.host.role == Role::Agent, self.host.witness)
+    /// can be outside the subnet of the VIP, and a server whose k3s is down knows no etcd members.
+    pub fn view_rank(&self) -> impl Ord + use<> {
+        let lacks_members = matches!(self.etcd, Some(MaybeKnown::No { .. }));
+        let lacks_nodes = matches!(self.nodes, MaybeKnown::No { .. });
+        let is_agent = self.host.role == Role::Agent;
+        (is_agent, lacks_members, lacks_nodes, self.host.witness)
     }
 
     /// True if the API is reachable through the VIP or the endpoint.

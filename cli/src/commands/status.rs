@@ -107,8 +107,7 @@ impl StatusCommand {
 }
 
 /// Formats the output of `smartup status`: the status of the cluster, followed by the status of
-/// each host. The cluster status comes from a server that is not a witness if possible, because a
-/// witness or an agent node can be outside the subnet of the VIP.
+/// each host. The cluster status comes from the host with the best [`StatusReport::view_rank`].
 fn describe_all(all: &[(&str, Result<StatusReport, String>)]) -> String {
     let statuses: Vec<&StatusReport> = all
         .iter()

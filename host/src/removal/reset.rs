@@ -208,10 +208,12 @@ pub async fn check_departure(k3s: &K3sHost, host: &Host) -> Result<()> {
         _ => return Ok(()),
     };
     k3s::may_depart(k3s, host, node_ip).await.map_err(|e| {
-        e.hint(
-            "repair the unhealthy servers first, or pass --force to accept the loss of etcd \
-             quorum. To delete the whole cluster, run `smartup reset -f cluster.yaml`",
-        )
+        let remedy = e.hint.as_deref().unwrap_or("try again");
+        let hint = format!(
+            "{remedy}. To accept the loss of etcd quorum, pass --force. To delete the whole \
+             cluster, run `smartup reset -f cluster.yaml`"
+        );
+        e.hint(hint)
     })
 }
 
@@ -243,7 +245,10 @@ pub async fn has_rejoined(k3s: &K3sHost) -> Result<bool> {
 
 /// Returns true if this host certainly runs no etcd member. A slow member has not stopped.
 pub(crate) async fn has_etcd_stopped(k3s: &K3sHost) -> Result<bool> {
-    let connection = k3s.connect_tcp(([127, 0, 0, 1], 2379).into(), Duration::from_secs(2));
+    let connection = k3s.connect_tcp(
+        ([127, 0, 0, 1], k3s::ETCD_CLIENT_PORT).into(),
+        Duration::from_secs(2),
+    );
     Ok(!k3s.fs.exists(k3s::paths::etcd(k3s))?
         || connection
             .await

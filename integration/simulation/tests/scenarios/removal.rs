@@ -535,6 +535,19 @@ fn a_reset_checks_the_quorum_without_a_membership_record() {
 }
 
 #[test]
+fn the_hint_for_the_reset_of_a_stuck_server_works() {
+    let (world, stop) = (World::cluster(), "systemctl stop k3s-server");
+    world.fail(S3, Layer::Etcd, "list");
+
+    let error = world.execute(S3, "smartup reset --local").unwrap_err();
+    assert!(error.hint.unwrap().contains(stop));
+
+    world.execute(S3, stop).unwrap();
+    world.execute(S3, "smartup reset --local").unwrap();
+    assert!(!world.disk(S3).exists(DATA));
+}
+
+#[test]
 fn a_reset_with_an_incomplete_journal_record_changes_nothing() {
     let world = World::cluster();
     let disk = world.disk(A1);
@@ -669,6 +682,22 @@ fn the_status_arrives_with_its_known_and_unknown_parts() {
     let reports = json!(reports.unwrap());
     assert_eq!(reports[0]["api"]["reachable"], true);
     assert!(reports[0]["etcd"].is_array() && reports[1]["etcd"]["unknown"].is_string());
+}
+
+#[test]
+fn the_status_of_the_cluster_comes_from_a_running_server() {
+    let world = World::cluster();
+    world.execute(S1, "systemctl stop k3s-server").unwrap();
+
+    let reports = world.run(async |w| {
+        let hosts = w.hosts()?;
+        hosts
+            .require_all([S1, S2].map(|host| &hosts.cluster.hosts[host]), &GetStatus)
+            .await
+    });
+
+    let reports = reports.unwrap();
+    assert!(reports[1].view_rank() < reports[0].view_rank());
 }
 
 #[test]
