@@ -18,6 +18,12 @@ use crate::{K3sHost, paths};
 const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(10);
 const EVIDENCE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// The condition under which a user may stop a stuck server that keeps its data.
+const SAFE_TO_RESTART: &str = "either all other servers are healthy or the cluster is already down";
+/// The condition under which a user may stop a stuck server that then loses its data. A cluster
+/// that is down can need that data to regain its quorum.
+const SAFE_TO_DEPART: &str = "all other servers are healthy";
+
 /// Checks that etcd keeps quorum while the local server, which has the address `node_ip`, is
 /// temporarily stopped. Returns the members on which the decision is based. The list is empty if
 /// the decision needed no members, for example because k3s is already stopped.
@@ -37,9 +43,16 @@ pub async fn may_stop_here(
 /// a repair even if the process has reported readiness to systemd.
 pub(crate) async fn may_stop_failed(k3s: &K3sHost, host: &Host, node_ip: IpAddr) -> Result<()> {
     let unit = paths::unit(k3s, Role::Server);
-    check_stop(k3s, host, &unit, Some(node_ip), StopPurpose::Repair)
-        .await
-        .map(drop)
+    check_stop(
+        k3s,
+        host,
+        &unit,
+        Some(node_ip),
+        StopPurpose::Repair,
+        SAFE_TO_RESTART,
+    )
+    .await
+    .map(drop)
 }
 
 /// Like [`may_stop_here`], for a k3s server that runs in `unit`.
@@ -59,7 +72,7 @@ pub(crate) async fn may_stop_unit(
     } else {
         StopPurpose::Routine
     };
-    check_stop(k3s, host, unit, node_ip, purpose).await
+    check_stop(k3s, host, unit, node_ip, purpose, SAFE_TO_RESTART).await
 }
 
 /// Checks that etcd keeps quorum if the local server, which has the address `node_ip`, is
@@ -75,7 +88,8 @@ pub async fn may_depart(k3s: &K3sHost, host: &Host, node_ip: Option<IpAddr>) -> 
     let is_removed = !state.is_active() && k3s.fs.exists(paths::etcd(k3s).join("tombstone"))?;
 
     if state.is_running() && !is_removed && has_etcd_data(k3s)? {
-        check_stop(k3s, host, &unit, node_ip, StopPurpose::Routine).await?;
+        let purpose = StopPurpose::Routine;
+        check_stop(k3s, host, &unit, node_ip, purpose, SAFE_TO_DEPART).await?;
     }
     Ok(())
 }
@@ -105,6 +119,7 @@ async fn check_stop(
     unit: &str,
     node_ip: Option<IpAddr>,
     purpose: StopPurpose,
+    safe_if: &str,
 ) -> Result<Vec<MemberState>> {
     // The etcd of an adopted or dual-stack server can use another address of the host.
     let is_own = |address| Some(address) == node_ip || host.facts.has_address(address);
@@ -145,8 +160,7 @@ async fn check_stop(
         ))
         .hint(format!(
             "check the servers with `smartup status`, and try again. If k3s on this server is \
-             stuck, and either all other servers are healthy or the cluster is already down, first \
-             run `systemctl stop {unit}` on this server"
+             stuck, and {safe_if}, first run `systemctl stop {unit}` on this server"
         ))),
     }
 }

@@ -540,7 +540,8 @@ fn the_hint_for_the_reset_of_a_stuck_server_works() {
     world.fail(S3, Layer::Etcd, "list");
 
     let error = world.execute(S3, "smartup reset --local").unwrap_err();
-    assert!(error.hint.unwrap().contains(stop));
+    let hint = error.hint.unwrap();
+    assert!(hint.contains(stop) && !hint.contains("already down"));
 
     world.execute(S3, stop).unwrap();
     world.execute(S3, "smartup reset --local").unwrap();
