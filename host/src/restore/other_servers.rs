@@ -33,12 +33,26 @@ pub(super) async fn observe(
     membership: &Membership,
     stopped: &[IpAddr],
 ) -> Result<(Option<Quorum>, OtherMembers)> {
+    let is_own = |ip| ip == membership.node_ip || host.facts.has_address(ip);
+
     let mut listed = k3s::etcd_members(k3s).await;
     if listed.is_err() {
-        let listeners = find_etcd_listeners(k3s).await?;
-        if let Ok(etcd) = EtcdClient::connect_local(k3s) {
-            let etcd = etcd.with_fallback_servers(listeners.into_iter());
-            listed = etcd.members_health().await.map_err(Into::into);
+        let mut servers = find_listening_servers(k3s, membership).await?;
+        servers.retain(|ip| !is_own(*ip));
+
+        if let Some(server) = servers.first() {
+            let list = async {
+                let etcd = EtcdClient::connect_local(k3s)?;
+                let etcd = etcd.with_fallback_servers(servers.iter().copied());
+                etcd.members_health().await
+            };
+            match list.await {
+                Ok(members) => listed = Ok(members),
+                Err(error) => {
+                    let reason = format!("server {server} accepts connections, but {error}");
+                    return Ok((None, OtherMembers::Unknown(reason)));
+                }
+            }
         }
     }
 
@@ -56,7 +70,7 @@ pub(super) async fn observe(
     let mut peers = Vec::new();
     for member in &members {
         let address = member.ip();
-        if address.is_some_and(|ip| ip == membership.node_ip || host.facts.has_address(ip)) {
+        if address.is_some_and(is_own) {
             has_leader = member.status.as_ref().is_none_or(|s| s.leader.is_some());
         } else if !member.learner {
             peers.push(Peer {
@@ -73,13 +87,15 @@ pub(super) async fn observe(
     ))
 }
 
-/// Returns the last known nodes that accept connections on etcd's client port. Needs neither the
-/// local etcd member nor the API address.
-async fn find_etcd_listeners(k3s: &K3sHost) -> Result<Vec<IpAddr>> {
+/// Returns the last known nodes that accept connections on the ports of both etcd and the API. An
+/// agent node can run an unrelated etcd. Needs neither the local etcd member nor the API address.
+async fn find_listening_servers(k3s: &K3sHost, membership: &Membership) -> Result<Vec<IpAddr>> {
     let probe = async |node| {
-        let address = SocketAddr::new(node, k3s::ETCD_CLIENT_PORT);
-        let connection = k3s.connect_tcp(address, CONNECT_TIMEOUT).await;
-        connection.is_ok().then_some(node)
+        for port in [k3s::ETCD_CLIENT_PORT, membership.port.get()] {
+            let address = SocketAddr::new(node, port);
+            k3s.connect_tcp(address, CONNECT_TIMEOUT).await.ok()?;
+        }
+        Some(node)
     };
 
     let probes = futures::stream::iter(NodeFilter::saved_nodes(k3s)?).map(probe);

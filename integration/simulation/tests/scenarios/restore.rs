@@ -210,6 +210,10 @@ fn a_stopped_server_finds_running_servers_without_the_api_address() {
     let without = ["10.79.0.12", LOST_SERVER];
     let result = world.run(async |world| restore_on(&world.hosts()?, &without).await);
     assert!(result.unwrap_err().chain().contains("running etcd members"));
+
+    world.fail(S1, Layer::Etcd, "list");
+    let refusal = world.run(restore_locally).unwrap_err();
+    assert!(refusal.chain().contains("10.79.0.12 accepts"), "{refusal}");
     assert_eq!(world.state().clusters.len(), 1);
 }
 
