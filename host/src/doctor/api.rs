@@ -200,8 +200,8 @@ pub fn check_nodes(
                     NODES,
                     format!("node {} is cordoned", n.info.name),
                     format!(
-                        "if the node is not under maintenance, run `kubectl uncordon {0}` and \
-                         `kubectl annotate node {0} {1}-`",
+                        "unless the node is under maintenance or has failed an update, run \
+                         `kubectl uncordon {0}` and `kubectl annotate node {0} {1}-`",
                         n.info.name,
                         k3s::CORDON
                     ),
