@@ -37,20 +37,25 @@ pub(super) async fn observe(
 
     let mut listed = k3s::etcd_members(k3s).await;
     if listed.is_err() {
-        let mut servers = find_listening_servers(k3s, membership).await?;
-        servers.retain(|ip| !is_own(*ip));
+        let mut nodes = NodeFilter::saved_nodes(k3s)?;
+        nodes.retain(|ip| !is_own(*ip));
+        let with_etcd = find_listening(k3s, nodes, k3s::ETCD_CLIENT_PORT).await;
 
-        if let Some(server) = servers.first() {
+        if !with_etcd.is_empty() {
             let list = async {
                 let etcd = EtcdClient::connect_local(k3s)?;
-                let etcd = etcd.with_fallback_servers(servers.iter().copied());
+                let etcd = etcd.with_fallback_servers(with_etcd.iter().copied());
                 etcd.members_health().await
             };
             match list.await {
                 Ok(members) => listed = Ok(members),
                 Err(error) => {
-                    let reason = format!("server {server} accepts connections, but {error}");
-                    return Ok((None, OtherMembers::Unknown(reason)));
+                    // An agent node can run an unrelated etcd, but does not serve the API.
+                    let servers = find_listening(k3s, with_etcd, membership.port.get()).await;
+                    if let Some(server) = servers.first() {
+                        let reason = format!("server {server} accepts connections, but {error}");
+                        return Ok((None, OtherMembers::Unknown(reason)));
+                    }
                 }
             }
         }
@@ -87,20 +92,21 @@ pub(super) async fn observe(
     ))
 }
 
-/// Returns the last known nodes that accept connections on the ports of both etcd and the API. An
-/// agent node can run an unrelated etcd. Needs neither the local etcd member nor the API address.
-async fn find_listening_servers(k3s: &K3sHost, membership: &Membership) -> Result<Vec<IpAddr>> {
+/// Returns the `nodes` that accept a TCP connection on `port`.
+async fn find_listening(
+    k3s: &K3sHost,
+    nodes: impl IntoIterator<Item = IpAddr>,
+    port: u16,
+) -> Vec<IpAddr> {
     let probe = async |node| {
-        for port in [k3s::ETCD_CLIENT_PORT, membership.port.get()] {
-            let address = SocketAddr::new(node, port);
-            k3s.connect_tcp(address, CONNECT_TIMEOUT).await.ok()?;
-        }
+        let address = SocketAddr::new(node, port);
+        k3s.connect_tcp(address, CONNECT_TIMEOUT).await.ok()?;
         Some(node)
     };
 
-    let probes = futures::stream::iter(NodeFilter::saved_nodes(k3s)?).map(probe);
+    let probes = futures::stream::iter(nodes).map(probe);
     let results: Vec<_> = probes.buffered(CONCURRENT_PROBES).collect().await;
-    Ok(results.into_iter().flatten().collect())
+    results.into_iter().flatten().collect()
 }
 
 /// Refuses if another server runs the old cluster, or if the state of the other servers is unknown

@@ -22,7 +22,7 @@ pub enum OtherMembers {
     Stopped,
     /// The members with these names respond.
     Running(Vec<String>),
-    /// k3s runs on this server, but the state of the other members is unknown for this reason.
+    /// A member can be running, but the state of the other members is unknown for this reason.
     Unknown(String),
     /// k3s is stopped or cannot start on this server, so the restore is a repair.
     LocalDown,
@@ -73,7 +73,8 @@ impl OtherMembers {
             ))
             .hint(
                 "run `smartup snapshot stop` on every server, including this server, and then \
-                 repeat the restore",
+                 repeat the restore. If another machine has the address of a lost server, block \
+                 that address on this server",
             )),
         }
     }

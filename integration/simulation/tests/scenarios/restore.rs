@@ -218,6 +218,25 @@ fn a_stopped_server_finds_running_servers_without_the_api_address() {
 }
 
 #[test]
+fn a_stopped_server_finds_running_servers_behind_a_blocked_api_port() {
+    let world = damaged_cluster(S1);
+    world.execute(S1, "systemctl stop k3s-server").unwrap();
+    for address in ["10.79.0.12", "10.79.0.13", "10.79.0.100"] {
+        world.fail(S1, Layer::Os, &format!("connect {address}:9443"));
+    }
+
+    let result = world.run(async |world| {
+        let (host, api) = (world.machine(S1), "10.79.0.12:9443".parse().unwrap());
+        assert!(host.connect_tcp(api, Duration::from_secs(2)).await.is_err());
+        restore_locally(world).await
+    });
+
+    let refusal = result.unwrap_err();
+    assert!(refusal.chain().contains("are running: s2-"), "{refusal}");
+    assert_eq!(world.state().clusters.len(), 1);
+}
+
+#[test]
 fn a_running_server_that_is_not_listed_or_not_reachable_stops_nothing() {
     let world = damaged_cluster(S1);
     world.fail(S3, Layer::Transport, "connect");
