@@ -277,6 +277,7 @@ impl Lab {
         binaries: &[(String, PathBuf)],
         template: Option<Template>,
     ) -> Result<()> {
+        disk::check_space(&self.layout)?;
         self.layout.write_plan(plan)?;
         self.start_reaper()?;
         Hierarchies::of_machine()?.create_lab(&self.layout.id)?;

@@ -6,12 +6,12 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
-use system::FileSystem;
+use anyhow::{Context as _, Result, ensure};
+use system::{FileSystem, unescape_mount_field};
 
 use crate::layout::{HostPlan, LabLayout, MAX_HOSTS, Segment};
 use crate::util::random;
-use crate::util::run::run;
+use crate::util::run::{feed, run};
 
 /// The directories in a host's `/var/lib` that are bind-mounted from the machine's file system.
 /// Containers use overlays too, and the upper directory of an overlay cannot be on another overlay.
@@ -34,6 +34,23 @@ pub(crate) fn direct(layout: &LabLayout, host: &str, name: &str) -> PathBuf {
 /// shared trees.
 pub(crate) fn upper(layout: &LabLayout, host: &str) -> PathBuf {
     layout.host(host).join("upper")
+}
+
+/// Fails unless the file system of the lab has room for the disks of the hosts. `make` runs the
+/// same check before the builds, which can use up that room.
+pub(crate) fn check_space(layout: &LabLayout) -> Result<()> {
+    let output = feed(
+        Command::new("bash")
+            .args(["-s", "--"])
+            .arg(&layout.directory),
+        include_bytes!("../../scripts/check-space"),
+    )?;
+    ensure!(
+        output.status.success(),
+        "{}; hint: free up space, or set SMARTUP_LAB_STATE to a directory on another file system",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(())
 }
 
 /// Mounts the host's disk unless the disk is already mounted. Creates the disk if necessary.
@@ -149,14 +166,20 @@ pub(crate) fn remove(directory: &Path) -> Result<()> {
 }
 
 fn mounts_below(directory: &Path) -> Result<Vec<PathBuf>> {
+    // The kernel lists mount points without symbolic links, and with escaped spaces.
+    let directory = match directory.canonicalize() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        resolved => resolved.with_context(|| format!("cannot resolve {}", directory.display()))?,
+    };
+
     let mounts =
         fs::read_to_string("/proc/self/mountinfo").context("cannot read the machine's mounts")?;
     let points = mounts
         .lines()
         .filter_map(|line| line.split(' ').nth(4))
-        .map(PathBuf::from);
+        .map(|point| PathBuf::from(unescape_mount_field(point)));
     Ok(points
-        .filter(|point| point.starts_with(directory))
+        .filter(|point| point.starts_with(&directory))
         .collect())
 }
 

@@ -541,6 +541,42 @@ fn a_manual_lab_persists_until_down() -> Result<()> {
 }
 
 #[test]
+fn a_lab_behind_a_symlink_is_removed() -> Result<()> {
+    let parent = tempfile::tempdir_in("/var/tmp")?;
+    let (state, link) = (parent.path().join("other disk"), parent.path().join("link"));
+    std::fs::create_dir(&state)?;
+    std::os::unix::fs::symlink(&state, &link)?;
+    let name = format!("linked-{}", std::process::id());
+
+    let output = Command::new(env!("CARGO_BIN_EXE_lab"))
+        .args(["--name", &name, "with", "1", "--bare", "--", "true"])
+        .env("SMARTUP_LAB_STATE", &link)
+        .output()?;
+
+    assert!(output.status.success(), "{output:?}");
+    wait_for_cleanup(&name, &state.join(&name))
+}
+
+#[test]
+fn a_small_file_system_is_refused() -> Result<()> {
+    const SCRIPT: &str = r#"
+        mount -t tmpfs -o size=1G small "$SMARTUP_LAB_STATE"
+        "$0" with 1 --bare -- true || echo "exit code $?"
+        ls "$SMARTUP_LAB_STATE""#;
+    let state = tempfile::tempdir()?;
+
+    let output = Command::new("unshare")
+        .args(["--mount", "sh", "-ec", SCRIPT, env!("CARGO_BIN_EXE_lab")])
+        .env("SMARTUP_LAB_STATE", state.path())
+        .output()?;
+
+    let error = String::from_utf8(output.stderr)?;
+    assert!(error.contains("has 1024 MiB free"), "{error}");
+    assert_eq!(String::from_utf8(output.stdout)?, "exit code 1\n");
+    Ok(())
+}
+
+#[test]
 fn hosts_use_the_configured_binaries() -> Result<()> {
     let state = tempfile::Builder::new()
         .prefix("lab-test-")
