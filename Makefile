@@ -5,6 +5,8 @@ TOOLS := target/tools/bin
 export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
+# Unit tests connect to their own servers on this machine.
+TEST_NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 
 .PHONY: all help test lint lint-fuzz faults years core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
@@ -24,12 +26,14 @@ help:
 		if (!(group in rows)) order[++count] = group; rows[group] = rows[group] sprintf("  %-14s %s\n", $$0, text) } \
 		END { print "Usage: make [TARGET]"; for (i = 1; i <= count; i++) printf "\n%s:\n%s", order[i], rows[order[i]] }' Makefile
 
+# `make core` runs the unit tests of the excluded crates.
+WITHOUT_LAB = --workspace --exclude integration --exclude integration-k3s
 # By default, the update simulation skips its edge cases, the fault sweeps use a tenth of their samples, and the property
 # tests have a fixed seed. CI sets FULL=1.
 ## Test: Run the unit tests and both simulations (needs no root and no lab)
-test: export NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
+test: export NO_PROXY := $(TEST_NO_PROXY)
 test:
-	$(if $(FULL),cargo test,SIM_QUICK=1 PROPTEST_RNG_SEED=1 cargo test -- --skip edge_cases::)
+	$(if $(FULL),cargo test $(WITHOUT_LAB),SIM_QUICK=1 PROPTEST_RNG_SEED=1 cargo test $(WITHOUT_LAB) -- --skip edge_cases::)
 	@$(if $(FULL),,echo "Not run: 'make test FULL=1' (the edge cases of updates, and larger samples)")
 	@echo "Not run: 'make lint' (formatting and clippy), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
 
@@ -57,8 +61,10 @@ faults:
 years:
 	SIM_YEARS=$(or $(YEARS),10) cargo test --profile years -p integration-simulation --test updates -- --ignored --nocapture many_random_years
 
-## Test: Run the core suite in the lab (uses sudo)
+# Without `-p smartup`, the dependencies would have fewer features, and Cargo would compile them again.
+## Test: Run the lab's unit tests, and the core suite in the lab (uses sudo)
 core: lab
+	NO_PROXY='$(TEST_NO_PROXY)' cargo test -p smartup -p integration -p integration-k3s
 	integration/scripts/prepare-lab debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
 	cargo test --config 'target."cfg(unix)".runner = "integration/scripts/as-root"' --test core_suite -- --nocapture
 
@@ -106,7 +112,6 @@ macos:
 
 # integration/demo/run numbers the other steps.
 demo: export SMARTUP_STEP = 1/5
-demo: export LAB_CARGO_FLAGS = --config integration/demo/profile.toml
 ## Lab: Show a cluster in containers (uses sudo; KEEP=1 keeps the cluster)
 demo: lab
 	@integration/demo/run $(if $(KEEP),--keep)
@@ -126,12 +131,12 @@ lab-setup:
 
 ## Lab: Build the `lab` command
 lab: lab-setup
-	@integration/scripts/progress "Compiling the lab" cargo build $(LAB_CARGO_FLAGS) --workspace --bin lab
+	@integration/scripts/progress "Compiling the lab" cargo build --workspace --bin lab
 
 # Builds the binaries for the lab hosts. The features match the tests' build.
 lab-binaries:
-	cargo rustc $(LAB_CARGO_FLAGS) -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C strip=symbols
-	$(if $(SMARTUP_LAB_K3S),,cargo build $(LAB_CARGO_FLAGS) --workspace --bin k3s)
+	cargo rustc -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C strip=symbols
+	$(if $(SMARTUP_LAB_K3S),,cargo build --workspace --bin k3s)
 
 ## Build: Build the documentation in target/site, and check the links
 site: $(TOOLS)/mdbook $(TOOLS)/lychee

@@ -15,4 +15,4 @@ runs:
     - shell: bash
       env:
         ARGUMENTS: ${{ inputs.arguments }}
-      run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" CARGO_INCREMENTAL=0 make $ARGUMENTS
+      run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" make $ARGUMENTS
