@@ -26,7 +26,8 @@ apt-cache depends "${relations[@]}" zypper=1.14.42-2 libsolv-tools createrepo-c 
 for deb in debs/*.deb; do dpkg-deb -x "$deb" root; done
 # libzypp searches /usr/bin for repo2solv, and then searches PATH for the older name repo2solv.sh.
 ln -s repo2solv root/usr/bin/repo2solv.sh
-export LC_ALL=C RPM_CONFIGDIR="$folder/root/usr/lib/rpm" PATH="$folder/root/usr/bin:$PATH" LD_LIBRARY_PATH="$folder/root/usr/lib/$(uname -m)-linux-gnu"
+machine=$(uname -m)
+export LC_ALL=C RPM_CONFIGDIR="$folder/root/usr/lib/rpm" PATH="$folder/root/usr/bin:$PATH" LD_LIBRARY_PATH="$folder/root/usr/lib/$machine-linux-gnu"
 
 createrepo_c -q repo
 patch() {

@@ -8,5 +8,5 @@ if [ ! "$cache/server" -nt "$0" ]; then
   field '.users[0].user.client-key-data' | base64 -d > $cache/key
   field '.clusters[0].cluster.server' > $cache/server
 fi
-cd $cache
+cd $cache || exit
 exec curl -fsS --connect-timeout 2 --max-time 10 --cacert ca --cert ./cert --key key "$(cat server)$1"

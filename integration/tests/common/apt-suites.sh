@@ -7,21 +7,21 @@ cd /srv/suites
 package() {
   mkdir -p build/DEBIAN
   file=$1/$2_$3_${ARCH:-all}.deb
-  printf 'Package: %s\nVersion: %s\nArchitecture: %s\nMaintainer: lab\n' $2 $3 ${ARCH:-all} > build/DEBIAN/control
+  printf 'Package: %s\nVersion: %s\nArchitecture: %s\nMaintainer: lab\n' "$2" "$3" "${ARCH:-all}" > build/DEBIAN/control
   shift 3
   printf '%s\n' "$@" 'Description: lab' >> build/DEBIAN/control
-  dpkg-deb -Znone -b build $file > /dev/null
+  dpkg-deb -Znone -b build "$file" > /dev/null
 }
 
 # index REPOSITORY ORIGIN LABEL
 index() (
-  cd $1
-  for deb in $(find . -name '*.deb'); do
-    dpkg-deb -f $deb
-    printf 'Filename: %s\nSize: %s\nSHA256: %.64s\n\n' $deb $(stat -c %s $deb) "$(sha256sum $deb)"
+  cd "$1"
+  find . -name '*.deb' | while read -r deb; do
+    dpkg-deb -f "$deb"
+    printf 'Filename: %s\nSize: %s\nSHA256: %.64s\n\n' "$deb" "$(stat -c %s "$deb")" "$(sha256sum "$deb")"
   done > Packages
   printf 'Origin: %s\nLabel: %s\nSuite: %s\nDate: %s\nSHA256:\n %.64s %s Packages\n' \
-    $2 $3 $1 "$(date -Ru)" "$(sha256sum Packages)" $(stat -c %s Packages) > Release
+    "$2" "$3" "$1" "$(date -Ru)" "$(sha256sum Packages)" "$(stat -c %s Packages)" > Release
 )
 
 # publish installs the packages in the directory `installed`, and writes the indexes of the repositories.

@@ -31,66 +31,66 @@ cd $root/build
 # deb, rpm and pkg each build a package. The arguments are the name, version, dependency, script and output
 # directory. The functions also read $epoch, $hook, $replaces, $exact_dependency, $machine, $arch and $size.
 deb() {
-  mkdir -p $1/DEBIAN $1/usr/share/$1 $1/etc
-  echo $2 > $1/usr/share/$1/version
-  [ -z "$size" ] || truncate -s $size $1/usr/share/$1/large
-  echo "setting=$2" > $1/etc/$1.conf
-  echo /etc/$1.conf > $1/DEBIAN/conffiles
-  mkdir -p $1/usr/share/doc/$1
+  mkdir -p "$1/DEBIAN" "$1/usr/share/$1" "$1/etc"
+  echo "$2" > "$1/usr/share/$1/version"
+  [ -z "$size" ] || truncate -s "$size" "$1/usr/share/$1/large"
+  echo "setting=$2" > "$1/etc/$1.conf"
+  echo "/etc/$1.conf" > "$1/DEBIAN/conffiles"
+  mkdir -p "$1/usr/share/doc/$1"
   touch $root/fixes
-  tac $root/fixes | awk -v name=$1 '$1 == name { print name " (" $2 "-1) lab; urgency=high\n\n  * Fix " $3 ".\n" }' |
-    gzip -n > $1/usr/share/doc/$1/changelog.Debian.gz
-  { printf 'Package: %s\nVersion: %s%s-1\nArchitecture: all\nMaintainer: the lab <lab@lab>\nDescription: of the lab\n' $1 "${epoch:+$epoch:}" $2
-    [ -z "$replaces" ] || printf 'Replaces: %s\nConflicts: %s\n' $replaces $replaces
+  tac $root/fixes | awk -v name="$1" '$1 == name { print name " (" $2 "-1) lab; urgency=high\n\n  * Fix " $3 ".\n" }' |
+    gzip -n > "$1/usr/share/doc/$1/changelog.Debian.gz"
+  { printf 'Package: %s\nVersion: %s%s-1\nArchitecture: all\nMaintainer: the lab <lab@lab>\nDescription: of the lab\n' "$1" "${epoch:+$epoch:}" "$2"
+    [ -z "$replaces" ] || printf 'Replaces: %s\nConflicts: %s\n' "$replaces" "$replaces"
     [ -z "$exact_dependency" ] || echo "Depends: $exact_dependency (= $2-1)"
-    case $3 in '') ;; *:*) echo "Depends: ${3%:*} (>= ${3#*:})" ;; *) echo "Depends: $3" ;; esac; } > $1/DEBIAN/control
+    case $3 in '') ;; *:*) echo "Depends: ${3%:*} (>= ${3#*:})" ;; *) echo "Depends: $3" ;; esac; } > "$1/DEBIAN/control"
   case $hook in removal) file=prerm ;; removed) file=postrm ;; pre) file=preinst ;; *) file=postinst ;; esac
-  if [ $hook = last ]; then
-    echo "interest-noawait $1" > $1/DEBIAN/triggers
-    set -- $1 $2 "$3" "[ \$1 = triggered ] || exec dpkg-trigger --no-await $1; $4" $5
+  if [ "$hook" = last ]; then
+    echo "interest-noawait $1" > "$1/DEBIAN/triggers"
+    set -- "$1" "$2" "$3" "[ \$1 = triggered ] || exec dpkg-trigger --no-await $1; $4" "$5"
   fi
-  [ -z "$4" ] || { printf '#!/bin/sh\n%s\n' "$4" > $1/DEBIAN/$file; chmod 755 $1/DEBIAN/$file; }
-  dpkg-deb ${size:+-Zgzip} -b $1 $5 > /dev/null
+  [ -z "$4" ] || { printf '#!/bin/sh\n%s\n' "$4" > "$1/DEBIAN/$file"; chmod 755 "$1/DEBIAN/$file"; }
+  dpkg-deb ${size:+-Zgzip} -b "$1" "$5" > /dev/null
 }
 rpm() {
-  { printf 'Name: %s\nVersion: %s\nRelease: 1\nSummary: of the lab\nLicense: none\nAutoReqProv: no\n' $1 $2
+  { printf 'Name: %s\nVersion: %s\nRelease: 1\nSummary: of the lab\nLicense: none\nAutoReqProv: no\n' "$1" "$2"
     [ -n "$machine" ] || echo 'BuildArch: noarch'
-    [ -z "$replaces" ] || printf 'Obsoletes: %s\nProvides: %s\n' $replaces $replaces
+    [ -z "$replaces" ] || printf 'Obsoletes: %s\nProvides: %s\n' "$replaces" "$replaces"
     [ -z "$epoch" ] || echo "Epoch: $epoch"
-    [ $1 != lab-shell ] || printf 'Provides: /bin/sh\nProvides: glibc\n'
+    [ "$1" != lab-shell ] || printf 'Provides: /bin/sh\nProvides: glibc\n'
     [ -z "$exact_dependency" ] || echo "Requires: $exact_dependency = $2-1"
     case $3 in '') ;; *:*) echo "Requires: ${3%:*} >= ${3#*:}" ;; *) echo "Requires: $3" ;; esac
-    printf '%%description\nOf the lab.\n%%install\nmkdir -p %%{buildroot}/usr/share/%s %%{buildroot}/etc\necho %s > %%{buildroot}/usr/share/%s/version\necho setting=%s > %%{buildroot}/etc/%s.conf\n' $1 $2 $1 $2 $1
+    printf '%%description\nOf the lab.\n%%install\nmkdir -p %%{buildroot}/usr/share/%s %%{buildroot}/etc\necho %s > %%{buildroot}/usr/share/%s/version\necho setting=%s > %%{buildroot}/etc/%s.conf\n' "$1" "$2" "$1" "$2" "$1"
     [ -z "$size" ] || echo "truncate -s $size %{buildroot}/usr/share/$1/large"
     case $hook in removal) section=preun ;; removed) section=postun ;; last) section=posttrans ;; *) section=$hook ;; esac
-    [ -z "$4" ] || printf '%%%s\n%s\n' $section "$4"
-    printf '%%files\n/usr/share/%s\n%%config(noreplace) /etc/%s.conf\n' $1 $1
-  } > $1.spec
-  rpmbuild --quiet -bb ${arch:+--target $arch} --define "_topdir $root/build/rpm" --define "_rpmdir $5" --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' $1.spec
+    [ -z "$4" ] || printf '%%%s\n%s\n' "$section" "$4"
+    printf '%%files\n/usr/share/%s\n%%config(noreplace) /etc/%s.conf\n' "$1" "$1"
+  } > "$1.spec"
+  rpmbuild --quiet -bb ${arch:+--target $arch} --define "_topdir $root/build/rpm" --define "_rpmdir $5" --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' "$1.spec"
 }
 pkg() {
-  if [ $hook = last ]; then
+  if [ "$hook" = last ]; then
     mkdir -p /etc/pacman.d/hooks
-    printf '[Trigger]\nOperation = Upgrade\nType = Package\nTarget = %s\n[Action]\nWhen = PostTransaction\nExec = /bin/sh -c "%s"\n' $1 "$4" > /etc/pacman.d/hooks/$1.hook
-    set -- $1 $2 "$3" '' $5
+    printf '[Trigger]\nOperation = Upgrade\nType = Package\nTarget = %s\n[Action]\nWhen = PostTransaction\nExec = /bin/sh -c "%s"\n' "$1" "$4" > "/etc/pacman.d/hooks/$1.hook"
+    set -- "$1" "$2" "$3" '' "$5"
   fi
-  { printf 'pkgname=%s\npkgver=%s\npkgrel=1\narch=(any)\npkgdesc="of the lab"\nbackup=(etc/%s.conf)\noptions=(!strip !debug)\n' $1 $2 $1
+  { printf 'pkgname=%s\npkgver=%s\npkgrel=1\narch=(any)\npkgdesc="of the lab"\nbackup=(etc/%s.conf)\noptions=(!strip !debug)\n' "$1" "$2" "$1"
     [ -z "$epoch" ] || echo "epoch=$epoch"
-    [ -z "$replaces" ] || printf 'replaces=(%s)\nconflicts=(%s)\n' $replaces $replaces
+    [ -z "$replaces" ] || printf 'replaces=(%s)\nconflicts=(%s)\n' "$replaces" "$replaces"
     [ -z "$exact_dependency" ] || echo "depends=($exact_dependency=$2-1)"
     case $3 in '') ;; *:*) echo "depends=('${3%:*}>=${3#*:}')" ;; *) echo "depends=($3)" ;; esac
     case $hook in removal) function=pre_remove ;; *) function=${hook}_upgrade ;; esac
-    [ -z "$4" ] || { printf 'install=%s.install\n' $1; printf '%s() {\n%s\n}\n' $function "$4" > $1.install; }
+    [ -z "$4" ] || { printf 'install=%s.install\n' "$1"; printf '%s() {\n%s\n}\n' "$function" "$4" > "$1.install"; }
     printf 'package() {\n mkdir -p $pkgdir/usr/share/$pkgname $pkgdir/etc\n echo $pkgver > $pkgdir/usr/share/$pkgname/version\n echo setting=$pkgver > $pkgdir/etc/$pkgname.conf\n'
     [ -z "$size" ] || echo " head -c $size /dev/zero > \$pkgdir/usr/share/$1/large"
     echo '}'
   } > PKGBUILD
-  chown -R nobody . $5
-  runuser -u nobody -- env HOME=$root/build PKGDEST=$5 PKGEXT=.pkg.tar.gz makepkg -f --nodeps 2> log || { cat log; exit 1; }
+  chown -R nobody . "$5"
+  runuser -u nobody -- env HOME=$root/build PKGDEST="$5" PKGEXT=.pkg.tar.gz makepkg -f --nodeps 2> log || { cat log; exit 1; }
 }
 while IFS='|' read -r name version relations script; do
   rm -rf $root/build/one; mkdir $root/build/one; cd $root/build/one
-  epoch= hook=post needs= replaces= exact_dependency= machine= arch= size= fixes= reboot=
+  epoch='' hook=post needs='' replaces='' exact_dependency='' machine='' arch='' size='' fixes='' reboot=''
   for relation in $relations; do
     case $relation in
       replaces=*) replaces=${relation#*=} ;;
@@ -106,11 +106,11 @@ while IFS='|' read -r name version relations script; do
   case $version in *:*) epoch=${version%%:*} version=${version#*:} ;; esac
   case $script in before:*) hook=pre script=${script#before:} ;; removal:* | removed:* | last:*) hook=${script%%:*} script=${script#*:} ;; esac
   case $version in 1) to=$root/first ;; *) to=$root/repo ;; esac
-  [ -z "$fixes" ] || echo $name $version $fixes $reboot >> $root/fixes
+  [ -z "$fixes" ] || echo "$name" "$version" "$fixes" $reboot >> $root/fixes
   case $manager in
-    apt) deb $name $version "$needs" "$script" $to ;;
-    dnf | zypper) rpm $name $version "$needs" "$script" $to ;;
-    pacman) pkg $name $version "$needs" "$script" $to ;;
+    apt) deb "$name" "$version" "$needs" "$script" $to ;;
+    dnf | zypper) rpm "$name" "$version" "$needs" "$script" $to ;;
+    pacman) pkg "$name" "$version" "$needs" "$script" $to ;;
   esac < /dev/null
 done
 cd /
@@ -122,9 +122,9 @@ index_rpms() {
   createrepo_c -q $root/repo
   { echo '<updates>'
     while read -r name version fixes reboot; do
-      printf '<update type="security"><id>LAB-%s</id><title>%s</title><issued date="2026-12-01 10:00:00"/><severity>Important</severity>' $fixes $name
-      printf '<references><reference href="https://lab/%s" id="%s" title="%s" type="cve"/></references>' $fixes $fixes $fixes
-      printf '<pkglist><collection><package name="%s" version="%s" release="1" epoch="0" arch="noarch">' $name $version
+      printf '<update type="security"><id>LAB-%s</id><title>%s</title><issued date="2026-12-01 10:00:00"/><severity>Important</severity>' "$fixes" "$name"
+      printf '<references><reference href="https://lab/%s" id="%s" title="%s" type="cve"/></references>' "$fixes" "$fixes" "$fixes"
+      printf '<pkglist><collection><package name="%s" version="%s" release="1" epoch="0" arch="noarch">' "$name" "$version"
       [ -z "$reboot" ] || printf '<reboot_suggested>True</reboot_suggested>'
       printf '</package></collection></pkglist></update>'
     done < $root/fixes
@@ -166,7 +166,7 @@ case $manager in
     printf '[lab]\nname=lab\nbaseurl=%s\ngpgcheck=0\nenabled=1\ntype=rpm-md\n' $url > /etc/zypp/repos.d/lab.repo ;;
   pacman)
     cd $root/repo
-    if [ -e lab.db ] || ls *.pkg.tar.gz > /dev/null 2>&1; then repo-add -q lab.db.tar.gz *.pkg.tar.gz
+    if [ -e lab.db ] || ls ./*.pkg.tar.gz > /dev/null 2>&1; then repo-add -q lab.db.tar.gz ./*.pkg.tar.gz
     else tar czf lab.db.tar.gz -T /dev/null; ln -s lab.db.tar.gz lab.db; fi
     printf '[options]\nArchitecture = auto\nSigLevel = Never\nLocalFileSigLevel = Never\nHoldPkg = pacman\n[lab]\nServer = %s\n' $url > /etc/pacman.conf ;;
 esac

@@ -1,3 +1,4 @@
+#!/bin/bash
 # cases.sh MANAGER
 #
 # Updates and rolls back test packages on a disposable host with the `manager` binary.
@@ -14,30 +15,32 @@ echo 'deb [trusted=yes] http://127.0.0.1:8078 ./' > /etc/apt/sources.list
 echo 'Acquire::http::Proxy::127.0.0.1 "DIRECT";' > /etc/apt/apt.conf.d/direct
 printf '[lab]\nname=lab\nbaseurl=http://127.0.0.1:8078\ngpgcheck=0\n' | tee /etc/yum.repos.d/lab.repo > /etc/zypp/repos.d/lab.repo
 python3 -m http.server -b 127.0.0.1 -d repo 8078 > /dev/null 2>&1 &
-trap "kill $!" EXIT
+server=$!
+trap 'kill "$server"' EXIT
 until (: < /dev/tcp/127.0.0.1/8078) 2> /dev/null; do sleep 0.1; done
 
-is_apt() { [ $manager = apt ]; }
+is_apt() { [ "$manager" = apt ]; }
 
 # package NAME VERSION [DEPENDENCY [FILES [FIELD]]] builds a package that needs the same version of
 # DEPENDENCY. Each file contains the version. The package scripts run /srv/NAME-VERSION.{pre,post}.
 package() {
   rm -rf build
   mkdir -p build/{etc,opt,DEBIAN}
-  local files="/opt/$1 ${4:-}" hook="[ ! -e /srv/$1-$2.HOOK ] || . /srv/$1-$2.HOOK"
-  for file in $files; do mkdir -p build${file%/*} && echo $2 > build$file; done
+  local files hook="[ ! -e /srv/$1-$2.HOOK ] || . /srv/$1-$2.HOOK"
+  read -ra files <<< "/opt/$1 ${4:-}"
+  for file in "${files[@]}"; do mkdir -p "build${file%/*}" && echo "$2" > "build$file"; done
 
   if is_apt; then
     printf '%s\n' "Package: $1" "Version: 1:$2" 'Architecture: all' 'Maintainer: lab' 'Description: lab' \
       ${3:+"Depends: $3 (= 1:$2)"} ${5:+"$5"} > build/DEBIAN/control
-    printf '%s\n' $files | sed '/^.etc/!d' > build/DEBIAN/conffiles
+    printf '%s\n' "${files[@]}" | sed '/^.etc/!d' > build/DEBIAN/conffiles
     for step in pre post; do printf '#!/bin/sh\n%s\n' "${hook//HOOK/$step}" > build/DEBIAN/${step}inst; done
     chmod +x build/DEBIAN/*inst
-    dpkg-deb -b build repo/$1-$2-1.deb > /dev/null
+    dpkg-deb -b build "repo/$1-$2-1.deb" > /dev/null
   else
     printf '%s\n' "Name: $1" 'Epoch: 1' "Version: $2" 'Release: 1' 'Summary: lab' 'License: MIT' 'BuildArch: noarch' \
       ${3:+"Requires: $3 = 1:$2"} "${5:-}" %description %install 'cp -r /srv/build/etc /srv/build/opt %{buildroot}' \
-      %pre "${hook//HOOK/pre}" %post "${hook//HOOK/post}" %files $files | sed 's|^/etc|%config(noreplace) &|' > spec
+      %pre "${hook//HOOK/pre}" %post "${hook//HOOK/post}" %files "${files[@]}" | sed 's|^/etc|%config(noreplace) &|' > spec
     rpmbuild --quiet -bb -D '_rpmdir /srv/repo' -D "_build_name_fmt $1-$2-1.noarch.rpm" -D '__os_install_post %nil' spec
   fi
 }
@@ -46,32 +49,32 @@ publish() (
   cd repo
   is_apt || exec createrepo_c -q .
   rm -f /var/lib/apt/lists/127*
-  for deb in $(find . -name '*.deb'); do
-    dpkg-deb -f $deb
-    printf 'Filename: %s\nSize: %s\nSHA256: %.64s\n\n' $deb $(stat -c %s $deb) "$(sha256sum $deb)"
+  find . -name '*.deb' | while read -r deb; do
+    dpkg-deb -f "$deb"
+    printf 'Filename: %s\nSize: %s\nSHA256: %.64s\n\n' "$deb" "$(stat -c %s "$deb")" "$(sha256sum "$deb")"
   done > Packages
 )
 
 add() { if is_apt; then dpkg -i "$@"; else rpm -U "$@"; fi > /dev/null; }
 remove() { if is_apt; then dpkg -P "$@"; else rpm -e "$@"; fi > /dev/null; }
 id=0
-run() { printf '"%016d"' $id | manager $manager $1; }
+run() { printf '"%016d"' $id | manager "$manager" "$1"; }
 update() { id=$((id + 1)); publish; run update; }
 contains() { [[ $1 == *"$2"* ]] || { echo "expected '$2' in: $1" >&2; false; }; }
-refuses() { contains "$(run $1 2>&1 || echo " exit $?")" "$2"; }
+refuses() { contains "$(run "$1" 2>&1 || echo " exit $?")" "$2"; }
 has() { contains "<$(cat "${@:2}" | xargs)>" "<$1>"; }
 state_is() { contains "$(run rollback-records | sed 's/.*"transaction"//')" "\"state\":\"$1\""; }
 
 is_restored() {
   state_is Restored
   has '1 1 1 edited 1' /opt/{app,lib,moved} /etc/{edited,plain}
-  for file in /opt/extra /etc/{extra,added}; do [ ! -e $file ]; done
+  for file in /opt/extra /etc/{extra,added}; do [ ! -e "$file" ]; done
   if is_apt; then
     [ -z "$(dpkg --audit; dpkg --verify app lib | sed /edited/d)" ]
     [ "$(apt-mark showauto app lib)" = lib ]
   else
     rpm -V --noconfig app lib retired
-    [ $(rpm -q app lib | wc -l) = 2 ]
+    [ "$(rpm -q app lib | wc -l)" = 2 ]
   fi
 }
 
@@ -117,7 +120,7 @@ mv offline repo
 echo '# A rollback follows an interrupted installation, and resumes after an interruption.'
 for hook in app-1.pre lib-1.post app-2.pre extra-2.pre lib-2.post; do
   echo "rm /srv/$hook; kill -KILL \$(cat /srv/pid) \$PPID 0" > $hook
-  killed() { printf '"%016d"' $id | sh -c 'echo $$ > pid; exec manager "$@"' sh $manager $1 || :; [ ! -e $hook ]; }
+  killed() { printf '"%016d"' $id | sh -c 'echo $$ > pid; exec manager "$@"' sh "$manager" "$1" || :; [ ! -e $hook ]; }
   if [[ $hook == *-1.* ]]; then
     update
     has 'edited 2 2 2' /etc/{edited,plain,added,extra}
@@ -242,13 +245,14 @@ mkdir -p build/DEBIAN
 dpkg-query -L ca-certificates | tar -c --no-recursion -T - --ignore-failed-read 2> /dev/null | tar -xC build
 for member in config postinst postrm templates triggers; do cp /var/lib/dpkg/info/ca-certificates.$member build/DEBIAN/$member; done
 dpkg-query -s ca-certificates | sed '/^Status/d; s/^Version: /&9:/' > build/DEBIAN/control
-retired=$(ls build/usr/share/ca-certificates/mozilla | head -n 1)
+certificates=(build/usr/share/ca-certificates/mozilla/*)
+retired=${certificates[0]##*/}
 rm "build/usr/share/ca-certificates/mozilla/$retired"
 sed -i "s,mozilla/$retired\, ,," build/DEBIAN/config
 dpkg-deb -b build repo/ca-certificates.deb > /dev/null
 update
 [ "$(trusted)" != "$before" ]
-distrusted=$(ls build/usr/share/ca-certificates/mozilla | tail -n 1)
+distrusted=${certificates[-1]##*/}
 sed -i "s,^mozilla/$distrusted,!&," /etc/ca-certificates.conf
 run rollback
 [ "$(trusted)" = "$(grep -vF "/${distrusted%.crt}.pem" <<< "$before")" ]
@@ -258,19 +262,19 @@ echo '# The running kernel is removed only after another kernel has started.'
 running=linux-image-$(uname -r | tr A-Z_ a-z-)
 previous=linux-image-$(setarch --uname-2.6 uname -r | tr A-Z_ a-z-)
 # The name of a Debian package cannot contain every kernel release.
-[ $running = linux-image-$(uname -r) ] || exit 0
-on_previous() { printf '"%016d"' $id | setarch --uname-2.6 manager apt $1; }
-package $previous 1
-package linux-image-lab 1 $previous
+[ "$running" = "linux-image-$(uname -r)" ] || exit 0
+on_previous() { printf '"%016d"' $id | setarch --uname-2.6 manager apt "$1"; }
+package "$previous" 1
+package linux-image-lab 1 "$previous"
 add repo/linux-*
-package $running 2
-package linux-image-lab 2 $running
+package "$running" 2
+package linux-image-lab 2 "$running"
 publish
 id=$((id + 1))
 on_previous update
 run rollback
 run rollback-finish
-has '1 2' /opt/{linux-image-lab,$running}
+has '1 2' /opt/{linux-image-lab,"$running"}
 [ -e /run/reboot-required ]
 on_previous rollback-finish
-[ ! -e /opt/$running ]
+[ ! -e "/opt/$running" ]
