@@ -8,7 +8,7 @@ export RUST_LIB_BACKTRACE = 0
 # Unit tests connect to their own servers on this machine.
 TEST_NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 
-.PHONY: all help test lint lint-fuzz faults years core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all help test lint lint-fuzz faults years core smoke e2e e2e-list e2e-setup vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -35,13 +35,14 @@ test: export NO_PROXY := $(TEST_NO_PROXY)
 test:
 	$(if $(FULL),cargo test $(WITHOUT_LAB),SIM_QUICK=1 PROPTEST_RNG_SEED=1 cargo test $(WITHOUT_LAB) -- --skip edge_cases::)
 	@$(if $(FULL),,echo "Not run: 'make test FULL=1' (the edge cases of updates, and larger samples)")
-	@echo "Not run: 'make lint' (formatting and clippy), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
+	@echo "Not run: 'make lint' (formatting and linters), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
 
-## Check: Check the formatting, the features and the layout, and run clippy
+## Check: Check the formatting, the features and the layout, and run ShellCheck and clippy
 lint:
 	cargo fmt --all --check
 	.ci/check-features
 	.ci/check-layout
+	.ci/check-scripts
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy --workspace --test '*' -- -D warnings
 
@@ -61,12 +62,18 @@ faults:
 years:
 	SIM_YEARS=$(or $(YEARS),10) cargo test --profile years -p integration-simulation --test updates -- --ignored --nocapture many_random_years
 
+CORE_TREES = debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
 # Without `-p smartup`, the dependencies would have fewer features, and Cargo would compile them again.
 ## Test: Run the lab's unit tests, and the core suite in the lab (uses sudo)
 core: lab
 	NO_PROXY='$(TEST_NO_PROXY)' cargo test -p smartup -p integration -p integration-k3s
-	integration/scripts/prepare-lab debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
+	integration/scripts/prepare-lab $(CORE_TREES)
 	cargo test --config 'target."cfg(unix)".runner = "integration/scripts/as-root"' --test core_suite -- --nocapture
+
+## Test: Run the short list of end-to-end tests that CI runs (as root)
+smoke: root lab
+	integration/scripts/prepare-lab $(CORE_TREES)
+	.ci/smoke
 
 # FILTER=WORD selects the tests whose names contain WORD, and EXPR=FILTERSET takes a nextest filterset. SHARD=1/4 runs the first quarter.
 # With SMARTUP_LAB_K3S, only the tests that support a real k3s run.
@@ -87,11 +94,6 @@ e2e-setup: root lab
 	integration/scripts/setup e2e
 	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
 	integration/scripts/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
-
-# CI plans its time budget with these durations.
-## Lab: Record how long the tests of the last `make e2e` took
-e2e-durations:
-	.ci/record-durations target/nextest/$(PROFILE)/junit.xml
 
 # FILTER=WORD selects the tests whose names contain WORD.
 # SMARTUP_VM_IMAGE=FILE runs the tests for a cloud image instead.
@@ -167,11 +169,10 @@ fuzz:
 deny: $(TOOLS)/cargo-deny
 	$< check bans licenses sources
 
-# The check is skipped if the advisory database is unreachable.
+# The check fails if the advisory database is unreachable.
 ## Check: Check the dependencies for known vulnerabilities
 advisories: $(TOOLS)/cargo-deny
-	@if timeout 60 $< fetch db; then $< --offline check advisories; \
-	else echo "warning: vulnerability check skipped: cannot fetch the advisory database" >&2; fi
+	$< check advisories
 
 $(TOOLS)/%:
 	.ci/install-tool $*

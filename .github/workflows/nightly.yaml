@@ -1,4 +1,5 @@
 # Runs all of `make e2e` and `make vm` every night with the k3s stand-in. The core suite and the e2e tests that support a real k3s also run with a k3s release.
+# The workflow also checks the dependencies for known vulnerabilities.
 name: nightly
 on:
   schedule:
@@ -15,6 +16,7 @@ jobs:
       fail-fast: false
       matrix:
         arguments:
+          - advisories
           - lint-fuzz
           - faults FILTER=apply
           - faults FILTER=--skip=apply

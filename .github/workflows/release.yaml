@@ -32,7 +32,7 @@ jobs:
         with: {go-version: stable, cache: false}
       - name: Check that the tag matches the crate version
         run: test "v$(cargo pkgid --locked -p smartup | sed 's/.*[@#]//')" = "$GITHUB_REF_NAME"
-      - run: sudo apt-get update && sudo apt-get install --yes gcc-aarch64-linux-gnu
+      - run: sudo apt-get update && sudo apt-get install --yes gcc-aarch64-linux-gnu shellcheck
       - run: rustup target add aarch64-unknown-linux-gnu
       - run: make lint test FULL=1
       - run: .ci/test-sign

@@ -1,4 +1,4 @@
-# Runs `make lint test core FULL=1` for every pull request.
+# Runs `make lint test core smoke FULL=1` for every pull request.
 name: test
 on:
   pull_request:
@@ -11,8 +11,9 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 70
     steps:
       - uses: actions/checkout@v5
+      - run: integration/scripts/setup lint
       - uses: ./.github/actions/make
-        with: {arguments: lint test core FULL=1}
+        with: {arguments: lint test core smoke FULL=1}

@@ -1,4 +1,4 @@
-//! The core suite of `make test`: the whole life cycle of one cluster with three servers and an
+//! The core suite of `make core`: the whole life cycle of one cluster with three servers and an
 //! agent node. The stages depend on each other, so they form a single test.
 //!
 //! `make e2e` repeats the first stages with a load balancer instead of the VIP.

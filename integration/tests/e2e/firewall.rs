@@ -399,7 +399,7 @@ fn a_restricted_api_port_stays_restricted() -> Result<()> {
 
 #[test]
 fn keeps_existing_rules_and_reverts_its_own() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(1))?;
+    let lab = Lab::up(&LabSpec::hosts(1).with_fastest_kubernetes())?;
     let h1 = lab.host("h1")?;
     // The administrator has configured a zone for the interface, a port range, services and a
     // runtime-only rule.

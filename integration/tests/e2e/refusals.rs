@@ -61,7 +61,7 @@ fn refuses_an_unusable_vip() -> Result<()> {
 
 #[test]
 fn refuses_a_vrrp_id_in_use() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let lab = Lab::up(&LabSpec::hosts(2).with_fastest_kubernetes())?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     let conf = "vrrp_instance other {\n state MASTER\n interface eth0\n virtual_router_id 210\n priority 100\n advert_int 1\n virtual_ipaddress {\n 10.79.0.99/24\n }\n}\n";
     h2.write("/etc/keepalived/keepalived.conf", 0o644, conf)?;

@@ -37,8 +37,3 @@ fn only_intact_signed_releases_verify() -> Result<()> {
 fn missing_lab_prerequisites_are_reported() -> Result<()> {
     run(".ci/test-prerequisites")
 }
-
-#[test]
-fn the_ci_shards_contain_every_test() -> Result<()> {
-    run(".ci/test-select-e2e")
-}

@@ -143,7 +143,7 @@ impl<'a> Pair<'a> {
 
 #[test]
 fn handles_unknown_known_and_changed_keys() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let lab = Lab::up(&LabSpec::hosts(2).with_fastest_kubernetes())?;
     let pair = Pair::new(&lab)?;
     let (key, fingerprint) = (pair.key("ed25519")?, pair.fingerprint("ed25519")?);
 

@@ -356,7 +356,7 @@ fn one_server_holds_the_vip_after_failures() -> Result<()> {
 /// Tests a failover with unicast VRRP, on a network that drops multicast.
 #[test]
 fn without_multicast() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let lab = Lab::up(&LabSpec::hosts(2).with_fastest_kubernetes())?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     for host in [h1, h2] {
         host.sh("nft add table ip lost && nft 'add chain ip lost out { type filter hook output priority 0; }' && nft add rule ip lost out ip daddr 224.0.0.18 drop")?;
@@ -463,7 +463,7 @@ fn over_ipv6() -> Result<()> {
 /// Tests how `init` handles an existing keepalived config.
 #[test]
 fn handles_an_existing_keepalived_config() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(1))?;
+    let lab = Lab::up(&LabSpec::hosts(1).with_fastest_kubernetes())?;
     let h1 = lab.host("h1")?;
     // The distribution's unmodified sample is not a conflict.
     h1.run(["cp", "/etc/keepalived/keepalived.conf.sample", CONFIG])?;
