@@ -37,6 +37,7 @@ pub use command::{
 pub use command_log::{log_command, redact_script};
 pub use error::{Context, Error, ErrorKind, ErrorReason, Result};
 pub use event::{EventReporter, RunEvent, StateChange, StepOutcome};
+pub use fs::cache::{CacheMode, FileCache};
 pub use fs::checksum::{encode_hex, sha256_hex};
 pub use fs::drift::{FileDrift, WrittenFile, written_files};
 pub use fs::file_state::FileState;

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use jiff::{SignedDuration, Timestamp};
-use system::{Context as _, Error, Host, Result};
+use system::{Context as _, Error, Host, Machine, Result};
 use x509_parser::pem::Pem;
 
 use crate::{K3sHost, paths};
@@ -81,10 +81,10 @@ pub fn read_certificates(
     (found, errors)
 }
 
-fn parse_certificates(k3s: &K3sHost, path: &Path) -> Result<Vec<StoredCertificate>> {
+fn parse_certificates(host: &Machine, path: &Path) -> Result<Vec<StoredCertificate>> {
     let context = format!("cannot read the certificate {}", path.display());
-    let text = k3s.fs.read(path).context(&context)?;
-    let written = k3s.fs.metadata(path).and_then(|m| m.modified());
+    let text = host.fs.read(path).context(&context)?;
+    let written = host.fs.metadata(path).and_then(|m| m.modified());
     let issued = Timestamp::try_from(written.context(&context)?).context(&context)?;
     let time = |seconds| Timestamp::from_second(seconds).context(&context);
 
@@ -114,12 +114,12 @@ const VITAL: [&str; 3] = [
 ];
 
 /// Returns the earliest expiry among the certificates, including their CAs, that a host needs to
-/// communicate with other nodes. Returns `None` if no such certificate is readable.
-pub fn vital_certificates_expiry(k3s: &K3sHost) -> Option<Timestamp> {
-    let data = paths::data(k3s);
+/// communicate with other nodes. `data` is the data directory of k3s. Returns `None` if no such
+/// certificate is readable.
+pub fn vital_certificates_expiry(host: &Machine, data: &Path) -> Option<Timestamp> {
     let read = VITAL
         .iter()
-        .flat_map(|file| parse_certificates(k3s, &data.join(file)));
+        .flat_map(|file| parse_certificates(host, &data.join(file)));
     read.flatten()
         .map(|certificate| certificate.not_after)
         .min()

@@ -110,7 +110,7 @@ impl FileSystem {
         Ok(self.real_entry(path.as_ref()))
     }
 
-    fn intercept(&self, access: Access, path: &Path) -> io::Result<()> {
+    pub(super) fn intercept(&self, access: Access, path: &Path) -> io::Result<()> {
         if self.is_read_only && matches!(access, Access::Change) {
             return Err(io::Error::other("a dry run must not change files"));
         }

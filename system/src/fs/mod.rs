@@ -1,5 +1,6 @@
 //! Steps and helpers that write, install and remove files.
 
+pub(crate) mod cache;
 pub(crate) mod checksum;
 pub(crate) mod directories;
 pub(crate) mod drift;

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::SignedDuration;
 
-use system::{ActiveState, Context as _, ErrorKind, Machine, Result};
+use system::{ActiveState, CacheMode, Context as _, ErrorKind, FileCache, Machine, Result};
 use updates_api::api::HostRules;
 use updates_api::{ServiceName, TransactionId};
 use updates_packages::rollback::boot_id;
@@ -24,24 +25,38 @@ const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which a terminating pod waits for its last task. The task continues afterwards.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The content of the state files of a task unit.
+#[derive(Debug)]
+struct TaskFiles {
+    task: Option<HostTask>,
+    journal: Option<TaskLog>,
+    last_progress: Option<SignedDuration>,
+    damaged: bool,
+}
+
+/// The state files of both task units. The log of a check lists all available updates, so the value
+/// is shared instead of copied.
+#[derive(Debug, Default)]
+pub(super) struct TaskCache {
+    update: FileCache<Arc<TaskFiles>>,
+    check: FileCache<Arc<TaskFiles>>,
+}
+
 /// The state of a task unit with its task and log. The owned form of [`TaskUnitSnapshot`].
 #[derive(Debug)]
 pub(super) struct OwnedUnitSnapshot {
-    task: Option<HostTask>,
-    journal: Option<TaskLog>,
+    files: Arc<TaskFiles>,
     unit: TaskUnitState,
-    last_progress: Option<SignedDuration>,
-    damaged: bool,
 }
 
 impl OwnedUnitSnapshot {
     pub(super) fn as_snapshot(&self) -> TaskUnitSnapshot<'_> {
         TaskUnitSnapshot {
-            task: self.task.as_ref(),
-            journal: self.journal.as_ref(),
+            task: self.files.task.as_ref(),
+            journal: self.files.journal.as_ref(),
             unit: self.unit,
-            last_progress: self.last_progress,
-            damaged: self.damaged,
+            last_progress: self.files.last_progress,
+            damaged: self.files.damaged,
         }
     }
 }
@@ -86,7 +101,7 @@ pub(super) async fn clean_up(host: &Machine) -> Result<()> {
 async fn restore_boot(host: &Machine) -> Result<()> {
     updates_boot::disarm(host).await?;
 
-    let ([update, check], _) = observe_tasks(host, &[]).await?;
+    let [update, check] = observe_tasks(host).await?;
     if matches!(updates_boot::state(host)?, updates_boot::State::Unprotected)
         || update.as_snapshot().is_running()
     {
@@ -111,14 +126,22 @@ async fn restore_boot(host: &Machine) -> Result<()> {
     Ok(())
 }
 
+/// Reads the current state of both task units. Fails like [`observe_units`].
+pub(super) async fn observe_tasks(host: &Machine) -> Result<[OwnedUnitSnapshot; 2]> {
+    let (tasks, _) = observe_units(host, &[], &mut TaskCache::default(), CacheMode::Bypass).await?;
+    Ok(tasks)
+}
+
 /// Reads the state of both task units and of the critical services.
 ///
 /// # Errors
 /// Fails if systemd does not respond or a state file cannot be read. A state file that cannot
 /// be parsed is not an error.
-pub(super) async fn observe_tasks(
+pub(super) async fn observe_units(
     host: &Machine,
     critical: &[ServiceName],
+    cache: &mut TaskCache,
+    mode: CacheMode,
 ) -> Result<([OwnedUnitSnapshot; 2], Vec<ServiceState>)> {
     let unit_names = TaskUnit::ALL.map(TaskUnit::unit_name);
     let names: Vec<&str> = unit_names
@@ -131,8 +154,18 @@ pub(super) async fn observe_tasks(
     // already written its log.
     let units = [active.next(), active.next()];
     let [update, check] = units.map(task_unit_state);
-    let mut update = read_unit_snapshot(host, TaskUnit::Update, update)?;
-    let check = read_unit_snapshot(host, TaskUnit::Check, check)?;
+    let mut update = OwnedUnitSnapshot {
+        files: cache
+            .update
+            .get(host, mode, |host| read_task_files(host, TaskUnit::Update))?,
+        unit: update,
+    };
+    let check = OwnedUnitSnapshot {
+        files: cache
+            .check
+            .get(host, mode, |host| read_task_files(host, TaskUnit::Check))?,
+        unit: check,
+    };
 
     let died = matches!(update.as_snapshot().state(), Some((_, TaskState::Died)));
     if died && host.systemd.is_stopping().await? {
@@ -173,24 +206,19 @@ pub(super) async fn wait_for_task_change(host: &Machine, running: [bool; 2]) {
 
 /// Reads the task and the log of a task unit from the state directory. The result is marked as
 /// damaged if either file cannot be parsed.
-fn read_unit_snapshot(
-    host: &Machine,
-    unit: TaskUnit,
-    unit_state: TaskUnitState,
-) -> Result<OwnedUnitSnapshot> {
+fn read_task_files(host: &Machine, unit: TaskUnit) -> Result<Arc<TaskFiles>> {
     let task = none_if_corrupt(StateDir::of(host).read_task(unit))?;
     let journal = none_if_corrupt(StateDir::of(host).read_log(unit))?;
     let (task, journal, damaged) = match (task, journal) {
         (Some(task), Some(journal)) => (task, journal, false),
         _ => (None, None, true),
     };
-    Ok(OwnedUnitSnapshot {
+    Ok(Arc::new(TaskFiles {
         task,
         journal,
-        unit: unit_state,
         last_progress: StateDir::of(host).last_progress(unit),
         damaged,
-    })
+    }))
 }
 
 /// Returns the name and state of each service that ran before the update and is not running

@@ -41,16 +41,18 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
-use system::{Context as _, ErrorKind, ImageTool, Machine, Result, exponential_delay};
+use system::{
+    CacheMode, Context as _, ErrorKind, FileCache, ImageTool, Machine, Result, exponential_delay,
+};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use updates_api::api::{
-    DownloadProgress, Installer, NodeUpdate, NodeUpdateStatus, Phase, RebootNeed, UpdateListing,
-    UpdateTransaction,
+    DownloadProgress, Installer, NodeUpdate, NodeUpdateStatus, Phase, RebootNeed, StoredSnapshots,
+    UpdateListing, UpdateTransaction,
 };
 use updates_api::names::{AGENT_DAEMON_SET, AGENT_VERSION_FILE};
-use updates_api::{BootId, TransactionId, diff_patch, names};
+use updates_api::{BootId, Distribution, TransactionId, diff_patch, names};
 use updates_packages::rollback::boot_id;
 use updates_runtime::health_server::{
     HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric,
@@ -59,14 +61,14 @@ use updates_runtime::{ClusterClients, PodContext};
 
 use self::auto_updates::AutoUpdateHold;
 use self::connection::{connect, discover_k3s};
-use self::host::{OwnedUnitSnapshot, storage_services};
+use self::host::{OwnedUnitSnapshot, TaskCache, storage_services};
 use self::next_step::{
     AgentStep, HostAction, Observed, ProgressReport, TaskState, TaskUnitSnapshot,
     download_progress, inhibited_reboot, last_download, listing_outdated_at, next, refused_part,
     report_shutdown, report_stuck,
 };
 use self::pacing::{Pause, ReconcileEffect, ReconcileSummary};
-use self::recovery::{RecoveryState, guard_link};
+use self::recovery::{RecoveryCache, RecoveryState, guard_link};
 use self::report::{FoundListings, HostObservation, ReportInput, status_due, status_with_report};
 use self::services::{ServiceState, critical_services, failed_services};
 use self::state_dir::{ServicesBefore, StateDir};
@@ -152,6 +154,7 @@ pub async fn run_agent(
         pod: pod.clone(),
         host: host.clone(),
         connected: None,
+        cache: HostCache::default(),
         checks: CheckHistory::default(),
         found: None,
         reboot: None,
@@ -396,6 +399,47 @@ fn is_disabled(code: u16, deleted: bool) -> bool {
     code == 404 || (deleted && matches!(code, 401 | 403))
 }
 
+/// The values that earlier reconciliations have read from the files of the host.
+#[derive(Default)]
+struct HostCache {
+    boot: FileCache<BootId>,
+    storage_services: FileCache<Vec<String>>,
+    tasks: TaskCache,
+    address: FileCache<Option<ServerAddress>>,
+    recovery: RecoveryCache,
+    inventory: FileCache<Inventory>,
+}
+
+/// The facts that the update agent only reports. No step of an update depends on these facts.
+#[derive(Clone)]
+struct Inventory {
+    distribution: Option<Distribution>,
+    certificates_expire_at: Option<Timestamp>,
+    snapshots: Option<StoredSnapshots>,
+}
+
+impl Inventory {
+    /// The fact of an unreadable file is missing until that file changes or the cache expires.
+    fn read(host: &K3sHost, cache: &mut FileCache<Self>) -> Result<Self> {
+        let data = k3s::paths::data(host);
+        cache.get(host, CacheMode::Revalidate, |host| {
+            Ok(Self {
+                distribution: updates_packages::distribution(host),
+                certificates_expire_at: k3s::vital_certificates_expiry(host, &data),
+                snapshots: snapshots::stored_snapshots(host),
+            })
+        })
+    }
+}
+
+/// The steps of a transaction or of a download never rely on an earlier read.
+fn cache_mode(object: &NodeUpdate) -> CacheMode {
+    match requested_work(object) {
+        Some(_) => CacheMode::Bypass,
+        None => CacheMode::Revalidate,
+    }
+}
+
 /// The observed state of the host on which a reconciliation is based.
 struct HostReading {
     now: Timestamp,
@@ -416,6 +460,7 @@ struct HostReading {
     vip_released: bool,
     reboot_inhibitor: Option<String>,
     recovery: RecoveryState,
+    inventory: Inventory,
 }
 
 impl HostReading {
@@ -423,27 +468,30 @@ impl HostReading {
         host: &K3sHost,
         clients: &ClusterClients,
         object: &NodeUpdate,
+        cache: &mut HostCache,
     ) -> Result<Self> {
-        let boot = boot_id(host)?;
-        let now = host.now();
         let transaction = object.spec.transaction.as_ref();
+        let mode = cache_mode(object);
+        let boot = cache.boot.get(host, mode, boot_id)?;
+        let now = host.now();
 
-        let storage_services = storage_services(host)?;
-        let (units, services) = host::observe_tasks(
-            host,
-            &critical_services(host, &object.spec.host, &storage_services),
-        )
-        .await?;
+        let storage_services = cache.storage_services.get(host, mode, storage_services)?;
+        let critical = critical_services(host, &object.spec.host, &storage_services);
+        let (units, services) =
+            host::observe_units(host, &critical, &mut cache.tasks, mode).await?;
 
-        let before = StateDir::of(host)
-            .services_before()?
-            .filter(|b| transaction.is_some_and(|t| t.id == b.transaction));
+        let before = match transaction {
+            Some(t) => StateDir::of(host)
+                .services_before()?
+                .filter(|b| b.transaction == t.id),
+            None => None,
+        };
         let stopped = match &before {
             Some(before) => host::unrecovered_services(host, &before.services, &services).await?,
             None => Vec::new(),
         };
 
-        let (vip, api_endpoint) = match ServerAddress::of_host(host)? {
+        let (vip, api_endpoint) = match cache.address.get(host, mode, ServerAddress::of_host)? {
             Some(ServerAddress::Vip(vip)) => (Some(vip), None),
             Some(ServerAddress::Endpoint(url)) => (None, Some(url)),
             None => (None, None),
@@ -479,7 +527,8 @@ impl HostReading {
             vip_location,
             vip_released,
             reboot_inhibitor,
-            recovery: RecoveryState::read(host)?,
+            recovery: RecoveryState::read(host, &mut cache.recovery, mode)?,
+            inventory: Inventory::read(host, &mut cache.inventory)?,
         })
     }
 
@@ -558,6 +607,7 @@ struct NodeAgent {
     host: K3sHost,
     /// The host with a working connection to systemd and with its k3s installation.
     connected: Option<K3sHost>,
+    cache: HostCache,
     checks: CheckHistory,
     found: Option<FoundListings>,
     /// The latest result of the check whether the host needs a reboot, with the boot ID and the
@@ -625,7 +675,7 @@ impl NodeAgent {
             Some(host) => host,
             None => connect(&self.host).await?,
         };
-        let reading = HostReading::observe(&host, &self.clients, object).await?;
+        let reading = HostReading::observe(&host, &self.clients, object, &mut self.cache).await?;
 
         let [update, check] = reading.tasks();
         self.record_check_result(&host, object, &check, &reading.boot, reading.now)?;
@@ -733,7 +783,7 @@ impl NodeAgent {
         let [update, _] = reading.tasks();
         let observation = HostObservation {
             kernel: reading.k3s.kernel_release(),
-            distribution: updates_packages::distribution(&self.host),
+            distribution: reading.inventory.distribution.clone(),
             storage_services: reading.storage_services.clone(),
             is_image_based: ImageTool::detect(&self.host)?.is_some(),
             trial: reading.recovery.trial.clone(),
@@ -741,8 +791,8 @@ impl NodeAgent {
             guard_error: guard_error.map(|e| shorten_text(&e.chain_with_hint())),
             has_vip: reading.has_vip(object)?,
             api_endpoint: reading.api_endpoint.clone(),
-            certificates_expire_at: k3s::vital_certificates_expiry(&reading.k3s),
-            snapshots: snapshots::stored_snapshots(&self.host),
+            certificates_expire_at: reading.inventory.certificates_expire_at,
+            snapshots: reading.inventory.snapshots.clone(),
             failed_services: failed_services(&reading.services),
             reboot: self
                 .reboot
@@ -1196,7 +1246,61 @@ fn status_patch(object: &NodeUpdate, status: &NodeUpdateStatus) -> Result<Value>
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
+
+    #[test]
+    fn a_transaction_bypasses_the_cache() {
+        let at = "2026-11-21T01:00:00Z";
+        let object = json!({
+            "metadata": {},
+            "spec": { "stage": "fast", "requestedStage": "auto", "check": "", "transaction": {
+                "id": "0123456789abcdef", "packages": [], "patches": [], "drainFirst": false,
+                "reboot": updates_api::api::Reboots::default(), "startedAt": at, "phase": "Checking", "since": at,
+            }},
+        });
+        let mut object: NodeUpdate = serde_json::from_value(object).unwrap();
+        assert_eq!(cache_mode(&object), CacheMode::Bypass);
+
+        object.spec.transaction = None;
+        assert_eq!(cache_mode(&object), CacheMode::Revalidate);
+    }
+
+    #[test]
+    fn an_unchanged_inventory_costs_one_query_of_the_metadata() {
+        const FILE: &str = "/etc/os-release";
+        let root = tempfile::tempdir().unwrap();
+        let plain = K3sHost::at(root.path());
+        plain.fs.create_dir_all("/etc").unwrap();
+        plain.fs.write(FILE, "NAME=Debian\nVERSION_ID=9\n").unwrap();
+
+        let accesses = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&accesses);
+        let mut machine = Machine::at(root.path());
+        machine.fs = machine.fs.with_interceptor(Arc::new(move |_, path| {
+            counted.fetch_add(usize::from(path == Path::new(FILE)), Ordering::Relaxed);
+            Ok(())
+        }));
+        let host = K3sHost::new(machine, Arc::clone(plain.connector()));
+        let mut cache = FileCache::default();
+        let mut read = || {
+            let inventory = Inventory::read(&host, &mut cache).unwrap();
+            (
+                inventory.distribution.unwrap().name,
+                accesses.swap(0, Ordering::Relaxed),
+            )
+        };
+
+        assert_eq!(read(), ("Debian 9".into(), 2));
+        assert_eq!(read(), ("Debian 9".into(), 1));
+
+        plain
+            .fs
+            .write(FILE, "NAME=Debian\nVERSION_ID=10\n")
+            .unwrap();
+        assert_eq!(read().0, "Debian 10");
+    }
 
     #[test]
     fn an_authorization_error_alone_does_not_mean_disabled() {

@@ -24,7 +24,7 @@ struct SavedMembership {
 
 /// The address at which clients reach the Kubernetes API of this server's cluster: a VIP or a load
 /// balancer endpoint.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum ServerAddress {
     /// A VIP, which the server releases before an installation or a drain.
     Vip(VipProbe),
@@ -76,7 +76,7 @@ pub(super) enum VipLocation {
 }
 
 /// A probe that determines whether this server or another server holds the VIP.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct VipProbe {
     address: IpAddr,
     port: TcpPort,

@@ -249,7 +249,7 @@ impl Guard<'_> {
     /// Stops a hung installation, in case the installation has also stopped the update agent.
     async fn stop_hung_task(&self) -> Result<()> {
         let host = reconnect(&self.k3s);
-        let ([update, _], _) = observe_tasks(&host, &[]).await?;
+        let [update, _] = observe_tasks(&host).await?;
         let update = update.as_snapshot();
 
         if update.is_running()

@@ -6,7 +6,7 @@ pub(super) mod kernel;
 mod local;
 pub(super) mod rollback;
 
-use system::{Machine, Result};
+use system::{CacheMode, FileCache, Machine, Result};
 use updates_api::api::{RollbackRecord, Trial};
 
 pub use self::guard::run_guard;
@@ -24,15 +24,30 @@ pub(super) struct RecoveryState {
     pub rollbacks: Vec<RollbackRecord>,
 }
 
+#[derive(Default)]
+pub(super) struct RecoveryCache {
+    boot: FileCache<(Option<Trial>, bool)>,
+    rollbacks: FileCache<Vec<RollbackRecord>>,
+}
+
 impl RecoveryState {
-    pub(super) fn read(machine: &Machine) -> Result<Self> {
+    pub(super) fn read(
+        machine: &Machine,
+        cache: &mut RecoveryCache,
+        mode: CacheMode,
+    ) -> Result<Self> {
+        let (trial, holds_kernel) = cache.boot.get(machine, mode, |machine| {
+            match updates_boot::state(machine)? {
+                updates_boot::State::Unprotected => Ok((None, false)),
+                _ => Ok((kernel::trial(machine)?, true)),
+            }
+        })?;
+        let rollbacks = cache.rollbacks.get(machine, mode, rollback::records);
+
         Ok(Self {
-            trial: kernel::trial(machine)?,
-            holds_kernel: !matches!(
-                updates_boot::state(machine)?,
-                updates_boot::State::Unprotected
-            ),
-            rollbacks: rollback::records(machine).unwrap_or_else(|e| {
+            trial,
+            holds_kernel,
+            rollbacks: rollbacks.unwrap_or_else(|e| {
                 // An impossible rollback must not block an update.
                 tracing::warn!("cannot offer a rollback: {}", e.chain());
                 Vec::new()
