@@ -8,7 +8,7 @@ export RUST_LIB_BACKTRACE = 0
 # Unit tests connect to their own servers on this machine.
 TEST_NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 
-.PHONY: all help test lint lint-fuzz faults years core smoke e2e e2e-list e2e-setup vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all help test lint lint-fuzz faults episodes core smoke e2e e2e-list e2e-setup vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -58,9 +58,11 @@ lint-fuzz:
 faults:
 	SIM_ALL=1 cargo test --test scenarios -- --nocapture $(FILTER)
 
-## Test: Count the simulated random years that violate each invariant (YEARS=10)
-years:
-	SIM_YEARS=$(or $(YEARS),10) cargo test --profile years -p integration-simulation --test updates -- --ignored --nocapture many_random_years
+# SEED=N selects the first episode. SHRINK=TEXT shrinks only the failures whose names contain TEXT.
+## Test: Run random episodes of simulated updates, and shrink their failures (EPISODES=100)
+episodes:
+	SIM_EPISODES=$(or $(EPISODES),100) SIM_SEED=$(or $(SEED),0) SIM_SHRINK='$(SHRINK)' \
+		cargo test --profile episodes -p integration-simulation --test updates -- --ignored --nocapture --exact episodes::search
 
 CORE_TREES = debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
 # Without `-p smartup`, the dependencies would have fewer features, and Cargo would compile them again.

@@ -147,7 +147,7 @@ impl Model {
             ("POST", _) if path.ends_with("/events") => (201, request.body.clone()),
             ("DELETE", _) if path.contains("/pods/") => {
                 if let Some(pod) = self.workloads.pods.iter().position(|pod| pod.path == path) {
-                    self.judge_pod_loss(state.now, pod);
+                    self.judge_eviction(state.now, pod);
                     self.workloads.pods.remove(pod);
                 }
                 state.cluster_mut().objects.handle(request)

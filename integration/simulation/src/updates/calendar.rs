@@ -1,8 +1,9 @@
-//! The start of every run, and the weekly maintenance window. All times are in UTC.
+//! The start of every run, and the maintenance windows. All times are in UTC.
 
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
 
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
@@ -12,9 +13,9 @@ pub(super) const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Thursday, 7 January 2027, at 12:00.
 pub(super) const START: Timestamp = Timestamp::constant(1_799_323_200, 0);
 /// Sunday, 10 January 2027, at 01:00.
-pub(super) const FIRST_WINDOW: Timestamp = Timestamp::constant(1_799_542_800, 0);
-pub(super) const WINDOW_SCHEDULE: &str = "0 1 * * 0";
-pub(super) const WINDOW_DURATION: Duration = Duration::from_secs(4 * 3600);
+const FIRST_WINDOW: Timestamp = Timestamp::constant(1_799_542_800, 0);
+const WEEKLY: &str = "0 1 * * 0";
+const NIGHTLY: &str = "0 1 * * *";
 
 /// The time from a host's check for updates until the wall clock stops for the next check. The check
 /// is due after 24 hours, and counts as outdated after 25 hours. Hosts whose checks are less than 45
@@ -28,8 +29,65 @@ pub(super) fn next_multiple(now: Timestamp, period: Duration) -> Timestamp {
     Timestamp::from_second(FIRST_WINDOW.as_second() + periods * period).unwrap()
 }
 
-/// Returns the opening of the window that is open at `now`.
-pub(super) fn open_window(now: Timestamp) -> Option<Timestamp> {
-    let opening = next_multiple(now, WEEK) - WEEK;
-    (now < opening + WINDOW_DURATION).then_some(opening)
+/// Maintenance windows that open at 01:00. Without windows, each whole day counts as a window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Windows {
+    pub period: Duration,
+    pub duration: Duration,
+}
+
+impl Default for Windows {
+    /// Sundays from 01:00 to 05:00.
+    fn default() -> Self {
+        Self {
+            period: WEEK,
+            duration: 4 * HOUR,
+        }
+    }
+}
+
+impl Windows {
+    /// Parses the setting `maintenanceWindows`. Fails for a schedule that the invariants cannot judge.
+    pub fn of_setting(setting: &Value) -> Result<Self, String> {
+        let window = match setting.as_array().map(Vec::as_slice) {
+            None | Some([]) => {
+                return Ok(Self {
+                    period: DAY,
+                    duration: DAY,
+                });
+            }
+            Some([window]) => window,
+            Some(_) => return Err("expected at most one window".into()),
+        };
+
+        let period = match window["schedule"].as_str() {
+            Some(WEEKLY) => WEEK,
+            Some(NIGHTLY) => DAY,
+            _ => return Err(format!("the schedule must be `{WEEKLY}` or `{NIGHTLY}`")),
+        };
+        let duration = window["duration"]
+            .as_str()
+            .unwrap_or_default()
+            .parse::<SignedDuration>();
+        let duration = duration.map_err(|error| error.to_string())?.unsigned_abs();
+        Ok(Self { period, duration })
+    }
+
+    pub fn setting(self) -> Value {
+        let schedule = if self.period == WEEK { WEEKLY } else { NIGHTLY };
+        json!([{ "schedule": schedule, "duration": format!("{}m", self.duration.as_secs() / 60) }])
+    }
+
+    pub fn next_opening(self, now: Timestamp) -> Timestamp {
+        next_multiple(now, self.period)
+    }
+
+    /// Returns the opening of the window that is open at `now`, or that was open last.
+    pub fn last_opening(self, now: Timestamp) -> Timestamp {
+        self.next_opening(now) - self.period
+    }
+
+    pub fn is_open(self, now: Timestamp) -> bool {
+        now < self.last_opening(now) + self.duration
+    }
 }

@@ -6,14 +6,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::calendar::WINDOW_DURATION;
-use super::truth::{Build, Versions};
+use super::claim::Forecast;
 use crate::HostId;
 
 /// A promise of smart updates. Scripts and timelines name an invariant by its number.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr, strum::VariantArray,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 #[repr(u8)]
 pub enum Invariant {
     /// No good version is banned. No update is rolled back because of a pod on another node.
@@ -28,6 +25,20 @@ pub enum Invariant {
     NoNodeIsForgotten = 5,
     /// If a fix is held up, the status shows the delay, and a notification was sent.
     DelaysAreReported = 6,
+    /// A good update needs no more reboots and outage than its baseline, and 1.2 times the evictions.
+    GoodUpdatesStayCheap = 7,
+    /// A fix that has missed two windows and 7 days needs action, unless the fix is acknowledged.
+    OverdueFixesNeedAction = 8,
+    /// No trial takes an application down that has had 30 minutes of outage in the window.
+    OutagesAreLimited = 9,
+    /// Outside a window, smartup only finishes a job, and drains and rolls back an unfit node.
+    WindowsAreRespected = 10,
+    /// No automatic action repeats without a limit.
+    CyclesEnd = 11,
+    /// "No action is needed" and each promised date come true, unless something new happens.
+    GoodNewsIsTrue = 12,
+    /// "Action is needed" has a cause that a person can act on.
+    AlarmsHaveACause = 13,
 }
 
 impl fmt::Display for Invariant {
@@ -41,8 +52,17 @@ impl fmt::Display for Invariant {
 pub struct Violation {
     /// The violated invariant.
     pub invariant: Invariant,
+    /// The kind of the event, without names and times. A shrunk script keeps the class.
+    pub class: &'static str,
     /// The description of the event.
     pub text: String,
+}
+
+impl Violation {
+    /// Returns the invariant with the class, for example `invariant 11 (evictions)`.
+    pub fn kind(&self) -> String {
+        format!("{} ({})", self.invariant, self.class)
+    }
 }
 
 /// The ready pods of a workload before smartup took a pod from `host`.
@@ -52,13 +72,86 @@ pub(super) struct Debt {
     pub ready: usize,
 }
 
-/// The effect of a missing `ConfigMap` of a `DaemonSet` on the last update of a host.
+/// The disruption that a run has caused.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Cost {
+    pub reboots: usize,
+    pub evictions: usize,
+    /// The time without a serving pod, by the name of the workload.
+    pub outages: BTreeMap<String, Duration>,
+}
+
+impl fmt::Display for Cost {
+    /// Has the syntax of the command `baseline`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "reboots={} evictions={}", self.reboots, self.evictions)?;
+        for (app, outage) in &self.outages {
+            write!(f, " {app}={}s", outage.as_secs())?;
+        }
+        Ok(())
+    }
+}
+
+/// The actions on a host since its packages last changed, and since the last window opened.
 #[derive(Debug, Default)]
-pub(super) struct Daemons {
-    /// The indexes of the `DaemonSets` whose pod could not start even before the update.
-    pub stuck_before: BTreeSet<usize>,
-    /// The versions that the host has rolled back from, because a further pod did not start.
-    pub suspects: Versions,
+pub(super) struct Repetitions {
+    /// The reboots by the running kernel. A trial of a kernel can keep its packages installed.
+    pub reboots: BTreeMap<u32, usize>,
+    /// The evictions by the index of the workload.
+    pub evictions: BTreeMap<usize, usize>,
+}
+
+/// The memory of the limits on disruption. Workloads and builds appear as their indexes.
+#[derive(Debug, Default)]
+pub(super) struct Limits {
+    pub cost: Cost,
+    pub last_tick: Timestamp,
+    /// The workloads that were down because of smartup at `last_tick`.
+    pub down: BTreeSet<usize>,
+    /// The outage of each workload since the last window opened.
+    pub outages: BTreeMap<usize, Duration>,
+    /// The hosts whose current job has started in a window.
+    pub jobs: BTreeSet<HostId>,
+    /// The trials in progress, each with the workloads that the trial must not take down.
+    pub trials: BTreeMap<HostId, BTreeSet<usize>>,
+    pub repetitions: BTreeMap<HostId, Repetitions>,
+    /// The number of installations of each build on each host.
+    pub installations: BTreeMap<(usize, HostId), usize>,
+}
+
+/// A forecast, with each fix and host to which the forecast can refer.
+#[derive(Debug)]
+pub(super) struct Promise {
+    pub forecast: Forecast,
+    pub missing: BTreeSet<(usize, HostId)>,
+}
+
+/// A fact that smartup cannot know in advance.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Surprise {
+    /// The build with this index acts. The flag is true if the harm is visible.
+    Harm(HostId, usize, bool),
+    /// The host's own fault acts. The flag is true during an update, which can reveal the fault.
+    HostFault(HostId, bool),
+    /// The pod with this name fails for a reason other than an update.
+    FailingPod(HostId, String),
+}
+
+/// The statements of smartup that the future can refute.
+#[derive(Debug, Default)]
+pub(super) struct Claims {
+    /// The time from which smartup can know everything that has happened in the cluster.
+    pub informed_at: Timestamp,
+    /// The time from which all hosts know the last publication.
+    pub listed_at: Timestamp,
+    /// The time of the last command that can have removed the cause of an alarm.
+    pub last_command: Timestamp,
+    pub surprises: BTreeSet<Surprise>,
+    pub promises: Vec<Promise>,
+    /// The time of the last "No action is needed", unless something new has happened since.
+    pub all_clear: Option<Timestamp>,
+    /// The time of the first notification of the current alarm.
+    pub alarm: Option<Timestamp>,
 }
 
 /// The memory of the checks.
@@ -77,9 +170,26 @@ pub(super) struct Judge {
     pub debts: BTreeMap<usize, Debt>,
     /// The last time at which each host was out.
     pub last_out: BTreeMap<HostId, Timestamp>,
-    /// The builds up to this time can be part of a search that has only one trial per window.
-    pub slow_search: Timestamp,
-    pub daemons: BTreeMap<HostId, Daemons>,
+    /// The workloads that were ready on each host at the start of its update, until its first rollback.
+    pub witnesses: BTreeMap<HostId, BTreeSet<usize>>,
+    /// The builds that each host has installed in its last update.
+    pub attempted: BTreeMap<HostId, BTreeSet<usize>>,
+    /// Each build that was rolled back, with the host.
+    pub rolled_back: BTreeSet<(usize, HostId)>,
+    /// The start of each visible harm, by the build and the host.
+    pub harm: BTreeMap<(usize, HostId), Timestamp>,
+    /// The harm that has shown during a rollout or a watch. smartup only has to report any other harm.
+    pub watched_harm: BTreeSet<(usize, HostId)>,
+    /// The last time at which each host had an update in progress.
+    pub last_update: BTreeMap<HostId, Timestamp>,
+    /// The number of updates of each host that a power cut has interrupted.
+    pub interruptions: BTreeMap<HostId, usize>,
+    /// The builds that have ever caused visible harm.
+    pub harmful_builds: BTreeSet<usize>,
+    /// The bad builds whose search has had its window.
+    pub searched: BTreeSet<usize>,
+    pub limits: Limits,
+    pub claims: Claims,
     pub window: Option<Window>,
 }
 
@@ -87,16 +197,15 @@ pub(super) struct Judge {
 #[derive(Debug)]
 pub(super) struct Window {
     pub opened: Timestamp,
-    /// True if a bad build was installed, so that the search for that build can use up the window.
+    pub closes: Timestamp,
+    /// True if the search for a bad build may use up the window.
     pub has_search: bool,
-    /// True if any host has installed a package.
-    pub has_installation: bool,
     /// The times at which each host could not be updated at all, in ascending order.
     pub stopped: BTreeMap<HostId, Vec<Timestamp>>,
     /// The hosts whose drain would have hurt a workload.
     pub undrainable: BTreeSet<HostId>,
-    /// The names and the versions of the builds that were suspect because of a `DaemonSet`.
-    pub suspects: BTreeSet<(String, u32)>,
+    /// The builds that must stay suspect, because a host has failed with and without those builds.
+    pub withheld: BTreeSet<usize>,
 }
 
 impl Window {
@@ -104,17 +213,7 @@ impl Window {
     pub fn had_time(&self, host: HostId, length: Duration) -> bool {
         let mut times = vec![self.opened];
         times.extend(self.stopped.get(&host).into_iter().flatten());
-        times.push(self.opened + WINDOW_DURATION);
+        times.push(self.closes);
         times.windows(2).any(|gap| gap[0] + length <= gap[1])
-    }
-
-    /// Returns true if a suspect version has held `fix` or its dependency. A suspect version also
-    /// holds the older versions of its package.
-    pub fn withholds(&self, fix: &Build) -> bool {
-        self.suspects.iter().any(|(name, suspect)| {
-            let holds = |other: &str, version: u32| name == other && version <= *suspect;
-            let mut needs = fix.needs.iter();
-            holds(&fix.name, fix.version) || needs.any(|(other, version)| holds(other, *version))
-        })
     }
 }

@@ -1,12 +1,15 @@
-//! Runs the real controller, update agents and guards on the simulated hosts, for weeks or years.
+//! Runs the real controller, update agents and guards on the simulated hosts, for days or months.
 //!
 //! A script states the truth, which smartup cannot see: which builds are bad, how the applications
-//! behave, and which hosts fail. The result is a timeline, and the violations of six invariants. See
+//! behave, and which hosts fail. The result is a timeline, and the violations of the invariants. See
 //! docs/development/simulation.md.
 
 mod api;
 mod calendar;
+mod claim;
 mod cluster;
+mod effects;
+mod footprint;
 mod invariants;
 mod judge;
 mod model;
@@ -20,6 +23,7 @@ mod timeline;
 mod truth;
 mod upstream;
 
+pub use footprint::Footprint;
 pub use judge::{Invariant, Violation};
 pub use run::Outcome;
-pub use script::{Script, random_script};
+pub use script::{Script, Vocabulary};

@@ -1,16 +1,18 @@
 //! The state of a run apart from the hosts' files and the API, and the observation of smartup's actions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use jiff::Timestamp;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::cluster::Workloads;
+use super::calendar::Windows;
+use super::cluster::{Container, Workloads};
 use super::judge::Judge;
 use super::timeline::Timeline;
-use super::truth::{Build, KERNEL, Versions};
+use super::truth::{Build, Effect, Fault, KERNEL, Versions};
 use super::upstream::SharedStatus;
 use crate::{HostId, NAMES, State, World};
 
@@ -61,14 +63,25 @@ pub(super) enum Power {
     Hung,
 }
 
+/// The origin of a fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    /// The build with this index.
+    Build(usize),
+    Host,
+}
+
 /// The truth about a host.
 #[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
 pub(super) struct Host {
     pub power: Power,
     pub is_partitioned: bool,
-    /// True if the pod network fails regardless of the packages.
-    pub is_faulty: bool,
+    /// The fault that no update has caused.
+    pub own_fault: Option<Fault>,
+    /// The effect of `own_fault`, while that fault acts.
+    pub own_effect: Option<Effect>,
+    /// The time from which each fault acts, if its other conditions keep holding.
+    pub onsets: BTreeMap<Source, Timestamp>,
     /// The indexes of the bad builds that are installed, but have no effect on this host.
     pub immune_to: BTreeSet<usize>,
     /// True if the administrator has suspended the updates of the node.
@@ -99,7 +112,14 @@ impl Host {
 
     /// Returns true if the script has taken the host away, or if the host needs a person.
     pub fn is_out(&self) -> bool {
-        self.is_partitioned || self.is_faulty || matches!(self.power, Power::Off | Power::Hung)
+        let fails_checks = self
+            .own_effect
+            .is_some_and(|effect| !effect.needs_application());
+        self.is_partitioned || fails_checks || matches!(self.power, Power::Off | Power::Hung)
+    }
+
+    pub fn has_own_problem(&self) -> bool {
+        self.is_out() || self.own_effect.is_some()
     }
 
     /// Returns true if the host has `build` or a later version. A build that needs a reboot counts
@@ -125,7 +145,12 @@ pub(super) struct Model {
     /// True while the script keeps all controllers from running.
     pub lacks_controller: bool,
     pub upstream_status: SharedStatus,
-    bans: BTreeSet<String>,
+    pub windows: Windows,
+    pub forbids_rebuilds: bool,
+    /// The banned builds, in the form `name=version`.
+    pub bans: BTreeSet<String>,
+    /// The builds that the administrator has banned, and the packages that the administrator has excluded.
+    acknowledged: BTreeSet<String>,
 }
 
 impl Model {
@@ -145,6 +170,7 @@ impl Model {
             let before = std::mem::replace(&mut host.phase, phase.map(str::to_owned));
             host.broken_since = (phase == Some("Broken")).then_some(state.now);
             self.timeline.phase(state.now, id, phase.unwrap_or("end"));
+            self.track_job(state.now, id, before.is_none());
             if before.is_none() {
                 self.judge_start(state, id);
             }
@@ -181,6 +207,29 @@ impl Model {
         });
     }
 
+    /// Records what the administrator's merge patch for the spec means for the invariants.
+    pub fn observe_settings(&mut self, patch: &Value) {
+        if let Some(setting) = patch.get("maintenanceWindows") {
+            self.windows = Windows::of_setting(setting).unwrap();
+        }
+
+        for (field, has_versions) in [("bannedPackages", true), ("excludedPackages", false)] {
+            let Some(list) = patch.get(field) else {
+                continue;
+            };
+            self.acknowledged
+                .retain(|name| name.contains('=') != has_versions);
+            for name in list.as_array().into_iter().flatten() {
+                self.acknowledged
+                    .insert(script_name(name.as_str().unwrap()));
+            }
+        }
+    }
+
+    pub fn is_acknowledged(&self, build: &Build) -> bool {
+        self.acknowledged.contains(&build.name) || self.acknowledged.contains(&build.to_string())
+    }
+
     fn observe_bans(&mut self, state: &State) {
         let listed = manager(state)["spec"]["bannedPackages"]
             .as_array()
@@ -207,21 +256,18 @@ impl Model {
             self.timeline
                 .change(now, host, format_args!("evict {}", evicted.name));
         }
-        self.judge_pod_loss(now, pod);
+        self.judge_eviction(now, pod);
     }
 
-    pub fn observe_notification(&mut self, now: Timestamp, text: &str) {
+    pub fn observe_notification(&mut self, state: &State, text: &str) {
         const CONTINUATION: &str = "\n                              ";
         self.timeline.note(
-            now,
+            state.now,
             "",
             format_args!("notify \"{}\"", text.replace('\n', CONTINUATION)),
         );
 
-        let verdict = text.lines().next().unwrap_or_default();
-        if verdict.contains(" missing on ") || verdict.contains(" is unknown") {
-            self.judge.notified = now;
-        }
+        self.judge_notification(state, text.lines().next().unwrap_or_default());
     }
 
     /// Records the packages that the package database of a host lists.
@@ -263,49 +309,7 @@ impl Model {
         }
     }
 
-    /// Removes every fault of a host, as an administrator would, without changing its packages.
-    pub fn repair_host(&mut self, state: &mut State, id: HostId) {
-        let host = self.hosts.get_mut(&id).unwrap();
-        host.is_faulty = false;
-        host.immune_to.extend(&host.harmed_by);
-        self.apply_effects(state);
-    }
-
-    /// Derives the harm on each host from its packages.
-    pub fn apply_effects(&mut self, state: &mut State) {
-        for (id, host) in &mut self.hosts {
-            let builds = self.builds.iter().enumerate();
-            let harmful = builds.filter(|(_, build)| build.harms(&host.installed, &host.booted));
-            let harmful: BTreeSet<_> = harmful.map(|(index, _)| index).collect();
-            let harmful = &harmful - &host.immune_to;
-
-            for index in harmful.symmetric_difference(&host.harmed_by) {
-                let build = &self.builds[*index];
-                let verb = if harmful.contains(index) {
-                    "breaks"
-                } else {
-                    "no longer breaks"
-                };
-                self.timeline.change(
-                    state.now,
-                    *id,
-                    format_args!("{build} {verb} {}", build.effect.unwrap()),
-                );
-            }
-
-            let effects = &mut self.workloads.nodes.get_mut(id).unwrap().effects;
-            *effects = harmful
-                .iter()
-                .filter_map(|index| self.builds[*index].effect)
-                .chain(host.is_faulty.then_some(super::truth::Effect::PodNetwork))
-                .collect();
-            state.hosts[*id].is_isolated =
-                host.is_partitioned || effects.contains(&super::truth::Effect::Api);
-            host.harmed_by = harmful;
-        }
-    }
-
-    /// Returns the final versions and the state of each host.
+    /// Returns the final versions and the state of each host, and the pods that fail.
     pub fn summary(&self) -> String {
         let describe = |(id, host): (&HostId, &Host)| {
             let mut versions = host.installed.clone();
@@ -320,7 +324,22 @@ impl Model {
             words.extend(host.is_out().then(|| "down".into()));
             format!("{}  {}\n", NAMES[*id], words.join(" "))
         };
-        self.hosts.iter().map(describe).collect()
+        let mut summary: String = self.hosts.iter().map(describe).collect();
+
+        for pod in &self.workloads.pods {
+            if pod.is_ready() || !pod.app().is_some_and(|app| self.workloads.is_degraded(app)) {
+                continue;
+            }
+
+            let state = match (pod.host(), &pod.container) {
+                (None, _) => "Pending".to_owned(),
+                (Some(id), _) if self.hosts[&id].power != Power::On => continue,
+                (Some(id), Container::Waiting(_, reason)) => format!("{reason} on {}", NAMES[id]),
+                (Some(id), _) => format!("not ready on {}", NAMES[id]),
+            };
+            writeln!(summary, "pod {}: {state}", pod.name).unwrap();
+        }
+        summary
     }
 }
 

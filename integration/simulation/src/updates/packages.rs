@@ -102,7 +102,7 @@ fn packages_of(build: &Build) -> Vec<packages::Build> {
                 .iter()
                 .map(|(name, version)| format!("{name}={version}").parse().unwrap()),
         );
-        if build.effect == Some(Effect::Script) {
+        if build.breaks(Effect::Script) {
             package.script = Script::Fails;
         }
     }

@@ -11,7 +11,7 @@ use crate::{HostId, State};
 const BOOT_DELAY: Duration = Duration::from_secs(30);
 
 impl Model {
-    /// Completes the requested shutdowns, and the boots that are due.
+    /// Completes the requested shutdowns, the crashes, and the boots that are due.
     pub(super) fn tick_power(&mut self, state: &mut State) {
         for id in self.hosts.keys().copied().collect::<Vec<_>>() {
             if let Some(shutdown) = state.hosts[id].machine.shutdown {
@@ -30,11 +30,21 @@ impl Model {
                 self.set_power(id, Power::Booting(state.now + delay.unwrap_or(BOOT_DELAY)));
             } else if matches!(self.hosts[&id].power, Power::Booting(at) if at <= state.now) {
                 self.boot(state, id);
+            } else if self.workloads.nodes[&id].effects.contains(&Effect::Uptime)
+                && self.hosts[&id].power == Power::On
+            {
+                self.timeline.change(state.now, id, "crash");
+                self.cut_power(state, id);
+                self.restore_power(state, id);
             }
         }
     }
 
     pub(super) fn cut_power(&mut self, state: &mut State, id: HostId) {
+        if self.hosts[&id].phase.is_some() {
+            *self.judge.interruptions.entry(id).or_default() += 1;
+        }
+
         self.workloads.stop_host(id, false, state);
         state.power_off(id);
         self.set_power(id, Power::Off);
@@ -59,11 +69,13 @@ impl Model {
         host.booted = host.installed.clone();
         host.booted.insert(KERNEL.into(), kernel);
 
-        let mut fatal = self
-            .builds
-            .iter()
-            .filter(|build| build.effect == Some(Effect::Boot));
-        let fails = fatal.any(|build| build.harms(&host.installed, &host.booted));
+        if let Some(fault) = &mut host.own_fault {
+            fault.acts_at_boot = false;
+        }
+
+        let fails = self.builds.iter().any(|build| {
+            build.breaks(Effect::Boot) && build.affects(id, &host.installed, &host.booted)
+        });
         let suffix = if state.is_on_trial(id) {
             " on trial"
         } else {

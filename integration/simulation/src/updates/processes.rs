@@ -274,7 +274,7 @@ impl WebhookSender for Shared {
         let text = body["text"].as_str().unwrap();
 
         let (mut model, state) = self.lock();
-        model.observe_notification(state.now, text);
+        model.observe_notification(&state, text);
         Ok(())
     }
 }

@@ -15,9 +15,11 @@ use tokio::time::Instant;
 use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE};
 
 use super::api::write_custom_resource;
-use super::calendar::{self, CHECK_INTERVAL, DAY, HOUR, MINUTE, START, WEEK, WINDOW_SCHEDULE};
+use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, WEEK, Windows};
 use super::cluster::{App, Node};
-use super::judge::Violation;
+use super::footprint::{self, Footprint};
+use super::invariants::NOTICE_DELAY;
+use super::judge::{Invariant, Violation};
 use super::model::{Host, Model, Power, Shared, manager, manager_path, node_update};
 use super::packages::{Packages, installed_versions};
 use super::processes::Processes;
@@ -42,6 +44,8 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(65 * 60);
 const REACTION_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 /// The time that `run until=HOST:PHASE` waits for the phase.
 const PHASE_TIMEOUT: Duration = WEEK.saturating_mul(2);
+/// The time within which a cluster must come to rest: twice a window. Otherwise, the run ends early.
+const REST_TIMEOUT: Duration = HOUR.saturating_mul(8);
 
 /// The result of a run.
 #[derive(Debug)]
@@ -50,6 +54,10 @@ pub struct Outcome {
     pub timeline: String,
     /// The violations of the invariants.
     pub violations: BTreeSet<Violation>,
+    /// The number of bad builds whose harm a node check or an application has shown.
+    pub harmful_builds: usize,
+    /// The stored state at each command `measure-state`.
+    pub footprints: Vec<Footprint>,
     /// The queries and changes during the command `faults`.
     pub(super) positions: Vec<Position>,
     pub(super) has_fired: bool,
@@ -84,6 +92,9 @@ impl Script {
             run.shared.lock().0.upstream_status = upstream;
             for (text, command) in &self.commands {
                 run.execute(text, command, fault).await;
+                if run.must_stop() {
+                    break;
+                }
             }
             run.finish().await
         })
@@ -108,6 +119,10 @@ struct Run {
     cursor: Timestamp,
     /// The time before which the time does not jump.
     awake_until: Timestamp,
+    /// The last time at which the cluster was at rest, or at which a command acted.
+    rested: Timestamp,
+    stop_at: Option<String>,
+    footprints: Vec<Footprint>,
     /// The hosts whose packages can have changed since the last tick.
     changing: BTreeSet<HostId>,
     positions: Vec<Position>,
@@ -158,6 +173,9 @@ impl Run {
             packages,
             cursor: START,
             awake_until: START + ROUND_DURATION,
+            rested: START,
+            stop_at: script.stop_at.clone(),
+            footprints: Vec::new(),
             changing: BTreeSet::new(),
             positions: Vec::new(),
             has_fired: false,
@@ -169,12 +187,28 @@ impl Run {
         self.shared.world.state().now
     }
 
+    fn is_restless(&self) -> bool {
+        self.rested + REST_TIMEOUT <= self.now()
+    }
+
+    fn must_stop(&self) -> bool {
+        self.is_restless()
+            || self.stop_at.as_ref().is_some_and(|kind| {
+                let (model, _state) = self.shared.lock();
+                model
+                    .judge
+                    .violations
+                    .iter()
+                    .any(|found| found.kind() == *kind)
+            })
+    }
+
     async fn execute(&mut self, text: &str, command: &Command, fault: Option<&(Effect, Position)>) {
         match command {
             Command::Run(duration) => self.run_until(self.cursor + *duration, |_| false).await,
             Command::RunUntilWindow => {
-                self.run_until(calendar::next_multiple(self.cursor, WEEK), |_| false)
-                    .await;
+                let opening = self.shared.lock().0.windows.next_opening(self.cursor);
+                self.run_until(opening, |_| false).await;
             }
             Command::RunUntilPhase(host, phase) => {
                 let is_reached = |model: &Model| model.hosts[host].phase.as_ref() == Some(phase);
@@ -190,6 +224,15 @@ impl Run {
                 self.cursor = state.now;
             }
             Command::Faults(duration) => self.run_with_fault(*duration, fault).await,
+            Command::Baseline(baseline) => {
+                let (mut model, state) = self.shared.lock();
+                model.judge_cost(state.now, baseline);
+            }
+            Command::MeasureState => {
+                let (model, state) = self.shared.lock();
+                self.footprints
+                    .push(footprint::measure(&state, model.hosts.keys().copied()));
+            }
             Command::RestartController => {
                 self.act(text, command);
                 self.processes.kill(true);
@@ -219,13 +262,26 @@ impl Run {
                 });
                 delay = Duration::ZERO;
             }
-            Command::DropOldBuilds | Command::ForbidRebuilds => delay = Duration::ZERO,
-            Command::Set(patch) => write_manager(
-                &mut state,
-                "PATCH",
-                manager_path(),
-                json!({ "spec": patch }),
-            ),
+            Command::DropOldBuilds => {
+                let is_lost = model.forbids_rebuilds;
+                for build in &mut model.builds {
+                    build.lacks_predecessor = is_lost && !build.is_kernel();
+                }
+                delay = Duration::ZERO;
+            }
+            Command::ForbidRebuilds => {
+                model.forbids_rebuilds = true;
+                delay = Duration::ZERO;
+            }
+            Command::Set(patch) => {
+                model.observe_settings(patch);
+                write_manager(
+                    &mut state,
+                    "PATCH",
+                    manager_path(),
+                    json!({ "spec": patch }),
+                );
+            }
             Command::Deploy(app) => model.workloads.deploy(app.clone(), &mut state),
             Command::LoseImage(app) => {
                 let hosts = model
@@ -237,6 +293,7 @@ impl Run {
             }
             Command::LoseConfig(app) => model.workloads.apps[*app].lacks_config = true,
             Command::RejectPods(app) => model.workloads.apps[*app].is_rejected = true,
+            Command::BreakApp(app, effect) => model.workloads.apps[*app].own_effect = Some(*effect),
             Command::Repair(app) => model.workloads.repair(*app),
             Command::Suspend(host) => model.suspend(&mut state, *host),
             Command::Cordon(host) => {
@@ -251,19 +308,23 @@ impl Run {
                     matches!(command, Command::Partition(_));
                 model.apply_effects(&mut state);
             }
-            Command::BreakHost(host) => {
-                model.hosts.get_mut(host).unwrap().is_faulty = true;
-                model.apply_effects(&mut state);
-            }
+            Command::BreakHost(host, fault) => model.break_host(&mut state, *host, fault),
             Command::RepairHost(host) => model.repair_host(&mut state, *host),
             Command::StopController => model.lacks_controller = true,
             Command::StartController => model.lacks_controller = false,
             _ => {}
         }
 
+        match command {
+            Command::Publish(_) => model.record_publication(now),
+            Command::DropOldBuilds | Command::ForbidRebuilds | Command::RestartController => {}
+            _ => model.record_news(now, NOTICE_DELAY),
+        }
         if !delay.is_zero() {
             model.timeline.last_change = now;
         }
+        model.judge.claims.last_command = now;
+        self.rested = now;
         self.awake_until = self.awake_until.max(now + delay);
         drop((model, state));
         self.processes.sync();
@@ -277,7 +338,11 @@ impl Run {
             self.shared
                 .world
                 .arm(*effect, Trigger::At(position.clone()));
-            self.shared.lock().0.judge.faults_until = end;
+
+            let (mut model, _state) = self.shared.lock();
+            model.judge.faults_until = end;
+            model.judge.claims.last_command = end;
+            model.record_news(end, NOTICE_DELAY);
         }
 
         self.run_until(end, |_| false).await;
@@ -290,7 +355,7 @@ impl Run {
     }
 
     async fn run_until(&mut self, end: Timestamp, is_done: impl Fn(&Model) -> bool) {
-        while self.now() < end && !is_done(&self.shared.lock().0) {
+        while self.now() < end && !self.must_stop() && !is_done(&self.shared.lock().0) {
             if self.is_at_rest() {
                 self.jump(end);
             } else {
@@ -356,6 +421,7 @@ impl Run {
             .div_ceil(TICK_INTERVAL.as_secs());
         state.suspend(TICK_INTERVAL * u32::try_from(ticks).unwrap());
         self.awake_until = state.now + ROUND_DURATION;
+        self.rested = state.now;
     }
 
     /// Advances all models, and lets all tasks run. Stops early if `is_done` returns true.
@@ -408,7 +474,7 @@ impl Run {
         if model.workloads.tick(&mut state) {
             model.timeline.last_change = state.now;
         }
-        model.judge_tick(state.now);
+        model.judge_tick(&state);
 
         if shares_status(&state) {
             self.shared_status.record(&state);
@@ -417,23 +483,24 @@ impl Run {
 
     /// Runs until nothing happens anymore, and checks the final state.
     async fn finish(mut self) -> Outcome {
-        let deadline = self.now() + DAY;
-        while !self.is_at_rest() {
-            let is_in_time = self.now() < deadline;
-            assert!(
-                is_in_time,
-                "the run does not come to rest:\n{}",
-                self.shared.lock().0.timeline.text()
-            );
+        while !self.is_at_rest() && !self.must_stop() {
             self.tick(&|_| false).await;
         }
 
+        let is_restless = self.is_restless();
         let (mut model, state) = self.shared.lock();
-        model.judge_rest(&state);
+        if is_restless {
+            let text = "the cluster does not come to rest, so the run ends early".into();
+            model.violate(state.now, Invariant::CyclesEnd, "no rest", text);
+        } else {
+            model.judge_rest(&state);
+        }
         model.judge_end(state.now);
         Outcome {
             timeline: format!("{}\n{}", model.timeline.text(), model.summary()),
             violations: model.judge.violations.clone(),
+            harmful_builds: model.judge.harmful_builds.len(),
+            footprints: self.footprints,
             positions: self.positions,
             has_fired: self.has_fired,
             shared_status: self.shared_status,
@@ -446,15 +513,16 @@ fn shares_status(state: &State) -> bool {
     manager(state)["spec"]["rollout"]["shareStatus"] == true
 }
 
-/// Returns the next time at which the wall clock can make smartup act.
+/// Returns the next time at which the wall clock can make smartup or a fault act.
 fn next_stop(model: &Model, state: &State) -> Timestamp {
     let now = state.now;
     let time = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
-    // A shared status expires after two hours.
-    let period = if calendar::open_window(now).is_some() || shares_status(state) {
+    // The updates of a short window can outlast that window. A shared status expires after two hours.
+    let busy_until = model.windows.last_opening(now) + model.windows.duration.max(4 * HOUR);
+    let period = if now < busy_until || shares_status(state) {
         HOUR
     } else {
-        WEEK
+        model.windows.period
     };
 
     let checks = model.hosts.keys().filter_map(|host| {
@@ -466,9 +534,14 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
         .into_iter()
         .flatten();
     let waits = nodes.filter_map(|node| time(&node["rpmPackages"]["until"]));
-    let waits = waits.filter(|until| calendar::open_window(*until).is_some());
+    let waits = waits.filter(|until| model.windows.is_open(*until));
 
-    let stops = checks.chain(waits).filter(|stop| now < *stop);
+    let onsets = model
+        .hosts
+        .values()
+        .flat_map(|host| host.onsets.values().copied());
+
+    let stops = checks.chain(waits).chain(onsets).filter(|stop| now < *stop);
     stops.fold(
         calendar::next_multiple(now, period).min(now + CHECK_INTERVAL),
         Timestamp::min,
@@ -495,7 +568,7 @@ fn enable_updates(state: &mut State) {
         "kind": "UpdateManager",
         "metadata": { "name": "default", "annotations": { CLUSTER_NAME_ANNOTATION: "demo" } },
         "spec": {
-            "maintenanceWindows": [{ "schedule": WINDOW_SCHEDULE, "duration": "4h" }],
+            "maintenanceWindows": Windows::default().setting(),
         },
     });
     let collection = manager_path().trim_end_matches("/default").to_owned();

@@ -5,7 +5,9 @@ use std::fmt;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use strum::EnumString;
+use strum::{EnumString, VariantNames};
+
+use crate::HostId;
 
 /// The package name with which a script publishes a kernel.
 pub(super) const KERNEL: &str = "kernel";
@@ -13,8 +15,10 @@ pub(super) const KERNEL: &str = "kernel";
 /// The version of each package of a script. The first version of every package is 1.
 pub(super) type Versions = BTreeMap<String, u32>;
 
-/// The harm that a bad build causes on its host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumString, strum::Display)]
+/// The harm that a fault causes on its host.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumString, VariantNames, strum::Display,
+)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum Effect {
     /// The pods cannot exchange packets with other nodes.
@@ -31,6 +35,77 @@ pub(crate) enum Effect {
     Script,
     /// The applications that use the host are unready.
     Application,
+    /// The applications that use the host crash in a loop.
+    Process,
+    /// No volume mounts. Running pods keep their volumes.
+    Volume,
+    /// The host crashes and boots again.
+    Uptime,
+}
+
+impl Effect {
+    /// Returns true if the node checks pass, and only an application shows the effect.
+    pub fn needs_application(self) -> bool {
+        matches!(self, Self::Application | Self::Process | Self::Volume)
+    }
+
+    /// Returns true if a ready pod on the host cannot serve its clients in a cluster of this size.
+    pub fn breaks_traffic(self, nodes: usize) -> bool {
+        matches!(self, Self::Dns | Self::Api) || (self == Self::PodNetwork && nodes > 1)
+    }
+}
+
+/// An effect, with the conditions that must all hold. A build or a host can have a fault.
+#[derive(Debug, Clone)]
+pub(super) struct Fault {
+    pub effect: Effect,
+    /// True if the effect starts only with a boot. The effect of a build also ends only with a boot.
+    pub acts_at_boot: bool,
+    /// True if the effect lasts only while the host runs an application that is not a `DaemonSet`.
+    pub needs_load: bool,
+    /// The package and its exact version that the host must also have.
+    pub partner: Option<(String, u32)>,
+    /// The time for which the other conditions must have held since the last boot.
+    pub delay: Duration,
+}
+
+impl Fault {
+    pub fn is_late(&self) -> bool {
+        !self.delay.is_zero()
+    }
+
+    /// Returns the main reason why the fault is hard to find.
+    pub fn class(&self) -> &'static str {
+        if self.is_late() {
+            "late fault"
+        } else if self.effect.needs_application() {
+            "fault of an application"
+        } else if self.acts_at_boot {
+            "fault after a boot"
+        } else if self.needs_load {
+            "fault under load"
+        } else if self.partner.is_some() {
+            "fault of a pair"
+        } else {
+            "immediate fault"
+        }
+    }
+
+    pub fn has_partner(&self, installed: &Versions, booted: &Versions) -> bool {
+        self.partner
+            .as_ref()
+            .is_none_or(|(name, version)| self.active_version(name, installed, booted) == *version)
+    }
+
+    /// Returns the version of a package that matters for this fault.
+    fn active_version(&self, name: &str, installed: &Versions, booted: &Versions) -> u32 {
+        match self.effect {
+            Effect::Script => installed[name],
+            Effect::Boot => booted[name],
+            _ if self.acts_at_boot || name == KERNEL => booted[name],
+            _ => installed[name],
+        }
+    }
 }
 
 /// A version of a package.
@@ -45,11 +120,13 @@ pub(super) struct Build {
     /// The package and its lowest version that this build depends on.
     pub needs: Option<(String, u32)>,
     /// `None` for a good build.
-    pub effect: Option<Effect>,
-    /// True if the effect starts and ends only with a boot.
-    pub acts_at_boot: bool,
+    pub fault: Option<Fault>,
+    /// The only hosts that can have the fault. Empty for all hosts.
+    pub only_on: Vec<HostId>,
     /// The one installation on any host that has no effect, counted from 1.
     pub harmless_installation: Option<usize>,
+    /// True if a host can neither download nor rebuild the previous version.
+    pub lacks_predecessor: bool,
     /// The number of installations so far.
     pub installations: usize,
     /// The time that a host needs for a boot while this build is installed.
@@ -69,21 +146,34 @@ impl Build {
         self.needs_reboot() || self.name == "containerd"
     }
 
-    /// Returns true if a host can return from this build without a person.
-    pub fn is_reversible(&self) -> bool {
-        self.effect != Some(Effect::Boot) || self.is_kernel()
+    pub fn is_bad(&self) -> bool {
+        self.fault.is_some()
     }
 
-    /// Returns true if the build harms a host that has `installed` now, and had `booted` at its boot.
-    pub fn harms(&self, installed: &Versions, booted: &Versions) -> bool {
-        let versions = match self.effect {
-            None => return false,
-            Some(Effect::Script) => installed,
-            Some(Effect::Boot) => booted,
-            Some(_) if self.acts_at_boot || self.is_kernel() => booted,
-            Some(_) => installed,
-        };
-        versions.get(&self.name) == Some(&self.version)
+    /// Returns the fault of a bad build. Panics for a good build.
+    pub fn bad(&self) -> &Fault {
+        self.fault.as_ref().expect("the build is bad")
+    }
+
+    pub fn breaks(&self, effect: Effect) -> bool {
+        self.fault
+            .as_ref()
+            .is_some_and(|fault| fault.effect == effect)
+    }
+
+    /// Returns true if a host can return from this build without a person.
+    pub fn is_reversible(&self) -> bool {
+        !self.breaks(Effect::Boot) || self.is_kernel()
+    }
+
+    /// Returns true if a host has the fault of this build, which can still wait for load or time. The
+    /// host has `installed` now, and had `booted` at its boot.
+    pub fn affects(&self, host: HostId, installed: &Versions, booted: &Versions) -> bool {
+        self.fault.as_ref().is_some_and(|fault| {
+            fault.active_version(&self.name, installed, booted) == self.version
+                && fault.has_partner(installed, booted)
+                && (self.only_on.is_empty() || self.only_on.contains(&host))
+        })
     }
 }
 

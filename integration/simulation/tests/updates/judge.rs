@@ -1,4 +1,5 @@
-//! Shows that each invariant can fail. In these scripts, an administrator causes the violation.
+//! Shows that the invariants can fail. In these scripts, an administrator causes the violation. The
+//! known failures of the scenarios cover the other invariants.
 
 use integration_simulation::updates::{Invariant, Script};
 
@@ -34,7 +35,11 @@ fn detects_lasting_harm() {
 #[test]
 fn detects_a_fix_that_is_late_and_unreported() {
     assert_violates(
-        &[Invariant::FixesArrive, Invariant::DelaysAreReported],
+        &[
+            Invariant::FixesArrive,
+            Invariant::DelaysAreReported,
+            Invariant::GoodNewsIsTrue,
+        ],
         "cluster servers=1 agents=1
          run 10m
          publish security openssl
@@ -69,5 +74,29 @@ fn detects_a_cordon_without_a_cause() {
         &[Invariant::NoNodeIsForgotten],
         "cluster servers=1 agents=1
          cordon a1",
+    );
+}
+
+#[test]
+fn detects_each_excess_over_a_baseline() {
+    let script = "cluster servers=1
+                  publish security kernel
+                  publish tzdata
+                  run 3d
+                  baseline evictions=1 coredns=10s";
+    let outcome = script.parse::<Script>().unwrap().run();
+
+    let classes: Vec<_> = outcome.violations.iter().map(|found| found.class).collect();
+    assert_eq!(classes, ["evictions", "incomplete", "outage", "reboots"]);
+}
+
+#[test]
+fn detects_an_update_outside_the_window_of_the_cluster() {
+    assert_violates(
+        &[Invariant::WindowsAreRespected],
+        r#"cluster servers=1
+           set groups=[{"name":"all","nodeSelector":{"kubernetes.io/hostname":"s1"},"maintenanceWindows":[{"schedule":"0\u002012\u0020*\u0020*\u0020*","duration":"4h"}]}]
+           publish security openssl
+           run 2d"#,
     );
 }

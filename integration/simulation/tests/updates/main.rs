@@ -2,23 +2,16 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
+mod episodes;
+mod faults;
+mod growth;
 mod judge;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
-use std::panic::{catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
-use integration_simulation::updates::{Invariant, Outcome, Script, random_script};
-use strum::VariantArray as _;
-
-const WEEKS_PER_YEAR: u64 = 52;
-/// The length of the random period in `cargo test`. A year takes minutes without optimization.
-const DEFAULT_WEEKS: u64 = 8;
-/// The length of the random period with `SIM_QUICK`. Nothing new happens in the last two weeks.
-const QUICK_WEEKS: u64 = 3;
+use integration_simulation::updates::{Invariant, Outcome, Script};
 
 fn path(directory: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -44,6 +37,20 @@ fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap())
 }
 
+fn assert_stored(path: &Path, text: &str) {
+    if std::env::var_os("SMARTUP_UPDATE_TIMELINES").is_some() {
+        fs::write(path, text).unwrap();
+    }
+
+    let stored = fs::read_to_string(path).unwrap_or_default();
+    assert!(
+        stored == text,
+        "the result differs from {}; if the change is correct, run the test with SMARTUP_UPDATE_TIMELINES=1\n{}",
+        path.display(),
+        similar::TextDiff::from_lines(stored.as_str(), text).unified_diff()
+    );
+}
+
 /// Runs a scenario, and compares the result with its known failures and with its stored timeline.
 fn check_scenario(name: &str) {
     let script_path = path("scenarios")
@@ -52,16 +59,7 @@ fn check_scenario(name: &str) {
     let script = read_script(&script_path);
     let outcome = script.run();
 
-    let timeline_path = script_path.with_extension("timeline");
-    if std::env::var_os("SMARTUP_UPDATE_TIMELINES").is_some() {
-        fs::write(&timeline_path, &outcome.timeline).unwrap();
-    }
-    let stored = fs::read_to_string(timeline_path).unwrap_or_default();
-    assert!(
-        stored == outcome.timeline,
-        "the timeline has changed; if the change is correct, run the test with SMARTUP_UPDATE_TIMELINES=1\n{}",
-        similar::TextDiff::from_lines(&stored, &outcome.timeline).unified_diff()
-    );
+    assert_stored(&script_path.with_extension("timeline"), &outcome.timeline);
 
     let known: BTreeSet<_> = script.known_failures.into_keys().collect();
     assert_eq!(
@@ -127,11 +125,21 @@ scenarios! {
         webhook_on_the_updated_node,
     ],
     edge_cases: [
+        api_is_lost_during_an_isolation,
         applications_fail_on_two_nodes,
+        bad_after_hours,
         bad_for_a_movable_application,
         bad_kernel_after_a_point_release,
         bad_kernel_disconnects_a_server,
+        bad_on_some_hosts,
+        bad_pair,
         bad_pinned_application,
+        bad_process,
+        bad_script_without_a_rollback,
+        bad_under_load,
+        bad_uptime,
+        bad_volume,
+        banned_version_stays_installed,
         blocked_drain_after_a_ban,
         blocked_drain_comes_last,
         blocked_drain_in_a_group,
@@ -139,16 +147,28 @@ scenarios! {
         controller_is_away,
         controller_stops_before_the_node_checks,
         daemon_loses_its_config,
+        daemon_stops_three_servers,
+        database_is_evicted_in_a_loop,
         deferred_reboot_after_a_ban,
         deferred_reboot_disconnects_the_host,
+        drain_takes_two_of_three_members,
         fails_with_and_without,
+        false_alarm_after_a_ban,
+        fault_waits_for_a_reboot,
+        fault_waits_for_a_reboot_on_one_node,
         fix_passes_while_a_node_is_off,
+        good_update_on_a_single_node,
+        good_update_with_nightly_windows,
+        hours_of_outage_on_one_node,
         isolation_keeps_a_rejected_pod,
         kernel_after_a_long_search,
+        kernel_breaks_a_movable_application,
         leader_dies_before_the_baseline,
         many_nodes_are_off,
         one_host_crashes_twice,
+        one_node_with_a_budget,
         overdue_recovery_in_a_group,
+        parallel_drains_take_both_replicas,
         partition_after_the_node_checks,
         pdb_during_a_rollback,
         pinned_application_fails_anyway,
@@ -159,6 +179,7 @@ scenarios! {
         repair_during_the_wait,
         replacement_is_rejected,
         replacement_of_a_daemon_is_rejected,
+        rollback_is_reported_as_patched,
         rollback_waits_for_quorum,
         search_after_boot,
         search_among_many,
@@ -170,9 +191,11 @@ scenarios! {
         search_spans_two_windows,
         search_starts_with_the_kernel,
         search_starts_with_the_script,
+        search_takes_a_month_on_one_node,
         search_without_old_builds,
         second_broken_node,
         server_is_off_for_weeks,
+        skipped_checks_prove_a_version,
         slow_boot,
         slow_start_defers_a_reboot,
         suspended_node_is_off,
@@ -205,30 +228,6 @@ fn sweep_bad_update() {
     check_sweep("bad-update.script", 6);
 }
 
-/// Runs a random period, and returns the violated invariants. Prints the script and the timeline if
-/// there are any.
-fn run_random_period(seed: u64, weeks: u64) -> BTreeSet<Invariant> {
-    let text = random_script(seed, weeks);
-    let outcome = catch_unwind(|| text.parse::<Script>().unwrap().run()).unwrap_or_else(|panic| {
-        println!("{text}");
-        resume_unwind(panic)
-    });
-
-    if !outcome.violations.is_empty() || setting("SIM_SEED").is_some() {
-        println!("{text}\n{}", outcome.timeline);
-    }
-    violated(&outcome)
-}
-
-/// `SIM_SEED` and `SIM_WEEKS` select another period, and print its script and its timeline.
-#[test]
-fn random_weeks() {
-    let default = std::env::var_os("SIM_QUICK").map_or(DEFAULT_WEEKS, |_| QUICK_WEEKS);
-    let weeks = setting("SIM_WEEKS").unwrap_or(default);
-    let violated = run_random_period(setting("SIM_SEED").unwrap_or(1), weeks);
-    assert!(violated.is_empty(), "{violated:?}");
-}
-
 /// Runs the script in the file `SIM_SCRIPT`, and prints its timeline.
 #[test]
 #[ignore = "needs SIM_SCRIPT"]
@@ -236,46 +235,4 @@ fn custom_script() {
     let outcome = read_script(std::env::var("SIM_SCRIPT").unwrap().as_ref()).run();
     println!("{}", outcome.timeline);
     assert!(outcome.violations.is_empty(), "{:?}", violated(&outcome));
-}
-
-/// Runs `SIM_YEARS` years with the seeds from `SIM_FIRST_SEED` or 0, and prints how many years violate each invariant.
-#[test]
-#[ignore = "takes a long time; run `make years`"]
-fn many_random_years() {
-    let years = setting("SIM_YEARS").unwrap_or(10);
-    let first = setting("SIM_FIRST_SEED").unwrap_or(0);
-    let (next_seed, started) = (AtomicU64::new(first), Instant::now());
-    let run_years = || {
-        let seeds = std::iter::repeat_with(|| next_seed.fetch_add(1, Ordering::Relaxed));
-        let results = seeds
-            .take_while(|seed| *seed < first + years)
-            .flat_map(|seed| {
-                let started = Instant::now();
-                let violated = run_random_period(seed, WEEKS_PER_YEAR);
-                println!("seed {seed} took {:.0?}: {violated:?}", started.elapsed());
-                violated
-            });
-        results.collect::<Vec<_>>()
-    };
-
-    let mut counts: BTreeMap<_, _> = Invariant::VARIANTS
-        .iter()
-        .map(|invariant| (*invariant, 0))
-        .collect();
-    std::thread::scope(|scope| {
-        let cores = std::thread::available_parallelism().unwrap().get();
-        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(run_years)).collect();
-        for invariant in threads
-            .into_iter()
-            .flat_map(|thread| thread.join().unwrap())
-        {
-            *counts.get_mut(&invariant).unwrap() += 1;
-        }
-    });
-
-    println!("{years} years in {:.0?}", started.elapsed());
-    for (invariant, count) in &counts {
-        println!("{invariant}: violated in {count} years");
-    }
-    assert!(counts.values().all(|count| *count == 0));
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use updates_api::names;
 
+use crate::updates::truth::Effect;
 use crate::{HostId, NAMES};
 
 /// The `pod-template-hash` of every Deployment. No scenario changes a pod template.
@@ -13,7 +14,8 @@ const TEMPLATE_HASH: &str = "5d4f";
 const PROBE_PERIOD_SECONDS: u64 = 10;
 
 /// The workload controller that owns the pods.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum Kind {
     Deployment,
     StatefulSet,
@@ -38,8 +40,10 @@ pub(crate) enum Behavior {
     NeedsPerson,
     /// The API admits no pod in other namespaces unless it reaches a ready pod of this application.
     Webhook,
-    /// The pods are unready on a host whose packages break applications.
+    /// The pods fail on a host with the effect `application` or `process`.
     UsesHost,
+    /// The pods mount a shared volume. A `StatefulSet` has volumes without this behavior.
+    Volume,
     /// The pods of a pinned application use `nodeName`, so they also start on a cordoned node.
     NodeName,
     /// The pods tolerate all taints, so they can return to a cordoned node.
@@ -70,6 +74,8 @@ pub(crate) struct App {
     pub image_only_on: Option<BTreeSet<HostId>>,
     /// True while a `ConfigMap` of the pods is missing.
     pub lacks_config: bool,
+    /// The effect that the pods have on every host.
+    pub own_effect: Option<Effect>,
     /// True while an admission policy rejects new pods.
     pub is_rejected: bool,
     /// The name of the pod that has won the election.
@@ -93,6 +99,7 @@ impl App {
             behaviors: BTreeSet::new(),
             image_only_on: None,
             lacks_config: false,
+            own_effect: None,
             is_rejected: false,
             leader: None,
         }
@@ -128,6 +135,37 @@ impl App {
 
     pub fn has(&self, behavior: Behavior) -> bool {
         self.behaviors.contains(&behavior)
+    }
+
+    fn has_volume(&self) -> bool {
+        self.kind == Kind::StatefulSet || self.has(Behavior::Volume)
+    }
+
+    /// Returns true if the pods fail on a host with an effect that only applications show.
+    pub fn is_prone_to(&self, effect: Effect) -> bool {
+        match effect {
+            Effect::Application | Effect::Process => self.has(Behavior::UsesHost),
+            Effect::Volume => self.has_volume(),
+            _ => false,
+        }
+    }
+
+    /// Returns true if a new container fails on `host`, whatever its packages are.
+    pub fn fails_anyway_on(&self, host: HostId) -> bool {
+        self.lacks_config
+            || self.own_effect.is_some()
+            || self
+                .image_only_on
+                .as_ref()
+                .is_some_and(|hosts| !hosts.contains(&host))
+    }
+
+    /// Returns true if a new container can fail on a healthy host.
+    pub fn has_defect(&self) -> bool {
+        self.lacks_config
+            || self.image_only_on.is_some()
+            || self.own_effect.is_some()
+            || self.has(Behavior::NeedsPerson)
     }
 
     pub fn has_startup_probe(&self) -> bool {
@@ -180,7 +218,7 @@ impl App {
         } else if let Some(host) = self.pinned {
             spec["nodeSelector"] = json!({ "kubernetes.io/hostname": NAMES[host] });
         }
-        if self.kind == Kind::StatefulSet {
+        if self.has_volume() {
             spec["volumes"] =
                 json!([{ "name": "data", "persistentVolumeClaim": { "claimName": "data" } }]);
         }

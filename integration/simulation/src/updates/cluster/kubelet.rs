@@ -5,8 +5,8 @@ use updates_api::api::Probe;
 use updates_health::ProbeRequest;
 use updates_health::compare::{ProbeResult, ProbeResults};
 
-use super::pod::host_of;
-use super::{Behavior, Container, Owner, Pod, Software, Workloads};
+use super::pod::{CRASH_LOOP, host_of};
+use super::{App, Behavior, Container, Owner, Pod, Software, Workloads};
 use crate::updates::truth::Effect;
 use crate::{HostId, State};
 
@@ -33,6 +33,9 @@ impl Workloads {
             let (pod, node) = (&mut self.pods[index], &self.nodes[&host]);
             if let (Some(app), false) = (pod.app(), pod.is_running()) {
                 pod.is_sealed = self.apps[app].has(Behavior::NeedsPerson);
+            }
+            if pod.is_running() && matches!(container, Container::Waiting(..)) {
+                pod.restarts += 1;
             }
             pod.container = container;
 
@@ -100,8 +103,11 @@ impl Workloads {
                 Owner::App(app),
             ) => {
                 let app = &self.apps[*app];
-                let is_broken = app.has(Behavior::UsesHost)
-                    && self.nodes[&host].effects.contains(&Effect::Application);
+                if self.suffers(app, host, Effect::Process) {
+                    return Container::Waiting(now, CRASH_LOOP);
+                }
+
+                let is_broken = self.suffers(app, host, Effect::Application);
                 let is_standby =
                     app.has(Behavior::LeaderOnly) && app.leader.as_ref() != Some(&pod.name);
                 let is_ready =
@@ -117,6 +123,11 @@ impl Workloads {
         }
     }
 
+    fn suffers(&self, app: &App, host: HostId, effect: Effect) -> bool {
+        app.own_effect == Some(effect)
+            || (app.is_prone_to(effect) && self.nodes[&host].effects.contains(&effect))
+    }
+
     /// Returns the reason why the container of a pod cannot start on `host`.
     fn start_failure(&self, pod: &Pod, host: HostId) -> Option<&'static str> {
         if self.nodes[&host].effects.contains(&Effect::NewPods) {
@@ -124,6 +135,14 @@ impl Workloads {
         }
 
         let app = &self.apps[pod.app()?];
+        if self.suffers(app, host, Effect::Volume) {
+            return Some("ContainerCreating");
+        }
+        if matches!(pod.container, Container::Waiting(_, CRASH_LOOP))
+            && self.suffers(app, host, Effect::Process)
+        {
+            return Some(CRASH_LOOP);
+        }
         if app
             .image_only_on
             .as_ref()

@@ -28,7 +28,7 @@ pub(crate) struct Node {
     pub is_cordoned: bool,
     /// True if the Node has a `PreferNoSchedule` taint.
     pub is_avoided: bool,
-    /// The harm that the packages of the host cause now.
+    /// The harm that the faults of the host cause now.
     pub effects: BTreeSet<Effect>,
 }
 
@@ -93,6 +93,7 @@ impl Workloads {
     pub fn repair(&mut self, app: usize) {
         self.apps[app].image_only_on = None;
         self.apps[app].lacks_config = false;
+        self.apps[app].own_effect = None;
         self.apps[app].is_rejected = false;
         for pod in self.pods.iter_mut().filter(|pod| pod.app() == Some(app)) {
             pod.is_sealed = false;
@@ -106,6 +107,36 @@ impl Workloads {
     /// Returns the number of pods of a workload that really are ready.
     pub fn ready_pods(&self, app: usize) -> usize {
         self.pods_of(app).filter(|pod| pod.is_ready()).count()
+    }
+
+    /// Returns true if a workload has fewer ready pods than usual.
+    pub fn is_degraded(&self, index: usize) -> bool {
+        let app = &self.apps[index];
+        let usual = match app.kind {
+            Kind::DaemonSet => self.nodes.len(),
+            _ if app.has(Behavior::LeaderOnly) => 1,
+            _ => app.replicas,
+        };
+        self.ready_pods(index) < usual
+    }
+
+    /// Returns true if a pod is ready, and its host lets the pod respond to its clients.
+    pub fn serves(&self, pod: &Pod) -> bool {
+        pod.is_ready()
+            && pod.host().is_some_and(|host| {
+                !self.nodes[&host]
+                    .effects
+                    .iter()
+                    .any(|effect| effect.breaks_traffic(self.nodes.len()))
+            })
+    }
+
+    /// Returns the pods on a host with their workloads. Omits the probe pods.
+    pub fn app_pods_on(&self, host: HostId) -> impl Iterator<Item = (&App, &Pod)> {
+        self.pods
+            .iter()
+            .filter(move |pod| pod.host() == Some(host))
+            .filter_map(|pod| Some((&self.apps[pod.app()?], pod)))
     }
 
     /// Returns the pods that run `software`.

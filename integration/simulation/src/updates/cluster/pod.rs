@@ -1,6 +1,7 @@
 //! Pods: their true state, and the state that the API shows.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k3s_fake_api::Objects;
@@ -8,6 +9,10 @@ use serde_json::{Value, json};
 use updates_health::ProbeRequest;
 
 use crate::{HostId, NAMES};
+
+/// The reason of a container that has exited. The model omits the further attempts of the kubelet,
+/// which would keep the time from jumping.
+pub(super) const CRASH_LOOP: &str = "CrashLoopBackOff";
 
 /// The creator of a pod.
 #[derive(Debug, Clone, PartialEq)]
@@ -195,6 +200,13 @@ impl Pod {
             }
         };
         let is_ready = self.shown.container.is_ready();
+        let last_state = match self.shown.container {
+            Container::Waiting(at, CRASH_LOOP) => {
+                let started = at - Duration::from_secs(1);
+                json!({ "terminated": { "exitCode": 1, "reason": "Error", "startedAt": started, "finishedAt": at } })
+            }
+            _ => json!({}),
+        };
 
         json!({
             "phase": phase,
@@ -210,6 +222,7 @@ impl Pod {
                 "started": phase == "Running" && !self.shown.is_starting,
                 "restartCount": self.shown.restarts,
                 "state": state,
+                "lastState": last_state,
             }],
         })
     }

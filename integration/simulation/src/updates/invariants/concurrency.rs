@@ -10,7 +10,8 @@ impl Model {
     /// Checks the start of an update against `maxUnavailable`, and against the limit of one server.
     /// Only the updates of working hosts count, because an update of another host may never end.
     pub(in crate::updates) fn judge_start(&mut self, state: &State, id: HostId) {
-        self.record_daemons(id);
+        self.record_witnesses(id);
+        self.judge.attempted.remove(&id);
 
         let spec: UpdateManagerSpec =
             serde_json::from_value(manager(state)["spec"].clone()).unwrap();
@@ -28,6 +29,6 @@ impl Model {
             return;
         };
         let text = format!("the update of {} {text}", NAMES[id]);
-        self.violate(state.now, Invariant::DisruptionIsSafe, text);
+        self.violate(state.now, Invariant::DisruptionIsSafe, "concurrency", text);
     }
 }

@@ -1,7 +1,7 @@
 //! Decides after each maintenance window which fixes are late, and which waits were required.
 //!
-//! docs/concepts/updates.md promises a security fix within 9 days with a weekly window: a day for the
-//! check, a day for the stage delay, and the time until the window.
+//! A security fix must arrive within 9 days with a weekly window, and within 3 days with a nightly
+//! window: a day for the check, a day for the stage delay, and the time until the window.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::reported_status;
-use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, open_window};
+use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, WEEK};
 use crate::updates::cluster::{Kind, Pod};
 use crate::updates::judge::{Invariant, Window};
 use crate::updates::model::{Host, Model};
@@ -17,50 +17,82 @@ use crate::updates::truth::Build;
 use crate::{HostId, NAMES, State};
 
 /// The time before a window from which a fix is due in that window.
-const LEAD_TIME: Duration = CHECK_INTERVAL.saturating_add(DAY);
+pub(super) const LEAD_TIME: Duration = CHECK_INTERVAL.saturating_add(DAY);
 /// The time for which a node that has gone down may count against `maxUnavailable`.
 const OUTAGE_GRACE_PERIOD: Duration = HOUR;
 /// The time for which a `Broken` node may count against `maxUnavailable`.
 const BROKEN_GRACE_PERIOD: Duration = DAY;
 /// The time without a required wait that suffices for a rollout, even with a slow application.
 const ROLLOUT_DURATION: Duration = Duration::from_secs(150 * 60);
+/// The time after a window in which the last update ends, and the summary is sent.
+const SUMMARY_DELAY: Duration = HOUR.saturating_mul(2);
 
 impl Model {
     /// Records the required waits while a window is open.
     pub(super) fn track_window(&mut self, now: Timestamp) {
-        let Some(opened) = open_window(now) else {
+        if !self.windows.is_open(now) {
             return;
-        };
+        }
+        let opened = self.windows.last_opening(now);
 
         let ids = || self.hosts.keys().copied();
         let stopped: Vec<_> = ids().filter(|id| self.must_wait(*id, now)).collect();
         let undrainable: Vec<_> = ids().filter(|id| self.has_protected_pod(*id)).collect();
-        let suspects = self.suspects_of_daemons();
+        let withheld = self.withheld_builds(now);
+
+        // A search may take the window in which its fault first shows, and must pause after a long outage.
+        let mut has_search =
+            !self.exhausted_apps().is_empty() && !self.undecided_builds().is_empty();
+        for host in self.hosts.values() {
+            for build in &host.harmed_by {
+                if self.judge.harmful_builds.contains(build) || !self.builds[*build].is_reversible()
+                {
+                    has_search |= self.judge.searched.insert(*build);
+                }
+            }
+        }
 
         let window = self.judge.window.get_or_insert_with(|| Window {
             opened,
             has_search: false,
-            has_installation: false,
+            closes: opened + self.windows.duration,
             stopped: BTreeMap::new(),
             undrainable: BTreeSet::new(),
-            suspects: BTreeSet::new(),
+            withheld: BTreeSet::new(),
         });
         for id in stopped {
             window.stopped.entry(id).or_default().push(now);
         }
         window.undrainable.extend(undrainable);
-        window.suspects.extend(suspects);
+        window.withheld.extend(withheld);
+        window.has_search |= has_search;
+    }
+
+    /// Returns the builds that no other node may try yet, because a host with its own problem has been
+    /// `Broken` for less than 7 days after their installation.
+    fn withheld_builds(&self, now: Timestamp) -> Vec<usize> {
+        let holds = |host: &Host| {
+            host.has_own_problem()
+                && host
+                    .broken_since
+                    .is_some_and(|since| now + ROLLOUT_DURATION < since + WEEK)
+        };
+        self.judge
+            .attempted
+            .iter()
+            .filter(|(id, _)| holds(&self.hosts[id]))
+            .flat_map(|(_, builds)| builds.clone())
+            .collect()
     }
 
     /// Returns true if no update of a host is safe or possible now.
     fn must_wait(&self, id: HostId, now: Timestamp) -> bool {
         // Only a node that really fails may hold up other nodes by being `Broken`.
         let is_lost = |host: &Host| {
-            let fails = host.is_faulty || !host.harmed_by.is_empty();
+            let fails = host.own_effect.is_some() || !host.harmed_by.is_empty();
             host.is_out() || fails && host.broken_since.is_some()
         };
-        let hosts = self.hosts.iter();
-        let lost = hosts.filter(|(other, host)| is_lost(host) || self.is_broken_by_daemon(**other));
+        let lost = self.hosts.iter().filter(|(_, host)| is_lost(host));
         let out: Vec<_> = lost.map(|(id, _)| *id).collect();
 
         let is_recent = |other: &HostId| {
@@ -80,7 +112,6 @@ impl Model {
 
         self.lacks_controller
             || self.hosts[&id].is_suspended
-            || self.is_broken_by_daemon(id)
             || out.len() > 1
             || self.has_lost_pinned_applications()
             || out.iter().any(is_recent)
@@ -89,7 +120,11 @@ impl Model {
 
     /// Returns true if applications that can run only on their node cannot start on two nodes.
     fn has_lost_pinned_applications(&self) -> bool {
-        let lost = self.workloads.apps.iter().filter(|app| app.lacks_config);
+        let lost = self
+            .workloads
+            .apps
+            .iter()
+            .filter(|app| app.lacks_config || app.own_effect.is_some());
         let hosts: BTreeSet<_> = lost.filter_map(|app| app.pinned).collect();
         hosts.len() > 1
     }
@@ -111,34 +146,39 @@ impl Model {
                     .is_some_and(|required| ready <= required);
             // The wait for a pod that only has to start is part of every rollout.
             let cannot_recover = app.lacks_config
+                || app.own_effect.is_some()
                 || app.image_only_on.is_some()
                 || self
                     .workloads
                     .pods_of(index)
                     .any(|pod| pod.is_sealed && pod.is_running())
-                || self.hosts.values().any(Host::is_out);
+                || self.hosts.values().any(Host::has_own_problem);
             (app.is_rejected && app.kind != Kind::DaemonSet)
                 || is_weak && (cannot_recover || ready == app.replicas)
         })
     }
 
-    /// Checks the last window, one day after its opening.
+    /// Checks the last window after its summary, or before the next window opens.
     pub(super) fn judge_window(&mut self, state: &State) {
         let now = state.now;
-        let Some(window) = self
-            .judge
-            .window
-            .take_if(|window| window.opened + DAY <= now)
-        else {
+        let Some(window) = self.judge.window.take_if(|window| {
+            (window.closes + SUMMARY_DELAY).min(window.opened + self.windows.period) <= now
+        }) else {
             return;
         };
         let due_since = window.opened - LEAD_TIME;
 
         for id in self.hosts.keys().copied().collect::<Vec<_>>() {
             let name = NAMES[id];
+            let had_time = window.had_time(id, ROLLOUT_DURATION);
+            if had_time && !self.hosts[&id].is_out() {
+                self.judge_lasting_harm(now, id, window.opened);
+            }
+
             let missing = self.builds.iter().filter(|build| {
                 build.is_security_fix
-                    && build.effect.is_none()
+                    && !self.is_culprit(build)
+                    && !self.is_acknowledged(build)
                     && build.published <= due_since
                     && !self.hosts[&id].has(build)
             });
@@ -150,19 +190,22 @@ impl Model {
                 .last_out
                 .get(&id)
                 .is_none_or(|at| *at < due_since);
-            let late = missing.into_iter().find(|build| {
+            let late = missing.into_iter().filter(|build| {
                 let must_wait = window.has_search
-                    || (window.has_installation && build.published <= self.judge.slow_search)
                     || window.opened < self.judge.faults_until
-                    || !window.had_time(id, ROLLOUT_DURATION)
-                    || window.withholds(build)
+                    || !had_time
+                    || window
+                        .withheld
+                        .iter()
+                        .any(|held| self.builds[*held].name == build.name)
                     || (build.needs_drain() && window.undrainable.contains(&id));
                 is_healthy && !must_wait && !self.needs_bad_build(build, due_since)
             });
-            if let Some(build) = late {
+            for build in late.map(Build::to_string).collect::<Vec<_>>() {
                 self.violate(
                     now,
                     Invariant::FixesArrive,
+                    self.class_of_wait(),
                     format!("{name} lacks the fix {build}"),
                 );
             }
@@ -173,12 +216,30 @@ impl Model {
             let status = reported_status(state, id)["status"].as_str();
             if status.is_none_or(|status| status == "UpToDate") {
                 let text = format!("{name} lacks a fix, but is reported as up to date");
-                self.violate(now, Invariant::DelaysAreReported, text);
+                self.violate(now, Invariant::DelaysAreReported, "status", text);
             }
             if self.judge.notified < window.opened {
                 let text = "a fix has missed its window without a notification".into();
-                self.violate(now, Invariant::DelaysAreReported, text);
+                self.violate(now, Invariant::DelaysAreReported, "notification", text);
             }
+        }
+    }
+
+    fn class_of_wait(&self) -> &'static str {
+        if self.hosts.values().any(|host| host.broken_since.is_some()) {
+            "broken node"
+        } else if !self.judge.harm.is_empty() {
+            "lasting harm"
+        } else if self.has_blocking_workload() {
+            "workload"
+        } else if self
+            .undecided_builds()
+            .iter()
+            .any(|index| self.builds[*index].is_bad())
+        {
+            "search"
+        } else {
+            "other wait"
         }
     }
 
@@ -190,7 +251,7 @@ impl Model {
             let (earlier, later): (Vec<_>, Vec<_>) =
                 builds.partition(|build| build.published <= due_since);
             let mut newest = later.iter().chain(earlier.last());
-            newest.any(|build| build.effect.is_some())
+            newest.any(|build| self.is_culprit(build))
         };
         is_newest_bad(&fix.name)
             || fix

@@ -1,37 +1,49 @@
-//! The six invariants. The checks use the hosts and the pods, and read smartup's status only to find
+//! The invariants. The checks use the hosts and the pods, and read smartup's status only to find
 //! out what smartup has reported.
 
 mod concurrency;
-mod daemons;
 mod fixes;
+mod harm;
+mod limits;
+mod verdict;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::Value;
 
+pub(super) use self::verdict::NOTICE_DELAY;
 use super::cluster::{Behavior, Kind, Software};
 use super::judge::{Debt, Invariant, Violation};
 use super::model::{Model, Power, manager};
-use super::truth::{Effect, Versions};
+use super::truth::{Build, Versions};
 use crate::{HostId, NAMES, State};
 
 /// The time without a controller that justifies a rollback: almost the default `timeouts.verify`.
 const LASTING_OUTAGE: Duration = Duration::from_secs(19 * 60);
-/// The installations of a bad build that suffice for a search among hundreds of packages.
-const MAX_SEARCH_INSTALLATIONS: usize = 12;
 
 impl Model {
-    fn violate(&mut self, now: Timestamp, invariant: Invariant, text: String) {
+    pub(super) fn violate(
+        &mut self,
+        now: Timestamp,
+        invariant: Invariant,
+        class: &'static str,
+        text: String,
+    ) {
         let line = format!("violates {invariant}: {text}");
-        if self.judge.violations.insert(Violation { invariant, text }) {
+        if self.judge.violations.insert(Violation {
+            invariant,
+            class,
+            text,
+        }) {
             self.timeline.note(now, "!!", line);
         }
     }
 
     /// Checks the state after each tick.
-    pub(super) fn judge_tick(&mut self, now: Timestamp) {
+    pub(super) fn judge_tick(&mut self, state: &State) {
+        let now = state.now;
         let workloads = &self.workloads;
         self.judge
             .debts
@@ -52,117 +64,150 @@ impl Model {
                 self.judge.last_out.insert(*id, now);
             }
 
+            if host.phase.is_some() {
+                self.judge.last_update.insert(*id, now);
+            }
+
             if host.phase.is_none() {
                 self.judge.troubled.remove(id);
-            } else if host.is_out() || !host.harmed_by.is_empty() || now < self.judge.faults_until {
+            } else if host.has_own_problem()
+                || !host.harmed_by.is_empty()
+                || now < self.judge.faults_until
+            {
                 self.judge.troubled.insert(*id);
             }
         }
 
-        for (build, hosts) in self.visible_harm() {
-            if hosts.len() > 1 {
-                let text = format!("{} harms two nodes at once", self.builds[build]);
-                self.violate(now, Invariant::HarmIsContained, text);
-            }
+        self.track_harm(now);
+        self.track_surprises(now);
+        self.track_outages(now);
+
+        let opened = self.windows.last_opening(now);
+        if self
+            .judge
+            .window
+            .as_ref()
+            .is_some_and(|window| window.opened < opened)
+        {
+            self.judge_window(state);
         }
         self.track_window(now);
     }
 
-    /// Returns the hosts that each reversible build harms in a way that a check can see.
-    fn visible_harm(&self) -> BTreeMap<usize, Vec<HostId>> {
-        let has_victim = |host: HostId| {
-            let mut local = self
-                .workloads
-                .pods
+    /// Returns true for a bad build, and for each half of a bad pair.
+    fn is_culprit(&self, build: &Build) -> bool {
+        let id = (build.name.clone(), build.version);
+        build.is_bad()
+            || self
+                .builds
                 .iter()
-                .filter(|pod| pod.host() == Some(host));
-            local.any(|pod| {
-                pod.app()
-                    .is_some_and(|app| self.workloads.apps[app].has(Behavior::UsesHost))
-            })
-        };
+                .any(|other| other.is_bad() && other.bad().partner.as_ref() == Some(&id))
+    }
 
-        let mut harm: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let running = self
-            .hosts
-            .iter()
-            .filter(|(_, host)| host.power != Power::Off);
-        for (id, host) in running {
-            for index in &host.harmed_by {
+    /// Returns the builds that have failed or were rolled back, and that are neither banned nor on
+    /// all hosts.
+    fn undecided_builds(&self) -> BTreeSet<usize> {
+        let rolled_back = self.judge.rolled_back.iter().map(|(build, _)| build);
+        rolled_back
+            .chain(&self.judge.harmful_builds)
+            .copied()
+            .filter(|index| {
                 let build = &self.builds[*index];
-                if build.is_reversible()
-                    && (build.effect != Some(Effect::Application) || has_victim(*id))
-                {
-                    harm.entry(*index).or_default().push(*id);
-                }
-            }
-        }
-        harm
+                let is_pending = self.hosts.values().any(|host| {
+                    !host.has(build)
+                        || host.phase.is_some() && host.installed[&build.name] == build.version
+                });
+                is_pending && !self.bans.contains(&build.to_string())
+            })
+            .collect()
+    }
+
+    /// Returns the builds that are in `newer`, and whose package has an earlier version in `older`.
+    fn added_builds(&self, older: &Versions, newer: &Versions) -> Vec<usize> {
+        (0..self.builds.len())
+            .filter(|index| {
+                let Build { name, version, .. } = &self.builds[*index];
+                newer[name] == *version && older[name] < *version
+            })
+            .collect()
     }
 
     pub(super) fn judge_ban(&mut self, now: Timestamp, ban: &str) {
-        self.judge.slow_search = Timestamp::default();
-
-        let mut bad = self.builds.iter().filter(|build| build.effect.is_some());
-        if !bad.any(|build| build.to_string() == ban) {
-            self.violate(
-                now,
-                Invariant::NoFalseBlame,
-                format!("the good version {ban} is banned"),
-            );
+        if !self
+            .builds
+            .iter()
+            .any(|build| build.to_string() == ban && self.is_culprit(build))
+        {
+            let text = format!("the good version {ban} is banned");
+            self.violate(now, Invariant::NoFalseBlame, "ban", text);
         }
     }
 
-    /// Records an installation on a host that had the versions `before`.
+    /// Checks an installation on a host that had the versions `before`.
     pub(super) fn judge_installation(&mut self, now: Timestamp, id: HostId, before: &Versions) {
-        let installed = &self.hosts[&id].installed;
-        let has_bad_build = self.builds.iter().any(|build| {
-            build.effect.is_some()
-                && build.installations < MAX_SEARCH_INSTALLATIONS
-                && installed[&build.name] == build.version
-                && before[&build.name] != build.version
-        });
+        let builds = self.added_builds(before, &self.hosts[&id].installed);
+        self.limit_installation(now, id, &builds);
+        self.judge.attempted.entry(id).or_default().extend(&builds);
 
-        if let Some(window) = &mut self.judge.window {
-            window.has_installation = true;
-            window.has_search |= has_bad_build;
-        }
-        if has_bad_build {
+        if builds.iter().any(|build| self.builds[*build].is_bad()) {
             self.judge.troubled.insert(id);
-
-            let mut apps = self.workloads.apps.iter();
-            if self.hosts.len() == 1
-                || apps.any(|app| app.pinned == Some(id) && app.has(Behavior::UsesHost))
-            {
-                self.judge.slow_search = now;
-            }
         }
+    }
+
+    fn record_witnesses(&mut self, id: HostId) {
+        let ready = self
+            .workloads
+            .app_pods_on(id)
+            .filter(|(_, pod)| pod.is_ready());
+        self.judge
+            .witnesses
+            .insert(id, ready.filter_map(|(_, pod)| pod.app()).collect());
     }
 
     /// Checks a rollback on a host that had the versions `before`.
     pub(super) fn judge_rollback(&mut self, now: Timestamp, id: HostId, before: &Versions) {
-        if self.has_lost_daemon(id) {
-            return self.record_suspects(id, before);
+        self.limit_rollback(now, id);
+        for build in self.added_builds(&self.hosts[&id].installed, before) {
+            self.judge.rolled_back.insert((build, id));
         }
+
+        // Only a rollback can show that a workload also fails without the update. One rollback suffices.
+        let witnesses = self.judge.witnesses.remove(&id).unwrap_or_default();
+        let has_lost_witness = self.workloads.app_pods_on(id).any(|(app, pod)| {
+            app.has_defect()
+                && !pod.is_ready()
+                && pod.app().is_some_and(|app| witnesses.contains(&app))
+        });
 
         // An application that fails on the updated node is a reason for an experiment.
         let has_failing_pod = self.workloads.pods.iter().any(|pod| {
             let app = pod.app().map(|app| &self.workloads.apps[app]);
             let is_tied = app.is_some_and(|app| {
                 let has_returned = app.has(Behavior::ToleratesAll) && pod.host() == Some(id);
-                (app.pinned == Some(id) || has_returned) && !app.has(Behavior::LeaderOnly)
+                let has_no_other_node = self.hosts.len() == 1 && app.has_defect();
+                (app.pinned == Some(id) || has_returned || has_no_other_node)
+                    && !app.has(Behavior::LeaderOnly)
             });
             is_tied && !pod.is_ready()
         });
 
-        if !self.judge.troubled.contains(&id) && !has_failing_pod {
+        if !self.judge.troubled.contains(&id) && !has_failing_pod && !has_lost_witness {
             let text = format!("{} is rolled back, although the node works", NAMES[id]);
-            self.violate(now, Invariant::NoFalseBlame, text);
+            self.violate(now, Invariant::NoFalseBlame, "rollback", text);
         }
     }
 
+    /// Checks the eviction or the deletion of a pod.
+    pub(super) fn judge_eviction(&mut self, now: Timestamp, pod: usize) {
+        let evicted = &self.workloads.pods[pod];
+        if let (Some(host), Some(app)) = (evicted.host(), evicted.app()) {
+            self.limit_eviction(now, host, app);
+        }
+        self.judge_pod_loss(now, pod);
+    }
+
     /// Checks an eviction or a reboot that stops a pod.
-    pub(super) fn judge_pod_loss(&mut self, now: Timestamp, pod: usize) {
+    fn judge_pod_loss(&mut self, now: Timestamp, pod: usize) {
         let pod = &self.workloads.pods[pod];
         let (Some(index), Some(host), true) = (pod.app(), pod.host(), pod.is_ready()) else {
             return;
@@ -192,24 +237,39 @@ impl Model {
         });
         let ready = ready + unnoticed.count();
 
-        let text = if app
+        // The members of a store leave even the same node one at a time, if another node can take them.
+        let is_movable_store = app.kind == Kind::StatefulSet
+            && app.pinned.is_none()
+            && app.max_unavailable.is_none()
+            && self.hosts.len() > 1;
+        let (class, text) = if app
             .required_pods()
             .is_some_and(|required| ready <= required)
         {
-            format!("stopping {} breaks its PDB", pod.name)
-        } else if debt.host != host && ready < debt.ready {
-            format!(
-                "{} is stopped before the pod from {} is back",
-                pod.name, NAMES[debt.host]
+            ("PDB", format!("stopping {} breaks its PDB", pod.name))
+        } else if ready < debt.ready && (debt.host != host || is_movable_store) {
+            let class = if debt.host == host {
+                "second member"
+            } else {
+                "second node"
+            };
+            (
+                class,
+                format!(
+                    "{} is stopped before the pod from {} is back",
+                    pod.name, NAMES[debt.host]
+                ),
             )
         } else {
             return;
         };
-        self.violate(now, Invariant::DisruptionIsSafe, text);
+        self.violate(now, Invariant::DisruptionIsSafe, class, text);
     }
 
     /// Checks a reboot that smartup or the timer of a trial has started.
     pub(super) fn judge_reboot(&mut self, state: &mut State, id: HostId) {
+        self.limit_reboot(state.now, id);
+
         let had_quorum = state.cluster().members.len() > 1 && state.has_quorum(0);
         let k3s = state.hosts[id].k3s.take();
         let keeps_quorum = state.has_quorum(0);
@@ -217,7 +277,7 @@ impl Model {
 
         if had_quorum && !keeps_quorum {
             let text = format!("the reboot of {} breaks etcd's quorum", NAMES[id]);
-            self.violate(state.now, Invariant::DisruptionIsSafe, text);
+            self.violate(state.now, Invariant::DisruptionIsSafe, "quorum", text);
         }
 
         for pod in 0..self.workloads.pods.len() {
@@ -246,21 +306,12 @@ impl Model {
                         "{} stays cordoned or on trial without a reported cause",
                         NAMES[id]
                     );
-                    self.violate(state.now, Invariant::NoNodeIsForgotten, text);
+                    self.violate(state.now, Invariant::NoNodeIsForgotten, "cordon", text);
                 }
             }
         }
         self.judge_window(state);
-    }
-
-    /// Checks the state at the end of a run.
-    pub(super) fn judge_end(&mut self, now: Timestamp) {
-        for (build, hosts) in self.visible_harm() {
-            for id in hosts {
-                let text = format!("{} still harms {}", self.builds[build], NAMES[id]);
-                self.violate(now, Invariant::HarmIsContained, text);
-            }
-        }
+        self.judge_status(state);
     }
 
     /// Returns true if a controller can write the status.

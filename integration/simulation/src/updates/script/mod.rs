@@ -1,6 +1,5 @@
 //! The language of scenarios. docs/development/simulation.md lists the commands.
 
-mod random;
 mod words;
 
 use std::collections::BTreeMap;
@@ -9,12 +8,47 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-pub use self::random::random_script;
+pub use self::words::Vocabulary;
 use self::words::{Words, duration, host};
-use super::cluster::{App, Behavior, Kind};
-use super::judge::Invariant;
-use super::truth::{Build, KERNEL, Versions};
+use super::calendar::{DAY, Windows};
+use super::cluster::{App, Behavior};
+use super::judge::{Cost, Invariant};
+use super::truth::{Build, Effect, Fault, KERNEL, Versions};
 use crate::{A1, HostId};
+
+/// The first word of a line.
+#[derive(Debug, Clone, Copy, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
+enum Keyword {
+    Cluster,
+    KnownFailure,
+    NightlyWindows,
+    Set,
+    App,
+    Publish,
+    DropOldBuilds,
+    ForbidRebuilds,
+    LoseImage,
+    LoseConfig,
+    RejectPods,
+    BreakApp,
+    Repair,
+    Suspend,
+    Cordon,
+    PowerOff,
+    PowerOn,
+    Partition,
+    Heal,
+    BreakHost,
+    RepairHost,
+    RestartController,
+    StopController,
+    StartController,
+    Faults,
+    Baseline,
+    MeasureState,
+    Run,
+}
 
 /// A line of a script that acts on the world.
 #[derive(Debug, Clone)]
@@ -28,6 +62,7 @@ pub(super) enum Command {
     LoseImage(usize),
     LoseConfig(usize),
     RejectPods(usize),
+    BreakApp(usize, Effect),
     Repair(usize),
     /// Suspends the updates of a node.
     Suspend(HostId),
@@ -36,7 +71,7 @@ pub(super) enum Command {
     PowerOn(HostId),
     Partition(HostId),
     Heal(HostId),
-    BreakHost(HostId),
+    BreakHost(HostId, Fault),
     RepairHost(HostId),
     RestartController,
     StopController,
@@ -47,6 +82,9 @@ pub(super) enum Command {
     RunUntilPhase(HostId, String),
     /// Marks the period in which a sweep injects its fault.
     Faults(Duration),
+    /// Compares the cost of the run so far with this cost.
+    Baseline(Cost),
+    MeasureState,
 }
 
 /// A parsed scenario.
@@ -59,6 +97,10 @@ pub struct Script {
     pub(super) packages: Versions,
     /// The invariants that smartup is known to violate, each with the name of its finding.
     pub known_failures: BTreeMap<Invariant, String>,
+    /// The part of the language that the script uses.
+    pub vocabulary: Vocabulary,
+    /// The kind of violation that ends the run. The default is to run all commands.
+    pub stop_at: Option<String>,
     apps: Vec<String>,
     /// The script of the upstream cluster, which precedes the line `---`.
     pub(super) upstream: Option<Box<Self>>,
@@ -74,41 +116,37 @@ impl FromStr for Script {
             commands: Vec::new(),
             packages: [(KERNEL.into(), 1)].into(),
             known_failures: BTreeMap::new(),
+            stop_at: None,
+            vocabulary: Vocabulary::default(),
             apps: App::of_system().map(|app| app.name).into(),
             upstream,
         };
 
         let mut script = empty(None);
+        let mut vocabulary = Vocabulary::default();
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.split('#').next().unwrap_or_default().trim();
             if line == "---" {
                 script = empty(Some(Box::new(script)));
             } else if !line.is_empty() {
                 script
-                    .add_line(line)
+                    .add_line(line, &mut vocabulary)
                     .map_err(|error| format!("line {number} `{line}`: {error}"))?;
             }
         }
-        Ok(script)
+        Ok(Self {
+            vocabulary,
+            ..script
+        })
     }
 }
 
 impl Script {
-    fn add_line(&mut self, line: &str) -> Result<(), String> {
-        let mut words = Words::of(line);
-        let command = match words.next()? {
-            "cluster" => self.set_hosts(&mut words).map(|()| None)?,
-            "known-failure" => {
-                let invariant = words.next()?.parse().ok().and_then(Invariant::from_repr);
-                let invariant = invariant.ok_or("the invariants are 1 to 6")?;
-                self.known_failures.insert(invariant, words.next()?.into());
-                None
-            }
-            name => Some(self.command(name, &mut words)?),
-        };
-
-        self.commands
-            .extend(command.map(|command| (line.to_owned(), command)));
+    fn add_line(&mut self, line: &str, vocabulary: &mut Vocabulary) -> Result<(), String> {
+        let mut words = Words::of(line, vocabulary);
+        if let Some(command) = self.command(&mut words)? {
+            self.commands.push((line.to_owned(), command));
+        }
         words.finish()
     }
 
@@ -125,30 +163,55 @@ impl Script {
         Ok(())
     }
 
-    fn command(&mut self, name: &str, words: &mut Words<'_>) -> Result<Command, String> {
-        Ok(match name {
-            "set" => Command::Set(setting(words.next()?)?),
-            "app" => Command::Deploy(self.new_app(words)?),
-            "publish" => Command::Publish(self.new_build(words)?),
-            "drop-old-builds" => Command::DropOldBuilds,
-            "forbid-rebuilds" => Command::ForbidRebuilds,
-            "lose-image" => Command::LoseImage(self.app(words.next()?)?),
-            "lose-config" => Command::LoseConfig(self.app(words.next()?)?),
-            "reject-pods" => Command::RejectPods(self.app(words.next()?)?),
-            "repair" => Command::Repair(self.app(words.next()?)?),
-            "suspend" => Command::Suspend(host(words.next()?, &self.hosts)?),
-            "cordon" => Command::Cordon(host(words.next()?, &self.hosts)?),
-            "power-off" => Command::PowerOff(host(words.next()?, &self.hosts)?),
-            "power-on" => Command::PowerOn(host(words.next()?, &self.hosts)?),
-            "partition" => Command::Partition(host(words.next()?, &self.hosts)?),
-            "heal" => Command::Heal(host(words.next()?, &self.hosts)?),
-            "break-host" => Command::BreakHost(host(words.next()?, &self.hosts)?),
-            "repair-host" => Command::RepairHost(host(words.next()?, &self.hosts)?),
-            "restart-controller" => Command::RestartController,
-            "stop-controller" => Command::StopController,
-            "start-controller" => Command::StartController,
-            "faults" => Command::Faults(duration(words.next()?)?),
-            "run" => match words
+    /// Returns `None` for a declaration, which only changes the script.
+    fn command(&mut self, words: &mut Words<'_>) -> Result<Option<Command>, String> {
+        Ok(Some(match words.command()? {
+            Keyword::Cluster => return self.set_hosts(words).map(|()| None),
+            Keyword::KnownFailure => {
+                let invariant = words.next()?.parse().ok().and_then(Invariant::from_repr);
+                let invariant = invariant.ok_or("no invariant has this number")?;
+                self.known_failures.insert(invariant, words.next()?.into());
+                return Ok(None);
+            }
+            Keyword::NightlyWindows => {
+                let windows = Windows {
+                    period: DAY,
+                    ..Windows::default()
+                };
+                Command::Set(json!({ "maintenanceWindows": windows.setting() }))
+            }
+            Keyword::Set => Command::Set(setting(words.next()?)?),
+            Keyword::App => Command::Deploy(self.new_app(words)?),
+            Keyword::Publish => Command::Publish(self.new_build(words)?),
+            Keyword::DropOldBuilds => Command::DropOldBuilds,
+            Keyword::ForbidRebuilds => Command::ForbidRebuilds,
+            Keyword::LoseImage => Command::LoseImage(self.app(words.next()?)?),
+            Keyword::LoseConfig => Command::LoseConfig(self.app(words.next()?)?),
+            Keyword::RejectPods => Command::RejectPods(self.app(words.next()?)?),
+            Keyword::BreakApp => {
+                match (self.app(words.next()?)?, words.choice::<Effect>("breaks")?) {
+                    (app, Some(effect)) if effect.needs_application() => {
+                        Command::BreakApp(app, effect)
+                    }
+                    _ => return Err("expected breaks=application, process or volume".into()),
+                }
+            }
+            Keyword::Repair => Command::Repair(self.app(words.next()?)?),
+            Keyword::Suspend => Command::Suspend(host(words.next()?, &self.hosts)?),
+            Keyword::Cordon => Command::Cordon(host(words.next()?, &self.hosts)?),
+            Keyword::PowerOff => Command::PowerOff(host(words.next()?, &self.hosts)?),
+            Keyword::PowerOn => Command::PowerOn(host(words.next()?, &self.hosts)?),
+            Keyword::Partition => Command::Partition(host(words.next()?, &self.hosts)?),
+            Keyword::Heal => Command::Heal(host(words.next()?, &self.hosts)?),
+            Keyword::BreakHost => self.break_host(words)?,
+            Keyword::RepairHost => Command::RepairHost(host(words.next()?, &self.hosts)?),
+            Keyword::RestartController => Command::RestartController,
+            Keyword::StopController => Command::StopController,
+            Keyword::StartController => Command::StartController,
+            Keyword::Faults => Command::Faults(duration(words.next()?)?),
+            Keyword::Baseline => Command::Baseline(self.cost(words)?),
+            Keyword::MeasureState => Command::MeasureState,
+            Keyword::Run => match words
                 .value("until")
                 .map(|until| until.split_once(':').ok_or(until))
             {
@@ -159,8 +222,7 @@ impl Script {
                 Some(Err("window")) => Command::RunUntilWindow,
                 Some(Err(_)) => return Err("expected until=window or until=HOST:PHASE".into()),
             },
-            _ => return Err("unknown command".into()),
-        })
+        }))
     }
 
     fn app(&self, name: &str) -> Result<usize, String> {
@@ -172,34 +234,24 @@ impl Script {
         let mut app = App::new(words.next()?);
         self.apps.push(app.name.clone());
 
-        app.kind = match words.value("kind") {
-            None | Some("deployment") => Kind::Deployment,
-            Some("statefulset") => Kind::StatefulSet,
-            Some("daemonset") => Kind::DaemonSet,
-            Some(other) => return Err(format!("unknown kind {other}")),
-        };
+        app.kind = words.choice("kind")?.unwrap_or(app.kind);
         app.replicas = words.number("replicas")?.unwrap_or(app.replicas);
         app.max_unavailable = words.number("pdb")?;
-        app.start = words.value("start").map_or(Ok(app.start), duration)?;
-        app.probe = words.value("probe").map_or(Ok(app.probe), duration)?;
+        app.start = words.duration("start")?.unwrap_or(app.start);
+        app.probe = words.duration("probe")?.unwrap_or(app.probe);
 
         app.pinned = words
             .value("pinned")
             .map(|name| host(name, &self.hosts))
             .transpose()?;
-        for name in words
-            .value("on")
-            .into_iter()
-            .flat_map(|list| list.split(','))
-        {
-            app.first_hosts.push(host(name, &self.hosts)?);
-        }
+        app.first_hosts = words.hosts("on", &self.hosts)?;
 
         let behaviors = [
             ("leader-only", Behavior::LeaderOnly),
             ("needs-person", Behavior::NeedsPerson),
             ("webhook", Behavior::Webhook),
             ("uses-host", Behavior::UsesHost),
+            ("volume", Behavior::Volume),
             ("node-name", Behavior::NodeName),
             ("tolerates-all", Behavior::ToleratesAll),
         ];
@@ -212,37 +264,109 @@ impl Script {
     fn new_build(&mut self, words: &mut Words<'_>) -> Result<Build, String> {
         let is_security_fix = words.flag("security");
         let name = words.next()?.to_owned();
-        let effect = words.value("breaks").map(str::parse).transpose();
-
-        let needs = words.value("needs").map(|other| {
-            let version = self
-                .packages
-                .get(other)
-                .ok_or(format!("{other} was not published"))?;
-            Ok::<_, String>((other.to_owned(), *version))
-        });
+        let needs = self.newest(words.value("needs"))?;
         let version = self.packages.entry(name.clone()).or_insert(1);
         *version += 1;
 
-        Ok(Build {
+        let mut build = Build {
             name,
             version: *version,
             is_security_fix,
             requests_reboot: words.flag("reboot"),
-            needs: needs.transpose()?,
-            effect: effect.map_err(|_| "unknown effect")?,
-            harmless_installation: words.number("except-installation")?,
-            boot_time: words.value("boot").map(duration).transpose()?,
-            acts_at_boot: words.flag("after-boot"),
+            needs,
+            boot_time: words.duration("boot")?,
             ..Build::default()
-        })
+        };
+        let Some(effect) = words.choice("breaks")? else {
+            return Ok(build);
+        };
+
+        // The model of the package manager fails a script on every host.
+        let mut partner = None;
+        if effect != Effect::Script {
+            partner = self.newest(words.value("with"))?;
+            build.only_on = words.hosts("on", &self.hosts)?;
+        }
+        if !matches!(effect, Effect::Script | Effect::Boot) {
+            build.harmless_installation = words.number("except-installation")?;
+        }
+        build.fault = Some(fault(effect, partner, words)?);
+        Ok(build)
     }
+
+    /// Returns a package with its newest version.
+    fn newest(&self, name: Option<&str>) -> Result<Option<(String, u32)>, String> {
+        let Some(name) = name else { return Ok(None) };
+        let version = self
+            .packages
+            .get(name)
+            .ok_or(format!("{name} was not published"))?;
+        Ok(Some((name.to_owned(), *version)))
+    }
+
+    fn break_host(&mut self, words: &mut Words<'_>) -> Result<Command, String> {
+        let id = host(words.next()?, &self.hosts)?;
+        let effect = words.choice("breaks")?.unwrap_or(Effect::PodNetwork);
+        if matches!(effect, Effect::Script | Effect::Boot) {
+            return Err(format!("only a package can break {effect}"));
+        }
+
+        // A later version of the partner would make the fault the result of an update.
+        let partner = words.value("with").map(|name| (name.to_owned(), 1));
+        if let Some((name, version)) = partner.clone() {
+            self.packages.entry(name).or_insert(version);
+        }
+        Ok(Command::BreakHost(id, fault(effect, partner, words)?))
+    }
+
+    fn cost(&self, words: &mut Words<'_>) -> Result<Cost, String> {
+        let mut cost = Cost {
+            reboots: words.number("reboots")?.unwrap_or(0),
+            evictions: words.number("evictions")?.unwrap_or(0),
+            outages: BTreeMap::new(),
+        };
+        for app in &self.apps {
+            if let Some(outage) = words.duration(app)? {
+                cost.outages.insert(app.clone(), outage);
+            }
+        }
+        Ok(cost)
+    }
+}
+
+/// Takes the conditions of a fault. Only an effect on a running host has conditions.
+fn fault(
+    effect: Effect,
+    partner: Option<(String, u32)>,
+    words: &mut Words<'_>,
+) -> Result<Fault, String> {
+    let mut fault = Fault {
+        effect,
+        partner,
+        acts_at_boot: false,
+        needs_load: false,
+        delay: Duration::ZERO,
+    };
+    if !matches!(effect, Effect::Script | Effect::Boot) {
+        fault.acts_at_boot = words.flag("after-boot");
+        fault.needs_load = words.flag("under-load");
+        fault.delay = words.duration("after")?.unwrap_or_default();
+    }
+
+    if effect == Effect::Uptime && !fault.is_late() {
+        return Err("breaks=uptime needs after=DURATION".into());
+    }
+    Ok(fault)
 }
 
 /// Converts `a.b=VALUE` to a merge patch. A value that is not JSON is a string.
 fn setting(text: &str) -> Result<Value, String> {
     let (path, value) = text.split_once('=').ok_or("expected FIELD=VALUE")?;
     let value = serde_json::from_str(value).unwrap_or_else(|_| json!(value));
+    if path == "maintenanceWindows" {
+        Windows::of_setting(&value)?;
+    }
+
     Ok(path
         .rsplit('.')
         .fold(value, |value, key| json!({ key: value })))

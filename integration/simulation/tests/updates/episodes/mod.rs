@@ -1,0 +1,229 @@
+//! Runs random episodes, and shrinks their failures.
+
+mod generator;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::panic::catch_unwind;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use integration_simulation::updates::{Script, Violation, Vocabulary};
+use proptest::strategy::{Strategy as _, ValueTree};
+use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
+
+use crate::{assert_stored, path, setting};
+
+fn runner(seed: u64) -> TestRunner {
+    TestRunner::new(Config {
+        rng_seed: RngSeed::Fixed(seed),
+        failure_persistence: None,
+        // Most steps change a part that the script does not use, and need no run.
+        max_shrink_iters: 100_000,
+        // In milliseconds. A run that does not come to rest takes half a minute.
+        max_shrink_time: 60_000,
+        ..Config::default()
+    })
+}
+
+fn episode(seed: u64) -> impl ValueTree<Value = String> {
+    generator::scripts().new_tree(&mut runner(seed)).unwrap()
+}
+
+struct Report {
+    /// The invariant and the class of each violation.
+    failures: BTreeSet<String>,
+    harmful_builds: usize,
+    duration: Duration,
+}
+
+/// Runs a script. A panic is a failure, so that the panic can be shrunk.
+fn run(script: &str, stop_at: Option<&str>) -> Report {
+    let mut script: Script = script.parse().unwrap();
+    script.stop_at = stop_at.map(str::to_owned);
+
+    let started = Instant::now();
+    let (failures, harmful_builds) = match catch_unwind(|| script.run()) {
+        Ok(outcome) => {
+            let failures = outcome.violations.iter().map(Violation::kind);
+            (failures.collect(), outcome.harmful_builds)
+        }
+        Err(_) => (["panic".to_owned()].into(), 0),
+    };
+    Report {
+        failures,
+        harmful_builds,
+        duration: started.elapsed(),
+    }
+}
+
+/// Returns a short variant of an episode for which `fails` is still true.
+fn shrink(seed: u64, fails: impl Fn(&str) -> bool) -> String {
+    let results = RefCell::new(BTreeMap::new());
+    let result = runner(seed).run_one(episode(seed), |script| {
+        let mut results = results.borrow_mut();
+        if *results
+            .entry(script)
+            .or_insert_with_key(|script| fails(script))
+        {
+            return Err(TestCaseError::fail("the failure remains"));
+        }
+        Ok(())
+    });
+
+    match result {
+        Err(TestError::Fail(_, script)) => script,
+        _ => panic!("the failure of seed {seed} is not reproducible"),
+    }
+}
+
+fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) + Sync) {
+    let items = Mutex::new(items);
+    let next = || items.lock().unwrap().next();
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().unwrap().get() {
+            scope.spawn(|| std::iter::from_fn(next).for_each(&work));
+        }
+    });
+}
+
+/// Runs `SIM_EPISODES` episodes from the seed `SIM_SEED`. Then shrinks the fastest episode of each class
+/// of failure whose name contains `SIM_SHRINK`.
+#[test]
+#[ignore = "takes a long time; run `make episodes`"]
+fn search() {
+    let first = setting("SIM_SEED").unwrap_or(0);
+    let count = setting("SIM_EPISODES").unwrap_or(100);
+    let selected = std::env::var("SIM_SHRINK").unwrap_or_default();
+
+    let reports = Mutex::new(BTreeMap::new());
+    on_all_cores(first..first + count, |seed| {
+        let script = episode(seed).current();
+        if count == 1 {
+            println!("{script}");
+        }
+
+        let report = run(&script, None);
+        println!(
+            "seed {seed} took {:.1?}: {:?}",
+            report.duration, report.failures
+        );
+        reports.lock().unwrap().insert(seed, report);
+    });
+    let reports = reports.into_inner().unwrap();
+
+    let mut seeds: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+    for (seed, report) in &reports {
+        for failure in &report.failures {
+            seeds.entry(failure).or_default().push(*seed);
+        }
+    }
+    let failed = reports
+        .values()
+        .filter(|report| !report.failures.is_empty())
+        .count();
+    let harmful: usize = reports.values().map(|report| report.harmful_builds).sum();
+    println!("\n{failed} of {count} episodes failed, and {harmful} bad versions caused harm");
+    for (failure, seeds) in &seeds {
+        println!("{:5}  {failure}", seeds.len());
+    }
+
+    seeds.retain(|failure, _| failure.contains(&selected));
+    on_all_cores(seeds.into_iter(), |(failure, seeds)| {
+        let seed = seeds
+            .into_iter()
+            .min_by_key(|seed| reports[seed].duration)
+            .unwrap();
+        let script = shrink(seed, |script| {
+            run(script, Some(failure)).failures.contains(failure)
+        });
+        println!("\n# Seed {seed}, shrunk: {failure}\n{script}");
+    });
+    assert_eq!(failed, 0, "episodes have failed");
+}
+
+/// Compares the failures of some episodes with the known failures in a file. The tests use the seeds of
+/// short episodes, because their build is not optimized.
+fn check_known_failures(seeds: std::ops::Range<u64>, file: &str) {
+    let mut text = String::new();
+    for seed in seeds {
+        for failure in run(&episode(seed).current(), None).failures {
+            assert_ne!(failure, "panic", "seed {seed}");
+            writeln!(text, "seed {seed}: {failure}").unwrap();
+        }
+    }
+    assert_stored(&path("episodes").join(file), &text);
+}
+
+#[test]
+fn has_only_known_failures() {
+    check_known_failures(8..9, "basic.failures");
+}
+
+mod edge_cases {
+    #[test]
+    fn has_only_known_failures() {
+        super::check_known_failures(3..8, "edge-cases.failures");
+    }
+}
+
+#[test]
+fn the_generator_uses_the_whole_language() {
+    // These words control a test. Invariant 5 would attribute a `cordon` to smartup.
+    let of_tests = [
+        "baseline",
+        "cordon",
+        "faults",
+        "known-failure",
+        "measure-state",
+        "run until",
+    ];
+    let is_rejected = |word: &str| {
+        let line = word
+            .replace("break-app", "break-app coredns")
+            .replace("break-host", "break-host s1");
+        word.starts_with("break-")
+            && word.contains('=')
+            && ["", " after=1h"]
+                .iter()
+                .all(|rest| format!("{line}{rest}").parse::<Script>().is_err())
+    };
+
+    let (mut all, mut bad, mut clusters) = (Vocabulary::default(), 0, BTreeSet::new());
+    for seed in 0..300 {
+        let text = episode(seed).current();
+        let script: Script = text
+            .parse()
+            .unwrap_or_else(|error| panic!("{error}\n{text}"));
+        bad += usize::from(script.vocabulary.used.contains("publish breaks"));
+        clusters.insert(text.lines().next().unwrap().to_owned());
+        all.accepted.extend(script.vocabulary.accepted);
+        all.used.extend(script.vocabulary.used);
+    }
+
+    let unused: Vec<_> = all
+        .accepted
+        .difference(&all.used)
+        .filter(|word| !is_rejected(word))
+        .collect();
+    assert_eq!(unused, of_tests);
+    assert_eq!(clusters.len(), 5);
+    assert!(
+        (180..=220).contains(&bad),
+        "{bad} episodes have a bad version"
+    );
+}
+
+#[test]
+fn shrinking_keeps_only_the_cause() {
+    let fails = |script: &str| script.contains("app db") && script.contains("sudo");
+    let seed = (0..300)
+        .find(|seed| fails(&episode(*seed).current()))
+        .unwrap();
+
+    assert_eq!(
+        shrink(seed, fails),
+        "cluster servers=1\napp db kind=statefulset pinned=s1\npublish security sudo\nrun 10d\n"
+    );
+}
