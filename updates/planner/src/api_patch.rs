@@ -10,7 +10,7 @@ use updates_api::edit::{EditRefusal, ManagerEdit, apply_edits};
 use updates_api::names::BANS_ANNOTATION;
 use updates_api::{ban_notes, diff_patch};
 
-use super::plan::Ban;
+use crate::plan::Ban;
 
 /// Returns the merge patch (RFC 7396) that changes the spec `before` into `after`, with `null` for
 /// removed fields. Returns `None` if the specs are equal.

@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use updates_api::NodeCordon;
 use updates_api::api::{CanaryStatus, Reason, UpdateManagerSpec};
 
-use super::filter::UpdateFilter;
-use super::input::{AlertState, NodeInput, OperationState, PlanInput};
-use super::outage::{Outages, is_set_aside};
+use crate::due::filter::UpdateFilter;
+use crate::input::outage::{Outages, is_set_aside};
+use crate::input::{AlertState, NodeInput, OperationState, PlanInput};
 
 /// Cluster-wide state that is shared during one pass of the planner.
 pub(super) struct PlanContext<'a, 'i> {

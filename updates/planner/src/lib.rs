@@ -6,28 +6,15 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod api_patch;
-mod assessment;
-mod backoff;
 mod canary;
 mod context;
-mod download;
-mod eligibility;
-mod estimate;
-mod filter;
-mod group_observation;
-mod group_rules;
+mod due;
 mod input;
 pub mod node_status;
-mod outage;
-pub mod overview;
-mod permission;
 mod phases;
 mod plan;
-mod quorum_hold;
-mod scheduler;
-mod selection;
-pub mod simulation;
-mod versions;
+mod report;
+mod start;
 
 use std::collections::BTreeMap;
 
@@ -36,14 +23,18 @@ use updates_api::api::{Reason, UpdateManagerSpec};
 use updates_api::{NodeCordon, WaitReason};
 
 pub use self::api_patch::{bans_patch, spec_patch};
-pub use self::assessment::assess_nodes;
 use self::context::PlanContext;
-pub use self::estimate::estimate_duration;
+use self::due::filter;
+use self::input::outage;
+pub use self::input::quorum_hold::{EtcdState, EtcdVoter};
 pub use self::input::{
     AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput, REQUEST_TTL,
 };
 pub use self::plan::{Ban, NextStep, PlanAction, UpdatePlan};
-pub use self::quorum_hold::{EtcdState, EtcdVoter};
+pub use self::report::assessment::assess_nodes;
+pub use self::report::{overview, simulation};
+pub use self::start::estimate::estimate_duration;
+use self::start::scheduler;
 
 /// Returns the next step for every node. The planner keeps no state. Call this function again after
 /// applying the plan to get the following steps.

@@ -14,12 +14,13 @@ use updates_api::{
     UpdateImpact, WaitReason, WindowDuration,
 };
 
-use super::canary::experiment;
-use super::context::{FreeSlots, PlanContext};
-use super::input::{JobState, NodeInput};
-use super::permission::Permission;
-use super::plan::{NextStep, PlanAction};
-use super::{backoff, eligibility};
+use crate::canary::experiment;
+use crate::context::{FreeSlots, PlanContext};
+use crate::due::backoff;
+use crate::due::eligibility;
+use crate::due::permission::Permission;
+use crate::input::{JobState, NodeInput};
+use crate::plan::{NextStep, PlanAction};
 
 /// Time that the update agent has to record a finished update in the node's history.
 const HISTORY_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);

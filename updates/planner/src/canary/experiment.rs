@@ -12,11 +12,11 @@ use updates_api::{PackageName, PatchName, UpdateItem, WindowGate, window_gate};
 
 use super::search;
 use crate::context::PlanContext;
-use crate::eligibility::{self, listed_updates};
-use crate::filter::UpdateFilter;
+use crate::due::eligibility::{self, listed_updates};
+use crate::due::filter::UpdateFilter;
+use crate::input::outage::needs_remaining_servers;
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::hold_reasons;
-use crate::outage::needs_remaining_servers;
 use crate::plan::Ban;
 
 /// Time within which crashes of two hosts can have a common cause, such as a power failure.

@@ -16,9 +16,9 @@ use updates_api::{TransactionId, WaitReason};
 use super::experiment;
 use super::suspects::{self, take_deferred};
 use crate::context::PlanContext;
+use crate::input::versions::{self, MAX_VERSIONS, fit_versions};
 use crate::input::{NodeInput, PlanInput};
 use crate::plan::{NextStep, PlanAction};
-use crate::versions::{self, MAX_VERSIONS, fit_versions};
 
 /// Returns the stored results together with the failures that are not stored yet.
 pub(crate) fn with_failures(input: &PlanInput<'_>, now: Timestamp) -> CanaryStatus {

@@ -8,8 +8,8 @@
 use updates_api::PackageName;
 use updates_api::api::{AttemptResult, AvailableUpdate, Suspect, Version};
 
-use crate::selection::groups::{self, Group};
-use crate::versions;
+use crate::input::groups::{self, Group};
+use crate::input::versions;
 
 /// The packages of a trial. See [`updates_api::api::Retrial`] for the flags.
 #[derive(Debug)]

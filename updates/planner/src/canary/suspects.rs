@@ -11,11 +11,11 @@ use updates_api::api::{
 use updates_api::{BannedPackages, PackageName, TransactionId};
 
 use super::experiment;
-use crate::eligibility::listed_updates;
+use crate::due::eligibility::listed_updates;
+use crate::input::groups;
+use crate::input::versions;
+use crate::input::versions::{MAX_VERSIONS, fit_versions};
 use crate::input::{NodeInput, PlanInput};
-use crate::selection::groups;
-use crate::versions;
-use crate::versions::{MAX_VERSIONS, fit_versions};
 
 /// Maximum number of suspects. Each contains a message of up to 1 KB.
 const MAX_SUSPECTS: usize = 64;

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::canary::experiment;
 use crate::input::JobState;
+use crate::input::versions;
 use crate::plan::{NextStep, PlanAction};
-use crate::versions;
 
 /// Time without a report from the update agent after which a ready node is checked. The update
 /// agent reports progress once a minute, and a node that is down becomes not ready within 50 s.

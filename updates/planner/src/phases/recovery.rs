@@ -12,9 +12,9 @@ use updates_api::{Fault, NodeCordon, TransactionId, Verdict, WindowGate};
 
 use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, blocked_by, truncate_message, wait_until};
 use crate::canary::experiment;
+use crate::input::versions;
 use crate::node_status::hold_reasons;
 use crate::plan::{NextStep, PlanAction};
-use crate::versions;
 
 /// Time that the network checks have after the drain of a rollback has timed out.
 const OVERRIDE_CHECK_TIME: SignedDuration = SignedDuration::from_mins(5);

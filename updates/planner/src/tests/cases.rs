@@ -20,7 +20,7 @@ use updates_api::upgrade_plan::{DuePlan, PlanRun};
 use updates_api::{DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
 
 use super::describe_action;
-use crate::simulation::finish_download;
+use crate::report::simulation::finish_download;
 use crate::{
     AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
     PlanAction, PlanInput, UpdatePlan, node_status, plan_updates,

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use updates_api::NodeCordon;
 use updates_api::api::{ClusterReport, RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
 
-use crate::simulation::SimulatedNode;
-use crate::simulation::simulate_updates;
+use crate::report::simulation::SimulatedNode;
+use crate::report::simulation::simulate_updates;
 use crate::{AlertState, EtcdState, NextStep, NodeInput, OperationState, PlanInput, plan_updates};
 
 fn now() -> Timestamp {

@@ -10,7 +10,7 @@ use updates_api::{NodeCordon, UpdateStage};
 
 use super::describe_action;
 use crate::node_status::{StatusInput, desired_specs};
-use crate::simulation::{SimulatedNode, finish_download};
+use crate::report::simulation::{SimulatedNode, finish_download};
 use crate::{
     AlertState, EtcdState, NextStep, NodeInput, OperationState, PlanAction, PlanInput, plan_updates,
 };

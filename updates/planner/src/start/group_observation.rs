@@ -14,20 +14,20 @@ use updates_api::{
     AGENT_REPORT_TIMEOUT, GroupName, PackageName, PatchName, UpstreamCluster, WindowDuration,
 };
 
-use super::backoff;
-use super::context::PlanContext;
-use super::eligibility;
-use super::group_rules::overtaking::newest_tested;
-use super::group_rules::{find_group_status, soak_time, soaked_at};
-use super::input::NodeInput;
-use super::outage::is_set_aside;
-use super::permission::Permission;
-use super::selection;
+use crate::context::PlanContext;
+use crate::due::backoff;
+use crate::due::eligibility;
+use crate::due::group_rules::overtaking::newest_tested;
+use crate::due::group_rules::{find_group_status, soak_time, soaked_at};
+use crate::due::permission::Permission;
+use crate::due::selection;
+use crate::input::NodeInput;
+use crate::input::outage::is_set_aside;
 use crate::node_status::{Hold, hold_reasons, is_agent_silent};
 
 /// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
 /// input node, which is true if the last update harmed the node.
-pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> RolloutStatuses {
+pub(crate) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> RolloutStatuses {
     let groups = &ctx.spec.groups;
     let clusters = &ctx.spec.rollout.upstream_clusters;
     let before = ctx.input.standings;
@@ -82,7 +82,7 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
 
 /// Returns the first wave that is blocked by an unhealthy earlier group or upstream cluster. All
 /// later waves are also blocked. Returns `None` if no wave is blocked.
-pub(super) fn first_held_wave(
+pub(crate) fn first_held_wave(
     ctx: &PlanContext<'_, '_>,
     standings: &RolloutStatuses,
 ) -> Option<usize> {

@@ -12,16 +12,16 @@ use updates_api::api::{
 use updates_api::upgrade_plan::PlanRun;
 use updates_api::{NodeRequest, PackageName, PatchName, TransactionId, WaitReason};
 
-use super::backoff;
-use super::filter::{NodeScope, UpdateFilter};
-use super::input::NodeInput;
-use super::permission::{Choice, Permission};
-use super::selection;
-use super::versions;
+use crate::due::backoff;
+use crate::due::filter::{NodeScope, UpdateFilter};
+use crate::due::permission::{Choice, Permission};
+use crate::due::selection;
+use crate::input::NodeInput;
+use crate::input::{groups, versions};
 
 /// Returns the available updates of a listing, or an empty slice if the last check for updates
 /// failed or has not run.
-pub(super) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[AvailableUpdate<T>] {
+pub(crate) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[AvailableUpdate<T>] {
     listing
         .filter(|l| l.error.is_none() && l.checked_at.is_some())
         .map(|l| l.available.as_slice())
@@ -30,7 +30,7 @@ pub(super) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[Availab
 
 /// Eligibility of a node for an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Eligibility {
+pub(crate) enum Eligibility {
     /// A package or live patch is due on the node.
     Due,
     /// A reboot is due on the node, but no package or live patch is due.
@@ -43,12 +43,12 @@ pub(super) enum Eligibility {
 
 /// Returns true if the host reports a pending reboot, and the reboot policy of its group allows
 /// reboots.
-pub(super) fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
+pub(crate) fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
     scope.group.reboot != Reboots::Never && status.reboot.needed == Tristate::Yes
 }
 
 /// Returns true if a node should reboot, and nothing on the host blocks the reboot.
-pub(super) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
+pub(crate) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
     wants_reboot(status, scope) && status.reboot.blocked_by.is_none()
 }
 
@@ -66,7 +66,7 @@ fn may_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>, rules: &UpdateFil
 }
 
 /// Returns the backoff that currently delays the due updates of a node, if any.
-pub(super) fn active_backoff<'a>(
+pub(crate) fn active_backoff<'a>(
     node: &NodeInput<'a>,
     status: &NodeUpdateStatus,
     rules: &UpdateFilter<'_>,
@@ -79,7 +79,7 @@ pub(super) fn active_backoff<'a>(
 
 /// Returns true if the backoff of a node delays a trial of suspect versions. The backoff after the
 /// failure that made the versions suspect delays only a reboot.
-pub(super) fn delays_trial(node: &NodeInput<'_>, now: Timestamp) -> bool {
+pub(crate) fn delays_trial(node: &NodeInput<'_>, now: Timestamp) -> bool {
     let retry = node.spec().and_then(|spec| spec.retry.as_ref());
     retry.is_some_and(|retry| {
         let delays_only_reboot =
@@ -89,7 +89,7 @@ pub(super) fn delays_trial(node: &NodeInput<'_>, now: Timestamp) -> bool {
 }
 
 /// Returns the digest of the packages and the live patch that are due on a node.
-pub(super) fn due_digest(
+pub(crate) fn due_digest(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     rules: &UpdateFilter<'_>,
@@ -100,12 +100,12 @@ pub(super) fn due_digest(
 }
 
 /// Returns the value of `UpdateBackoff::due_digest` for the given updates.
-pub(super) fn digest_of(packages: &[PackageName], patches: &[PatchName]) -> TransactionId {
+pub(crate) fn digest_of(packages: &[PackageName], patches: &[PatchName]) -> TransactionId {
     salted_digest(Vec::new(), packages, patches)
 }
 
 /// Returns true if the backoff of a node records that an update attempt skipped all due updates.
-pub(super) fn were_updates_skipped(node: &NodeInput<'_>) -> bool {
+pub(crate) fn were_updates_skipped(node: &NodeInput<'_>) -> bool {
     node.spec()
         .and_then(|spec| spec.retry.as_ref())
         .is_some_and(|retry| retry.failure.reason == Reason::BlockedOnHost)
@@ -113,7 +113,7 @@ pub(super) fn were_updates_skipped(node: &NodeInput<'_>) -> bool {
 
 /// Returns true if the next update only reboots the node, although packages are due. A reboot does
 /// not wait for packages that the host may skip or fail to download forever.
-pub(super) fn reboots_first(
+pub(crate) fn reboots_first(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
@@ -132,7 +132,7 @@ fn are_packages_stuck(node: &NodeInput<'_>) -> bool {
 }
 
 /// Checks whether an update is due on a node.
-pub(super) fn eligibility_of(
+pub(crate) fn eligibility_of(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
@@ -222,7 +222,7 @@ fn wait_for_groups(scope: NodeScope<'_>, until: Option<Timestamp>) -> Eligibilit
 }
 
 /// Returns true if the due updates or a due reboot will require a drain of the node.
-pub(super) fn will_drain(
+pub(crate) fn will_drain(
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
@@ -232,7 +232,7 @@ pub(super) fn will_drain(
 }
 
 /// Returns the packages that are due on a node.
-pub(super) fn due_packages<'r>(
+pub(crate) fn due_packages<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
@@ -263,7 +263,7 @@ fn next_packages(
     let mut due: Vec<_> = due_builds(status, scope, rules).collect();
     let mut postpone = |is_last: &dyn Fn(&AvailableUpdate<PackageName>) -> bool| {
         if due.iter().any(|build| is_last(build)) {
-            let last = selection::groups::dependent_groups(&due, is_last);
+            let last = groups::dependent_groups(&due, is_last);
             if last.len() < due.len() {
                 due.retain(|build| !last.contains(&build.name));
             }
@@ -284,7 +284,7 @@ fn next_packages(
 
 /// Returns the listed builds of a node, each with its choice. Reuses the result of
 /// [`eligibility_of`].
-pub(super) fn choices<'r>(
+pub(crate) fn choices<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
@@ -299,7 +299,7 @@ pub(super) fn choices<'r>(
 }
 
 /// Returns the newest due live patch. Each live patch includes all earlier patches.
-pub(super) fn due_patch(
+pub(crate) fn due_patch(
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
@@ -311,7 +311,7 @@ pub(super) fn due_patch(
 }
 
 /// Returns a transaction in the `Checking` phase that contains all due updates of a node.
-pub(super) fn due_transaction(
+pub(crate) fn due_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
@@ -332,7 +332,7 @@ pub(super) fn due_transaction(
 
 /// Returns a transaction in the `Checking` phase that runs a due upgrade Plan. The transaction does
 /// not reboot the host. A reboot that is required afterwards is handled separately.
-pub(super) fn plan_transaction(
+pub(crate) fn plan_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     run: &PlanRun,
@@ -347,7 +347,7 @@ pub(super) fn plan_transaction(
 }
 
 /// Returns a transaction in the `Checking` phase that runs a user's `NodeRequest` on a node.
-pub(super) fn request_transaction(
+pub(crate) fn request_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     request: &NodeRequest,
@@ -377,7 +377,7 @@ pub(super) fn request_transaction(
 
 /// Returns a transaction in the `Checking` phase that installs the given versions, or that only
 /// reboots the host if there are none.
-pub(super) fn update_transaction(
+pub(crate) fn update_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     packages: Vec<PackageName>,
@@ -427,7 +427,7 @@ pub(super) fn update_transaction(
 
 /// Derives a transaction ID from the node's UID, the time and the updates. The ID differs for each
 /// attempt, but is the same for the same decision.
-pub(super) fn transaction_id(
+pub(crate) fn transaction_id(
     node: &NodeInput<'_>,
     packages: &[PackageName],
     patches: &[PatchName],
@@ -459,7 +459,7 @@ fn salted_digest(
 
 /// Returns the reason why the current spec aborts a transaction that has not modified the host yet,
 /// or `None` if the transaction may continue.
-pub(super) fn cancel_reason(
+pub(crate) fn cancel_reason(
     transaction: &UpdateTransaction,
     status: Option<&NodeUpdateStatus>,
     scope: NodeScope<'_>,

@@ -6,7 +6,7 @@ use updates_api::api::{Phase, Reason};
 
 use crate::context::PlanContext;
 use crate::input::NodeInput;
-use crate::outage::is_set_aside;
+use crate::input::outage::is_set_aside;
 
 /// Remaining capacity for updates in each node group and topology domain.
 pub(super) struct GroupBudget<'i> {

@@ -3,8 +3,8 @@ use std::collections::BTreeMap;
 use serde_json::{Value, from_value, json};
 use updates_api::NodeCordon;
 
-use super::super::simulation::{SimulatedNode, current_fixes};
 use super::*;
+use crate::report::simulation::{SimulatedNode, current_fixes};
 
 const NOW: &str = "2026-11-21T12:00:00Z";
 const OLD: &str = "2026-09-01T00:00:00Z";

@@ -17,12 +17,12 @@ use updates_api::api::{
 use updates_api::{DrainObservation, FixReport, NodeCordon, PackageName, UpdateSlot, WaitReason};
 
 pub use self::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
-use super::assessment::report_fixes;
-use super::{
+use crate::node_status;
+use crate::report::assessment::report_fixes;
+use crate::{
     AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
     PlanAction, PlanInput, UpdatePlan, estimate_duration, plan_updates,
 };
-use crate::node_status;
 
 impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
     /// Returns the planner's input for the node, without observations of pods or Jobs.
@@ -464,7 +464,7 @@ fn planned_update(
 
 /// Simulates the successful end of a node's unfinished download in the `NodeUpdate` status. Returns
 /// true if there was such a download.
-pub(super) fn finish_download(update: &mut NodeUpdate) -> bool {
+pub(crate) fn finish_download(update: &mut NodeUpdate) -> bool {
     let (Some(request), Some(status)) = (&update.spec.download, &mut update.status) else {
         return false;
     };

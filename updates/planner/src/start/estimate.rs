@@ -4,7 +4,7 @@ use jiff::SignedDuration;
 use updates_api::MaintenanceWindow;
 use updates_api::api::UpdateRun;
 
-use super::input::NodeInput;
+use crate::input::NodeInput;
 
 /// Estimated duration of a node's update if no node has a successful update in its history.
 const DEFAULT_DURATION: SignedDuration = SignedDuration::from_hours(1);
@@ -34,7 +34,7 @@ fn own_estimate(node: &NodeInput<'_>) -> Option<SignedDuration> {
 
 /// Returns the 90th percentile of the estimated update durations of all nodes. This value is the
 /// estimate for nodes without a history.
-pub(super) fn of_fleet(nodes: &[NodeInput<'_>]) -> SignedDuration {
+pub(crate) fn of_fleet(nodes: &[NodeInput<'_>]) -> SignedDuration {
     let mut all: Vec<_> = nodes.iter().filter_map(own_estimate).collect();
     all.sort_unstable();
     all.get((all.len() * 9).div_ceil(10).saturating_sub(1))
@@ -44,14 +44,14 @@ pub(super) fn of_fleet(nodes: &[NodeInput<'_>]) -> SignedDuration {
 
 /// Returns the estimated duration of a node's next update, or the cluster-wide estimate `fleet` if
 /// the node's history contains no successful update.
-pub(super) fn of_node(node: &NodeInput<'_>, fleet: SignedDuration) -> SignedDuration {
+pub(crate) fn of_node(node: &NodeInput<'_>, fleet: SignedDuration) -> SignedDuration {
     own_estimate(node).unwrap_or(fleet)
 }
 
 /// Returns true if an update that takes `duration` may start while the maintenance window stays
 /// open for `remaining`. An update that is longer than every window may start in the first quarter
 /// of the longest window. Otherwise, such an update could never start.
-pub(super) fn fits_windows(
+pub(crate) fn fits_windows(
     duration: SignedDuration,
     remaining: SignedDuration,
     windows: &[MaintenanceWindow],

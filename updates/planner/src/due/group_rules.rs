@@ -1,6 +1,6 @@
 //! The rules of each node group, indexed for fast evaluation on thousands of nodes.
 
-pub(super) mod overtaking;
+pub(crate) mod overtaking;
 
 use std::collections::HashMap;
 
@@ -14,16 +14,16 @@ use updates_api::{
 };
 
 use self::overtaking::{Precedence, Progress};
-use super::permission::Permission;
+use crate::due::permission::Permission;
 
 /// Update rules for the nodes of a node group, or for the nodes that belong to no group.
-pub(super) struct GroupRules<'a> {
+pub(crate) struct GroupRules<'a> {
     /// Zero-based index of the wave in which the group is updated.
-    pub(super) wave: usize,
-    pub(super) windows: &'a [MaintenanceWindow],
-    pub(super) gate: WindowGate,
-    pub(super) approval: Approval,
-    pub(super) reboot: Reboots,
+    pub(crate) wave: usize,
+    pub(crate) windows: &'a [MaintenanceWindow],
+    pub(crate) gate: WindowGate,
+    pub(crate) approval: Approval,
+    pub(crate) reboot: Reboots,
     /// Progress of the earlier groups and upstream clusters, or `None` if there are none.
     earlier: Option<EarlierGroups<'a>>,
     now: Timestamp,
@@ -73,7 +73,7 @@ impl ProvenUpdate {
 impl<'a> GroupRules<'a> {
     /// Creates the rules for a group and its wave, or for the ungrouped nodes if `group` is `None`.
     /// `standings` is the stored rollout status of all groups.
-    pub(super) fn new(
+    pub(crate) fn new(
         spec: &'a UpdateManagerSpec,
         group: Option<(&'a NodeGroup, usize)>,
         standings: &'a RolloutStatuses,
@@ -112,7 +112,7 @@ impl<'a> GroupRules<'a> {
     }
 
     /// Returns true if updates are blocked until an earlier group is healthy again.
-    pub(super) fn is_upstream_unhealthy(&self) -> bool {
+    pub(crate) fn is_upstream_unhealthy(&self) -> bool {
         self.earlier
             .as_ref()
             .is_some_and(|earlier| earlier.unhealthy)
@@ -121,7 +121,7 @@ impl<'a> GroupRules<'a> {
     /// Returns the reason why earlier groups block a package, or `None` if the package is not
     /// blocked. Groups never block k3s, because k3s is upgraded on the servers first, regardless of
     /// their groups.
-    pub(super) fn package_hold(&self, package: &PackageName) -> Option<Permission> {
+    pub(crate) fn package_hold(&self, package: &PackageName) -> Option<Permission> {
         let earlier = self.earlier.as_ref()?;
         if package.is_k3s_update() {
             return None;
@@ -130,14 +130,14 @@ impl<'a> GroupRules<'a> {
     }
 
     /// Returns the permission that a soaking package would have if all soak times were zero.
-    pub(super) fn permission_without_soak(&self, package: &PackageName) -> Permission {
+    pub(crate) fn permission_without_soak(&self, package: &PackageName) -> Permission {
         let proven = self.earlier.as_ref().and_then(|e| e.packages.get(package));
         self.hold_until(proven.map(|proven| proven.without_soak))
             .unwrap_or(Permission::Yes)
     }
 
     /// Returns true if an overdue update may include `build` without waiting for earlier groups.
-    pub(super) fn may_overtake(&self, build: &PackageName) -> bool {
+    pub(crate) fn may_overtake(&self, build: &PackageName) -> bool {
         self.earlier.as_ref().is_none_or(|earlier| {
             let all = earlier.progress.iter();
             all.filter(|group| group.released.contains(build)).count() == earlier.groups
@@ -146,7 +146,7 @@ impl<'a> GroupRules<'a> {
 
     /// Returns true if each earlier group that uses the package has tested a sound build that is
     /// newer than `installed`.
-    pub(super) fn is_behind_earlier_groups(
+    pub(crate) fn is_behind_earlier_groups(
         &self,
         installed: &PackageName,
         is_sound: impl Fn(&PackageName) -> bool,
@@ -156,21 +156,21 @@ impl<'a> GroupRules<'a> {
     }
 
     /// Returns the sum of the soak times of the earlier groups and upstream clusters.
-    pub(super) fn total_soak_time(&self) -> SignedDuration {
+    pub(crate) fn total_soak_time(&self) -> SignedDuration {
         let earlier = self.earlier.as_ref();
         earlier.map_or(SignedDuration::ZERO, |earlier| earlier.soak_time)
     }
 
     /// Returns the reason why earlier groups block a live patch, or `None` if the patch is not
     /// blocked.
-    pub(super) fn patch_hold(&self, patch: PatchName) -> Option<Permission> {
+    pub(crate) fn patch_hold(&self, patch: PatchName) -> Option<Permission> {
         let earlier = self.earlier.as_ref()?;
         self.hold_until(earlier.permits_from(earlier.patches.get(&patch)))
     }
 
     /// Returns the reason why earlier groups block a reboot-only update, or `None` if the reboot is
     /// not blocked.
-    pub(super) fn reboot_hold(&self) -> Option<Permission> {
+    pub(crate) fn reboot_hold(&self) -> Option<Permission> {
         let earlier = self.earlier.as_ref()?;
         self.hold_until(earlier.reboots)
     }
@@ -273,7 +273,7 @@ fn precedence_of(group: &NodeGroup, spec: &UpdateManagerSpec, now: Timestamp) ->
     }
 }
 
-pub(super) fn find_group_status<'a>(
+pub(crate) fn find_group_status<'a>(
     standings: &'a [GroupStatus],
     name: Option<&GroupName>,
 ) -> Option<&'a GroupStatus> {
@@ -282,14 +282,14 @@ pub(super) fn find_group_status<'a>(
 
 /// Returns the soak time: the duration for which a group must be healthy with an update. Defaults
 /// to zero.
-pub(super) fn soak_time(soak: Option<WindowDuration>) -> SignedDuration {
+pub(crate) fn soak_time(soak: Option<WindowDuration>) -> SignedDuration {
     soak.map_or(SignedDuration::ZERO, WindowDuration::get)
 }
 
 /// Returns the time when the soak time of `updates` ends in a group, or `None` if a node of the
 /// group lacks the updates. Untested updates soak for at least 25 hours, because the update agents
 /// check once a day and may not have found the updates yet.
-pub(super) fn soaked_at(updates: &GroupUpdates, soak: SignedDuration) -> Option<Timestamp> {
+pub(crate) fn soaked_at(updates: &GroupUpdates, soak: SignedDuration) -> Option<Timestamp> {
     let at_least = if updates.untested {
         AGENT_REPORT_TIMEOUT
     } else {
@@ -316,6 +316,6 @@ fn rebooted_at(group: &GroupStatus, own: &GroupStatus, soak: SignedDuration) -> 
     })
 }
 
-pub(super) fn later(at: Timestamp, duration: SignedDuration) -> Timestamp {
+pub(crate) fn later(at: Timestamp, duration: SignedDuration) -> Timestamp {
     at.saturating_add(duration).unwrap_or(Timestamp::MAX)
 }

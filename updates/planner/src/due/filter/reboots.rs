@@ -5,9 +5,9 @@ use updates_api::api::{
     AttemptResult, CanaryStatus, DeferredReboot, RecordState, Suspect, Version,
 };
 
+use crate::due::permission::Permission;
 use crate::input::NodeInput;
-use crate::permission::Permission;
-use crate::versions;
+use crate::input::versions;
 
 /// Returns the reason why `node` must not reboot with its installed versions. A ban takes precedence
 /// over a suspect, because a release does not lift the ban.

@@ -1,17 +1,15 @@
 //! The dependencies between the builds of a listing. A build is identified by its position.
 
-use crate::permission::Permission;
-
 /// For each build, the builds that are installed together with that build.
-pub(super) struct Graph(pub(super) Vec<Vec<usize>>);
+pub(crate) struct Graph(pub(crate) Vec<Vec<usize>>);
 
 impl Graph {
-    pub(super) fn edges(&self, from: usize) -> impl Iterator<Item = usize> {
+    pub(crate) fn edges(&self, from: usize) -> impl Iterator<Item = usize> {
         self.0.get(from).into_iter().flatten().copied()
     }
 
     /// Returns, for each build, the value of the first root that is or requires that build.
-    pub(super) fn spread<T: Copy>(
+    pub(crate) fn spread<T: Copy>(
         &self,
         roots: impl IntoIterator<Item = (usize, T)>,
     ) -> Vec<Option<T>> {
@@ -29,25 +27,8 @@ impl Graph {
         values
     }
 
-    /// Returns, for each build, the strongest refusal among the `permissions` of that build and of
-    /// all its dependencies. A soak time is the weakest refusal.
-    pub(super) fn refusals(
-        &self,
-        permissions: impl Iterator<Item = Permission>,
-    ) -> Vec<Option<Permission>> {
-        let mut refused: Vec<_> = permissions
-            .enumerate()
-            .filter(|(_, permission)| *permission != Permission::Yes)
-            .collect();
-        if refused.is_empty() {
-            return vec![None; self.0.len()];
-        }
-        refused.sort_by_key(|(_, p)| (!matches!(p, Permission::Soaking(_)), *p));
-        self.reversed().spread(refused.into_iter().rev())
-    }
-
     /// Returns the graph that leads from each build to its dependents.
-    pub(super) fn reversed(&self) -> Self {
+    pub(crate) fn reversed(&self) -> Self {
         let mut dependents = vec![Vec::new(); self.0.len()];
         for from in 0..self.0.len() {
             for to in self.edges(from) {

@@ -13,14 +13,14 @@ use updates_api::api::{
 use updates_api::{FixReport, MissingFix, PackageName, PatchStatus, UpdateImpact};
 
 use self::outlook::Openings;
-use super::canary::results::with_failures;
-use super::eligibility::wants_reboot;
-use super::filter::{NodeScope, UpdateFilter};
-use super::input::{NodeInput, PlanInput};
-use super::permission::Permission;
-use super::plan::{NextStep, PlanAction, UpdatePlan};
-use super::selection;
+use crate::canary::results::with_failures;
+use crate::due::eligibility::wants_reboot;
+use crate::due::filter::{NodeScope, UpdateFilter};
+use crate::due::permission::Permission;
+use crate::due::selection;
+use crate::input::{NodeInput, PlanInput};
 use crate::node_status::{Hold, NodeAssessment, hold_end, hold_reasons, is_agent_silent};
+use crate::plan::{NextStep, PlanAction, UpdatePlan};
 
 /// Assesses each node, in the order of the input. `plan` is the planner's result for `input`.
 pub fn assess_nodes(
@@ -32,7 +32,7 @@ pub fn assess_nodes(
 }
 
 /// Lists the missing fixes of each node, in the order of the input.
-pub(super) fn report_fixes(
+pub(crate) fn report_fixes(
     input: &PlanInput<'_>,
     plan: &UpdatePlan<'_>,
     now: Timestamp,

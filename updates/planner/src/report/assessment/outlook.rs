@@ -8,8 +8,8 @@ use updates_api::api::{AvailableUpdate, Reason};
 use updates_api::{PackageName, PatchStatus, WindowGate, window_gate};
 
 use super::{Assessor, PackageBuilds};
+use crate::due::permission::Permission;
 use crate::node_status::{NodeAssessment, Outlook};
-use crate::permission::Permission;
 
 /// The name under which the live patches of a node count as one fix.
 const LIVE_PATCH: &str = "live patch";

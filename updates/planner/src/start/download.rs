@@ -10,10 +10,12 @@ use updates_api::api::{
 };
 use updates_api::{K3sUpdate, WaitReason, WindowGate};
 
-use super::context::PlanContext;
-use super::input::NodeInput;
-use super::plan::{NextStep, PlanAction};
-use super::{backoff, eligibility, phases};
+use crate::context::PlanContext;
+use crate::due::backoff;
+use crate::due::eligibility;
+use crate::input::NodeInput;
+use crate::phases;
+use crate::plan::{NextStep, PlanAction};
 
 /// Time after the request at which a finished package download expires and is repeated, because the
 /// host may have cleaned its cache.
@@ -21,7 +23,7 @@ const DOWNLOAD_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 /// Returns true if the next update of a node installs packages, and the maintenance windows allow
 /// a download now. `requested` is true after `smartup updates run`.
-pub(super) fn may_download(
+pub(crate) fn may_download(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     requested: bool,
@@ -37,13 +39,13 @@ pub(super) fn may_download(
 }
 
 /// Returns the step that removes the download request of a node, or `None` if there is no request.
-pub(super) fn withdraw_request(node: &NodeInput<'_>) -> Option<NextStep> {
+pub(crate) fn withdraw_request(node: &NodeInput<'_>) -> Option<NextStep> {
     request_of(node).map(|_| NextStep::Act(PlanAction::SetDownload(None)))
 }
 
 /// The limit on concurrent package downloads and the number of running downloads, during one pass
 /// of the planner.
-pub(super) struct DownloadBudget {
+pub(crate) struct DownloadBudget {
     /// Number of unfinished downloads, including the downloads that this pass has requested. A
     /// withdrawn request counts until the next pass, because the write can fail.
     running: usize,
@@ -53,7 +55,7 @@ pub(super) struct DownloadBudget {
 impl DownloadBudget {
     /// Creates the download budget for one pass of the planner. If `starts` is false, the budget
     /// allows no new download.
-    pub(super) fn new(ctx: &PlanContext<'_, '_>, starts: bool) -> Self {
+    pub(crate) fn new(ctx: &PlanContext<'_, '_>, starts: bool) -> Self {
         let nodes = ctx.input.nodes.iter();
         let limit = usize::try_from(ctx.spec.rollout.download.max_concurrent).unwrap_or(usize::MAX);
         Self {
@@ -64,7 +66,7 @@ impl DownloadBudget {
 
     /// Returns the next step of a node for which [`may_download`] is true, or `None` if the
     /// download allows the update to start. Call this function in the order of priority.
-    pub(super) fn next_step(
+    pub(crate) fn next_step(
         &mut self,
         node: &NodeInput<'_>,
         status: &NodeUpdateStatus,

@@ -14,28 +14,31 @@ use updates_api::upgrade_plan::DuePlan;
 use updates_api::{NodeRequest, WaitReason, WindowGate, window_gate};
 
 use self::group_budget::GroupBudget;
-use super::canary::experiment;
-use super::canary::gate::CanaryGate;
-use super::context::{FreeSlots, PlanContext};
-use super::download::{self, DownloadBudget};
-use super::eligibility::{self, Eligibility};
-use super::input::NodeInput;
-use super::outage::is_set_aside;
-use super::permission::Choice;
-use super::plan::{NextStep, PlanAction};
-use super::versions;
-use super::{backoff, estimate, group_observation, phases};
+use crate::canary::experiment;
+use crate::context::{FreeSlots, PlanContext};
+use crate::due::backoff;
+use crate::due::eligibility::{self, Eligibility};
+use crate::due::permission::Choice;
+use crate::input::NodeInput;
+use crate::input::outage::is_set_aside;
+use crate::input::versions;
 use crate::node_status::{hold_end, hold_reasons, is_agent_silent};
+use crate::phases;
+use crate::plan::{NextStep, PlanAction};
+use crate::start::download::{self, DownloadBudget};
+use crate::start::estimate;
+use crate::start::gate::CanaryGate;
+use crate::start::group_observation;
 
 /// Time after an update attempt during which a rollout still counts as in progress. The time covers
 /// a download, or an alert that a reboot caused, so that the taints stay between two updates.
 const ROLLOUT_IDLE_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 
 /// Result of the scheduler. `nodes` contains the next step of each node, in the order of the input.
-pub(super) struct ScheduleResult<'a> {
-    pub(super) nodes: Vec<NextStep>,
-    pub(super) standings: RolloutStatuses,
-    pub(super) awaiting_drain: BTreeSet<&'a str>,
+pub(crate) struct ScheduleResult<'a> {
+    pub(crate) nodes: Vec<NextStep>,
+    pub(crate) standings: RolloutStatuses,
+    pub(crate) awaiting_drain: BTreeSet<&'a str>,
 }
 
 /// Work that a node runs instead of its due updates.
@@ -153,7 +156,7 @@ fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp)
 
 /// Decides which of the nodes without a transaction start an update, and why the others wait.
 /// `in_progress` contains the next step of all other nodes.
-pub(super) fn schedule_updates<'a>(
+pub(crate) fn schedule_updates<'a>(
     ctx: &PlanContext<'a, '_>,
     in_progress: &BTreeMap<&'a str, NextStep>,
     starts: bool,

@@ -1,25 +1,22 @@
 //! Selects the builds that a node installs: the newest permitted build of each package, and its
 //! dependencies regardless of their age.
 
-mod graph;
-pub(crate) mod groups;
-
 use std::collections::HashMap;
 
 use updates_api::api::AvailableUpdate;
 use updates_api::{PackageName, WindowGate};
 
-use self::graph::Graph;
-use super::filter::{NodeScope, UpdateFilter};
-use super::permission::{Choice, Permission};
+use crate::due::filter::{NodeScope, UpdateFilter};
+use crate::due::permission::{Choice, Permission};
+use crate::input::graph::Graph;
 
 /// The decision on one build of a listing.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Decision {
+pub(crate) struct Decision {
     /// Permission to install the build together with its dependencies.
-    pub(super) permission: Permission,
+    pub(crate) permission: Permission,
     /// The next update installs at most one build of a package.
-    pub(super) choice: Choice,
+    pub(crate) choice: Choice,
 }
 
 struct Build<'l> {
@@ -36,9 +33,25 @@ struct Build<'l> {
     is_overdue: bool,
 }
 
+impl Graph {
+    /// Returns, for each build, the strongest refusal among the `permissions` of that build and of
+    /// all its dependencies. A soak time is the weakest refusal.
+    fn refusals(&self, permissions: impl Iterator<Item = Permission>) -> Vec<Option<Permission>> {
+        let mut refused: Vec<_> = permissions
+            .enumerate()
+            .filter(|(_, permission)| *permission != Permission::Yes)
+            .collect();
+        if refused.is_empty() {
+            return vec![None; self.0.len()];
+        }
+        refused.sort_by_key(|(_, p)| (!matches!(p, Permission::Soaking(_)), *p));
+        self.reversed().spread(refused.into_iter().rev())
+    }
+}
+
 /// Returns one decision for each build in `listed`, which has the builds of each package next to
 /// each other, from the oldest to the newest.
-pub(super) fn decide(
+pub(crate) fn decide(
     listed: &[AvailableUpdate<PackageName>],
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,

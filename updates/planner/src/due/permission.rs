@@ -4,7 +4,7 @@ use jiff::Timestamp;
 
 /// Whether the next update of a node installs a build.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Choice {
+pub(crate) enum Choice {
     Omitted,
     Due,
     /// Replacements have delayed the update for so long that the build no longer waits for nodes
@@ -15,7 +15,7 @@ pub(super) enum Choice {
 /// Permission to install a package or live patch. The variants are ordered from the most relevant
 /// to the least relevant for the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Permission {
+pub(crate) enum Permission {
     Yes,
     /// The update failed on a node, and is neither released nor banned yet.
     Suspect,

@@ -1,5 +1,11 @@
 //! Input of the planner.
 
+pub(crate) mod graph;
+pub(crate) mod groups;
+pub(crate) mod outage;
+pub(crate) mod quorum_hold;
+pub(crate) mod versions;
+
 use config::Role;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::Baseline;
@@ -14,7 +20,7 @@ use updates_api::{
 };
 use updates_api::{TransactionId, Verdict};
 
-use super::quorum_hold::EtcdState;
+use self::quorum_hold::EtcdState;
 use crate::node_status;
 
 /// Time after which a request for an immediate update expires.

@@ -16,10 +16,10 @@ use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
 
 use self::drains::DrainHolds;
 use self::requested_fix::RequestedFix;
-use super::group_rules::{GroupRules, later};
-use super::input::{NodeInput, PlanInput};
-use super::outage::is_set_aside;
-use super::permission::{Choice, Permission};
+use crate::due::group_rules::{GroupRules, later};
+use crate::due::permission::{Choice, Permission};
+use crate::input::outage::is_set_aside;
+use crate::input::{NodeInput, PlanInput};
 use crate::node_status::{hold_reasons, is_agent_silent};
 
 /// Longest time that the replacement of a build in its repository adds to the stage delay, and to
@@ -27,9 +27,9 @@ use crate::node_status::{hold_reasons, is_agent_silent};
 const MAX_EXTRA_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// The rules of the `UpdateManager` spec that determine which updates may be installed, and when.
-pub(super) struct UpdateFilter<'a> {
-    pub(super) spec: &'a UpdateManagerSpec,
-    pub(super) bans: BannedPackages<'a>,
+pub(crate) struct UpdateFilter<'a> {
+    pub(crate) spec: &'a UpdateManagerSpec,
+    pub(crate) bans: BannedPackages<'a>,
     patch_bans: HashSet<PatchName>,
     approved: ApprovedItems<'a>,
     /// Versions that no node may start because of their canary.
@@ -37,7 +37,7 @@ pub(super) struct UpdateFilter<'a> {
     proven: &'a BTreeSet<Version>,
     /// The values of [`NodeScope::reboot_hold`], by node name.
     reboot_holds: HashMap<&'a str, Permission>,
-    pub(super) drains: DrainHolds<'a>,
+    pub(crate) drains: DrainHolds<'a>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
     /// Update rules for the nodes that belong to no node group.
@@ -45,7 +45,7 @@ pub(super) struct UpdateFilter<'a> {
     security_delays: StageDelays,
     /// Storage for [`NodeScope::choices`], by node name.
     choices: HashMap<&'a str, OnceCell<Vec<Choice>>>,
-    pub(super) now: Timestamp,
+    pub(crate) now: Timestamp,
 }
 
 struct ApprovedItems<'a> {
@@ -56,18 +56,18 @@ struct ApprovedItems<'a> {
 
 /// Properties of a node that determine which updates the node may install.
 #[derive(Clone, Copy)]
-pub(super) struct NodeScope<'h> {
-    pub(super) stage: UpdateStage,
-    pub(super) group: &'h GroupRules<'h>,
+pub(crate) struct NodeScope<'h> {
+    pub(crate) stage: UpdateStage,
+    pub(crate) group: &'h GroupRules<'h>,
     /// `Banned` if a reboot would start a banned kernel. Otherwise, `Suspect` if a reboot would
     /// activate a suspect version.
-    pub(super) reboot_hold: Option<Permission>,
+    pub(crate) reboot_hold: Option<Permission>,
     /// `DrainPostponed` if the node installs only the updates that need no drain.
     drain_hold: Option<Permission>,
-    pub(super) fix: RequestedFix<'h>,
+    pub(crate) fix: RequestedFix<'h>,
     /// The choice for each listed build, which a pass computes only once. `None` for a node that is
     /// not part of the input.
-    pub(super) choices: Option<&'h OnceCell<Vec<Choice>>>,
+    pub(crate) choices: Option<&'h OnceCell<Vec<Choice>>>,
 }
 
 impl NodeScope<'_> {
@@ -77,12 +77,12 @@ impl NodeScope<'_> {
     }
 
     /// Returns true if the node installs only the updates that need no drain.
-    pub(super) fn is_drain_held(&self) -> bool {
+    pub(crate) fn is_drain_held(&self) -> bool {
         self.drain_hold.is_some()
     }
 
     /// Returns true if the installation of `package` is known to drain the node.
-    pub(super) fn drains_for(&self, package: &AvailableUpdate<PackageName>) -> bool {
+    pub(crate) fn drains_for(&self, package: &AvailableUpdate<PackageName>) -> bool {
         self.group.reboot == Reboots::Always || package.needs_drain()
     }
 }
@@ -126,7 +126,7 @@ fn canary_holds<'a>(
 }
 
 impl<'a> UpdateFilter<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         spec: &'a UpdateManagerSpec,
         input: &PlanInput<'a>,
         canary: &'a CanaryStatus,
@@ -174,7 +174,7 @@ impl<'a> UpdateFilter<'a> {
     }
 
     /// Returns the stage and the group rules that apply to a node.
-    pub(super) fn node_scope<'s>(&'s self, node: &NodeInput<'s>) -> NodeScope<'s> {
+    pub(crate) fn node_scope<'s>(&'s self, node: &NodeInput<'s>) -> NodeScope<'s> {
         let group = self.spec.groups.position_of(node.node.labels);
         let fix = RequestedFix::of(node, self.now).unwrap_or_default();
         NodeScope {
@@ -215,7 +215,7 @@ impl<'a> UpdateFilter<'a> {
     }
 
     /// Returns `TooNew` if a build would be within its delay without the fixes of older builds.
-    pub(super) fn own_delay(
+    pub(crate) fn own_delay(
         &self,
         item: &AvailableUpdate<PackageName>,
         node: NodeScope<'_>,
@@ -227,7 +227,7 @@ impl<'a> UpdateFilter<'a> {
 
     /// Returns the time after which a node no longer waits for the soak time of a build, or `None`
     /// if the build replaced no other build. Each replacement restarts the soak time.
-    pub(super) fn soak_deadline(
+    pub(crate) fn soak_deadline(
         &self,
         item: &AvailableUpdate<PackageName>,
         node: NodeScope<'_>,
@@ -237,7 +237,7 @@ impl<'a> UpdateFilter<'a> {
     }
 
     /// Returns true if a build is still missing a week after the limit on its soak times.
-    pub(super) fn is_overdue(
+    pub(crate) fn is_overdue(
         &self,
         item: &AvailableUpdate<PackageName>,
         node: NodeScope<'_>,
@@ -253,7 +253,7 @@ impl<'a> UpdateFilter<'a> {
 
     /// Returns the reason why a package is refused because of the installer setting, a ban, an
     /// exclusion or a missing approval. Ignores the age of the package and earlier groups.
-    pub(super) fn refusal(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
+    pub(crate) fn refusal(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
         if self.is_host_managed(package) {
             return Some(Permission::HostManaged);
         }
@@ -269,21 +269,21 @@ impl<'a> UpdateFilter<'a> {
     }
 
     /// Returns true if a version is suspect after a failure on any node.
-    pub(super) fn is_suspect(&self, version: &Version) -> bool {
+    pub(crate) fn is_suspect(&self, version: &Version) -> bool {
         self.canary_hold(version) == Some(Permission::Suspect)
     }
 
     /// Returns true if a kernel release is suspect. A host does not request a reboot for that release.
-    pub(super) fn has_suspect_kernel(&self) -> bool {
+    pub(crate) fn has_suspect_kernel(&self) -> bool {
         let mut versions = self.canary_holds.keys();
         versions.any(|version| matches!(version, Version::Kernel(_)) && self.is_suspect(version))
     }
 
-    pub(super) fn is_banned(&self, package: &PackageName) -> bool {
+    pub(crate) fn is_banned(&self, package: &PackageName) -> bool {
         self.bans.includes(package)
     }
 
-    pub(super) fn refuses_patch(
+    pub(crate) fn refuses_patch(
         &self,
         patch: PatchName,
         node: NodeScope<'_>,
@@ -299,17 +299,17 @@ impl<'a> UpdateFilter<'a> {
     }
 
     /// Returns true if a node has completed an update with `package`.
-    pub(super) fn is_proven(&self, package: &PackageName) -> bool {
+    pub(crate) fn is_proven(&self, package: &PackageName) -> bool {
         self.proven.contains(&Version::Package(package.clone()))
     }
 
     /// Returns the reason why a failure or an unfinished canary holds a package.
-    pub(super) fn failure_hold(&self, package: &PackageName) -> Option<Permission> {
+    pub(crate) fn failure_hold(&self, package: &PackageName) -> Option<Permission> {
         self.canary_hold(&Version::Package(package.clone()))
     }
 
     /// Returns the permission to install a package for its own sake, regardless of other builds.
-    pub(super) fn package_permission(
+    pub(crate) fn package_permission(
         &self,
         item: &AvailableUpdate<PackageName>,
         node: NodeScope<'_>,
@@ -330,7 +330,7 @@ impl<'a> UpdateFilter<'a> {
 
     /// Returns the permission to install a package that a due package requires. The age of a
     /// dependency is irrelevant.
-    pub(super) fn dependency_permission(
+    pub(crate) fn dependency_permission(
         &self,
         item: &AvailableUpdate<PackageName>,
         node: NodeScope<'_>,
@@ -346,7 +346,7 @@ impl<'a> UpdateFilter<'a> {
     }
 
     /// Returns the permission to install a live patch on a node.
-    pub(super) fn patch_permission(
+    pub(crate) fn patch_permission(
         &self,
         item: &AvailableUpdate<PatchName>,
         node: NodeScope<'_>,
@@ -365,7 +365,7 @@ impl<'a> UpdateFilter<'a> {
 
     /// Returns the reason why a reboot-only update of the host with the boot ID `boot` is refused,
     /// or `None` if the reboot is permitted.
-    pub(super) fn reboot_refusal(&self, boot: &BootId, node: NodeScope<'_>) -> Option<Permission> {
+    pub(crate) fn reboot_refusal(&self, boot: &BootId, node: NodeScope<'_>) -> Option<Permission> {
         let lacks_approval = node.is_manual() && !self.approved.boots.contains(boot);
         node.reboot_hold
             .or(lacks_approval.then_some(Permission::NotApproved))

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use jiff::Timestamp;
 use updates_api::api::UpdateManagerSpec;
 
+use crate::due::permission::Permission;
 use crate::input::NodeInput;
-use crate::permission::Permission;
 
 /// The waits for recoveries from earlier drains.
 pub(crate) struct DrainHolds<'a> {

@@ -17,7 +17,7 @@ const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(6 * 24);
 
 /// Returns true if `reason` means that a drain or a reboot was prevented. A later harmful failure
 /// replaces such a reason, so the list must include every deferral that can follow an installation.
-pub(super) fn is_blocker(reason: &Reason) -> bool {
+pub(crate) fn is_blocker(reason: &Reason) -> bool {
     reason.is_withdrawal()
         || reason.blocks_only_drains()
         || matches!(
@@ -53,7 +53,7 @@ impl FailureKind {
 
 /// Returns the backoff of a node after `failure`. `before` is the previous backoff. Returns `None`
 /// if the node has no backoff and the failure does not cause a delay.
-pub(super) fn backoff_after(
+pub(crate) fn backoff_after(
     failure: &UpdateFailure,
     before: Option<&UpdateBackoff>,
     timeouts: &PhaseTimeouts,
@@ -68,7 +68,7 @@ pub(super) fn backoff_after(
 
 /// Returns the backoff of a node after `failure`, with a new retry delay regardless of the reason
 /// for the failure. `before` is the previous backoff.
-pub(super) fn next_backoff(
+pub(crate) fn next_backoff(
     failure: &UpdateFailure,
     before: Option<&UpdateBackoff>,
     timeouts: &PhaseTimeouts,
@@ -117,7 +117,7 @@ pub(super) fn next_backoff(
 
 /// Returns the time of the next download after `attempts` failures. A download does not disrupt the
 /// node, so the delay is at most 4 hours, and does not make the node miss a maintenance window.
-pub(super) fn next_download_time(attempts: u32, gate: WindowGate, now: Timestamp) -> Timestamp {
+pub(crate) fn next_download_time(attempts: u32, gate: WindowGate, now: Timestamp) -> Timestamp {
     let limit = match gate {
         WindowGate::Open(end) => (end.duration_since(now) / 2).max(DOWNLOAD_RETRY_DELAY),
         WindowGate::Closed(Some(opens)) => opens.duration_since(now),
@@ -148,7 +148,7 @@ fn doubled_delay(first: SignedDuration, attempts: u32) -> SignedDuration {
 ///
 /// Returns `None` if the host has not been rebooted since the last update that installed something
 /// without a reboot.
-pub(super) fn next_reboot_time(
+pub(crate) fn next_reboot_time(
     history: &[UpdateRun],
     timeouts: &PhaseTimeouts,
 ) -> Option<Timestamp> {

@@ -7,8 +7,8 @@ use updates_api::time_format::TIME_FORMAT;
 use updates_api::{FIX_OVERDUE_AGE, PatchStatus};
 
 use super::{Assessor, PackageBuilds};
+use crate::due::permission::Permission;
 use crate::node_status::{Cause, Hold, NodeAssessment, Outlook, is_agent_silent};
-use crate::permission::Permission;
 
 /// The time after which a node that is not ready needs an administrator. A manual reboot takes less.
 const UNREADY_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);

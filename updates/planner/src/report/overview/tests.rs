@@ -4,7 +4,7 @@ use updates_api::NodeCordon;
 use updates_api::api::RolloutStatuses;
 
 use super::*;
-use crate::simulation::SimulatedNode;
+use crate::report::simulation::SimulatedNode;
 use crate::{
     AlertState, EtcdState, NodeInput, OperationState, PlanInput, assess_nodes, plan_updates,
 };

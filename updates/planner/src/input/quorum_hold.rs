@@ -30,7 +30,7 @@ impl EtcdState {
     /// owner has accepted the downtime. With two members, the other member must still be healthy,
     /// so that quorum returns when `node` restarts. The member of a server that `is_broken` can
     /// fail or reboot at any time, and therefore counts as lost.
-    pub(super) fn hold_reason(
+    pub(crate) fn hold_reason(
         &self,
         node: &str,
         is_broken: impl Fn(&str) -> bool,

@@ -7,8 +7,8 @@ use updates_api::{NodePolicy, UpdateStage};
 
 use crate::context::PlanContext;
 use crate::input::NodeInput;
-use crate::outage::is_set_aside;
-use crate::versions;
+use crate::input::outage::is_set_aside;
+use crate::input::versions;
 
 /// Position of a node in the rollout of a version. A node waits only for nodes with a lower rank,
 /// so nodes never wait for each other.

@@ -1,0 +1,8 @@
+//! Decides what is due on a node, regardless of the other nodes.
+
+pub(crate) mod backoff;
+pub(crate) mod eligibility;
+pub(crate) mod filter;
+pub(crate) mod group_rules;
+pub(crate) mod permission;
+pub(crate) mod selection;
