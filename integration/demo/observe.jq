@@ -4,6 +4,9 @@
 def name: sub("[:=].*"; "");
 def count: "\(length) package\(if length == 1 then "" else "s" end)";
 def packages: if length <= 2 then map(name) | join(" and ") else count end;
+def has_installed: any(.periods[]?; (.change | startswith("Install")) and .result != "ChangeRefused");
+def has_rollback: any(.periods[]?; .change | IN("Rollback", "Fallback", "GuardRollback", "ManualRollback"));
+def is_back_in_service: .phase == "Recovering" or (.next | length) == 0;
 def summary: .message | split("\n")[0] | split(";")[0] | .[:100];
 
 # Counts the sets of source packages that must be installed together. The members of a set require the same source packages.
@@ -21,21 +24,22 @@ def groups:
     else ["event", "\(.transaction)/end", $node, "ends its update with \(.failure.reason): \(.failure | summary)"]
     end
 ), (
-  $manager.spec.bannedPackages[]? | ["ban", ., "-", .]
+  $manager.status.canary.bans[]?.versions[] | ["ban", ., "-", .]
 ), (
   $updates.items[] | .metadata.name as $node
   | (.status.packages.available // [] | select(length > 0) | ["listing", length, $node, groups]),
     (
-      .spec.transaction
+      .spec.brokenSince as $broken_since
+      | .spec.transaction
       | if . == null then ["idle", "-", $node, "-"]
         else
           ["phase", "\(.id)/\(.phase)/\(.since)", $node, "\(.phase) \(.waitingFor // "")"],
-          (select(.hostModified) | [if .retrial then "trial" else "event" end, .id, $node, "installs \(.packages // [] | packages)"]),
-          (select(.rollback and .failure) | ["event", "\(.id)/rollback", $node, "rolls back (\(.failure | summary))"]),
-          (select(.phase == "Broken") | ["event", "\(.id)/broken", $node, "is Broken"]),
+          (select(has_installed) | [if .work == "Trial" then "trial" else "event" end, .id, $node, "installs \(.packages // [] | packages)"]),
+          (select(has_rollback and .failure) | ["event", "\(.id)/rollback", $node, "rolls back (\(.failure | summary))"]),
+          (select($broken_since) | ["event", "\(.id)/broken", $node, "is Broken"]),
           # The node of the last trial is uncordoned in Recovering.
           (
-            select(.retrial and .hostModified and (.phase | IN("Recovering", "Finalizing") | not))
+            select(.work == "Trial" and has_installed and (is_back_in_service | not))
             | [$pods.items[] | select(.spec.nodeName == $node and (.status.phase | IN("Succeeded", "Failed") | not))]
             | ["pods", "-", $node, length]
           )

@@ -13,7 +13,7 @@ use system::{Error, Result};
 use updates_api::api::{CanaryStatus, NodeUpdate, UpdateManagerSpec, Version};
 use updates_api::edit::ManagerEdit;
 use updates_api::names::{INSTANCE, RELEASE_ANNOTATION};
-use updates_api::{BanLists, BanNote, BannedPackages, UpdateItem, suggest_item, time_format};
+use updates_api::{BanLists, BannedPackages, UpdateItem, suggest_item, time_format};
 
 use super::client::{UpdateObjects, missing_manager};
 use super::edits::patch_manager;
@@ -27,7 +27,7 @@ pub async fn ban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str
     let manager = objects.read_manager().await?;
     let mut available = available_items(objects.read_node_updates().await?);
     // The node on which a version failed may no longer list the version.
-    let suspects = suspect_versions(&manager.status()?.standings.canary);
+    let suspects = withheld_versions(&manager.status()?.standings.canary);
     available.extend(suspects.iter().filter_map(Version::to_item));
 
     let available = Vec::from_iter(available);
@@ -52,7 +52,7 @@ pub async fn unban(
     let manager = objects.read_manager().await?;
     let canary = &manager.status()?.standings.canary;
     let banned = banned_items(&manager.spec.valid);
-    let (edits, released) = plan_unban(versions, &banned, &suspect_versions(canary))?;
+    let (edits, released) = plan_unban(versions, &banned, &withheld_versions(canary))?;
 
     patch_manager(objects, &edits, &report).await?;
     if released.is_empty() {
@@ -69,13 +69,21 @@ pub async fn unban(
         .await?
         .ok_or_else(missing_manager)?;
 
-    for suspect in canary.active_suspects() {
-        if !suspect.versions.is_disjoint(&released) {
-            report(&objects.describe_change(&format!(
-                "released {}, which failed on node {}",
-                suspect.describe_versions(),
-                suspect.node
-            )));
+    let suspects = canary
+        .suspects
+        .iter()
+        .map(|s| ("released", &s.versions, &s.node));
+    let bans = canary
+        .bans
+        .iter()
+        .map(|ban| ("unbanned", &ban.versions, &ban.node));
+    for (verb, versions, node) in suspects.chain(bans) {
+        if !versions.is_disjoint(&released) {
+            let versions = updates_api::api::describe_versions(versions);
+            report(
+                &objects
+                    .describe_change(&format!("{verb} {versions}, which failed on node {node}")),
+            );
         }
     }
     Ok(())
@@ -110,11 +118,11 @@ fn plan_unban(
     Ok((edits, released))
 }
 
-fn suspect_versions(canary: &CanaryStatus) -> BTreeSet<Version> {
-    let suspects = canary.active_suspects();
-    suspects
-        .flat_map(|suspect| suspect.versions.iter().cloned())
-        .collect()
+/// Returns the versions that are suspect, or that the operator has banned.
+fn withheld_versions(canary: &CanaryStatus) -> BTreeSet<Version> {
+    let suspects = canary.suspects.iter().flat_map(|suspect| &suspect.versions);
+    let bans = canary.bans.iter().flat_map(|ban| &ban.versions);
+    suspects.chain(bans).cloned().collect()
 }
 
 fn banned_items(spec: &UpdateManagerSpec) -> Vec<UpdateItem> {
@@ -143,6 +151,14 @@ fn ban_entries(manager: &Value) -> impl Iterator<Item = (&'static str, String)> 
     packages.chain(patches.into_iter().map(|text| ("live patch", text)))
 }
 
+/// The time, node and evidence of an automatic ban or of a suspect.
+#[derive(Debug, Serialize)]
+struct BanNote {
+    at: jiff::Timestamp,
+    node: String,
+    reason: String,
+}
+
 /// A banned or suspect version, as the ban list prints it with `-o`.
 #[derive(Debug, Serialize)]
 pub struct ListedBan {
@@ -150,7 +166,7 @@ pub struct ListedBan {
     kind: &'static str,
     /// `banned` or `suspect`.
     state: &'static str,
-    /// `None` for a ban on which the operator has recorded no note.
+    /// `None` for the ban of an administrator.
     #[serde(flatten)]
     note: Option<BanNote>,
 }
@@ -168,15 +184,31 @@ pub fn list_bans(manager: &StoredManager) -> Result<Vec<ListedBan>> {
 }
 
 fn list_withheld(manager: &Value, canary: &CanaryStatus) -> Vec<ListedBan> {
-    let mut notes = BanNote::all_of(manager);
-    let bans = ban_entries(manager).map(|(kind, item)| ListedBan {
-        note: notes.remove(&item),
-        item,
-        kind,
-        state: "banned",
-    });
+    let mut bans = Vec::new();
+    for ban in &canary.bans {
+        bans.extend(ban.versions.iter().map(|version| ListedBan {
+            item: version.to_string(),
+            kind: kind_of(version),
+            state: "banned",
+            note: Some(BanNote {
+                at: ban.at.0,
+                node: ban.node.clone(),
+                reason: ban.message.clone(),
+            }),
+        }));
+    }
+    for (kind, item) in ban_entries(manager) {
+        if !bans.iter().any(|ban| ban.item == item) {
+            bans.push(ListedBan {
+                item,
+                kind,
+                state: "banned",
+                note: None,
+            });
+        }
+    }
 
-    let suspects = canary.active_suspects().flat_map(|suspect| {
+    let suspects = canary.suspects.iter().flat_map(|suspect| {
         suspect.versions.iter().map(|version| ListedBan {
             item: version.to_string(),
             kind: kind_of(version),
@@ -188,7 +220,7 @@ fn list_withheld(manager: &Value, canary: &CanaryStatus) -> Vec<ListedBan> {
             }),
         })
     });
-    bans.chain(suspects).collect()
+    bans.into_iter().chain(suspects).collect()
 }
 
 fn kind_of(version: &Version) -> &'static str {
@@ -270,7 +302,6 @@ fn ban_covers(ban: &UpdateItem, known: &UpdateItem) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use updates_api::names::BANS_ANNOTATION;
 
     use super::*;
 
@@ -290,18 +321,46 @@ mod tests {
         }
     }
 
+    fn automatic_ban(id: u8, versions: &[&str]) -> Value {
+        json!({ "node": "h4", "transaction": format!("{id:016}"), "versions": versions, "at": "2026-11-21T12:00:00Z", "message": "the host rebooted" })
+    }
+
+    #[test]
+    fn an_automatic_ban_is_listed_until_unban_lifts_it_without_an_edit_of_the_spec() {
+        let bans = [
+            automatic_ban(1, &["ssl=1", "libssl=1"]),
+            automatic_ban(2, &["vim=2"]),
+        ];
+        let mut canary: CanaryStatus = serde_json::from_value(json!({ "bans": bans })).unwrap();
+        let listed = |canary: &CanaryStatus| -> Vec<_> {
+            list_withheld(&json!({}), canary)
+                .iter()
+                .map(|ban| format!("{} {}", ban.item, ban.state))
+                .collect()
+        };
+        assert_eq!(
+            listed(&canary),
+            ["libssl=1 banned", "ssl=1 banned", "vim=2 banned"]
+        );
+
+        let (edits, released) =
+            plan_unban(&["ssl=1".into()], &[], &withheld_versions(&canary)).unwrap();
+        assert!(edits.is_empty());
+
+        canary.apply_release(&canary.release_annotation(&released, ""));
+        assert_eq!(listed(&canary), ["vim=2 banned"]);
+    }
+
     #[test]
     fn lists_bans_as_structured_data() {
-        let note = json!({ "node": "h4", "at": "2026-11-21T12:00:00Z", "reason": "crash" });
-        let manager = json!({
-            "metadata": { "annotations": { BANS_ANNOTATION: json!({ "a=1": note }).to_string() } },
-            "spec": { "bannedPackages": ["a=1", "b=2"] },
-        });
-        let bans = json!(list_withheld(&manager, &CanaryStatus::default()));
+        let canary =
+            serde_json::from_value(json!({ "bans": [automatic_ban(1, &["ssl=1"])] })).unwrap();
+        let manager = json!({ "spec": { "bannedPackages": ["ssl=1", "vim=2"] } });
+        let bans = json!(list_withheld(&manager, &canary));
         assert_eq!(bans[0]["node"], "h4");
         assert_eq!(
             bans[1],
-            json!({ "item": "b=2", "kind": "package", "state": "banned" })
+            json!({ "item": "vim=2", "kind": "package", "state": "banned" })
         );
     }
 
@@ -371,17 +430,14 @@ mod tests {
     fn lists_bans_as_a_table() {
         assert_eq!(describe_bans(&[], &TimeZone::UTC), "No bans found.");
 
-        let canary = json!({ "suspects": [{
-            "node": "h1", "transaction": "0123456789abcdef", "versions": ["kernel/6.2"],
+        let canary = json!({ "bans": [automatic_ban(1, &["bash-4.2.46-34.vl7.x86_64"])], "suspects": [{
+            "node": "h1", "transaction": "0123456789abcdef", "versions": ["kernel/6.2"], "nextStep": "Decide",
             "failure": { "reason": "InstallFailed", "message": "m", "at": "2026-11-22T12:00:00Z" },
         }] });
         let canary = serde_json::from_value(canary).unwrap();
         let describe = |manager| describe_bans(&list_withheld(&manager, &canary), &TimeZone::UTC);
-        let note = json!({ "by": "smartup", "node": "h4", "at": "2026-11-21T12:00:00Z", "reason": "the host rebooted" });
-        let notes = json!({ "bash-4.2.46-34.vl7.x86_64": note, "gone-1-1.noarch": note, "123-4-r5": "nobody knows" });
         insta::assert_snapshot!(describe(json!({
-            "metadata": { "annotations": { BANS_ANNOTATION: notes.to_string() } },
-            "spec": { "bannedPackages": ["bash-4.2.46-34.vl7.x86_64", "not a package"], "bannedPatches": ["123-4-r5"] },
+            "spec": { "bannedPackages": ["not a package"], "bannedPatches": ["123-4-r5"] },
         })), @"
         ITEM                        KIND         STATE     SINCE
         bash-4.2.46-34.vl7.x86_64   package      banned    Sat 2026-11-21 12:00 UTC

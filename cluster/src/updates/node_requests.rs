@@ -95,11 +95,11 @@ pub async fn preview_request(
         .collect())
 }
 
-/// Describes a node in the phase `Broken`. Returns `None` for any other node.
+/// Describes a `Broken` node. Returns `None` for any other node.
 fn describe_broken(update: &NodeUpdate) -> Option<String> {
     let transaction = update.spec.transaction.as_ref();
-    let broken = transaction.filter(|t| t.phase == Phase::Broken)?;
-    let cause = match &broken.rollback {
+    let broken = transaction.filter(|t| t.is_broken())?;
+    let cause = match broken.rollback() {
         Some(rollback) => Some(format!(" ({})", rollback.describe())),
         None => broken
             .failure
@@ -261,22 +261,22 @@ async fn follow(
 /// Describes the current phase of `transaction` in plain words.
 pub(super) fn describe_phase(transaction: &UpdateTransaction) -> &'static str {
     let request = transaction.request.as_ref();
-    match transaction.phase {
+    match transaction.phase() {
+        _ if transaction.is_broken() => "the node is Broken",
+        Phase::Draining if transaction.is_isolating() => "draining the faulty node",
         Phase::Checking => "running the safety checks",
         Phase::Downloading => "downloading",
         Phase::ReleasingVip => "releasing the VIP",
         Phase::PreparingDrain => "preparing the drain",
-        Phase::Draining | Phase::RollbackDraining => "draining",
-        Phase::Isolating => "draining the faulty node",
+        Phase::Draining => "draining",
         Phase::Installing if request.is_some_and(|r| r.command.is_some()) => "running the command",
         Phase::Installing => "installing",
-        Phase::Rebooting | Phase::RollbackRebooting => "rebooting",
-        Phase::Verifying | Phase::RollbackVerifying => "checking the node",
+        Phase::Rebooting => "rebooting",
+        Phase::Verifying => "checking the node",
         Phase::Confirming => "confirming the boot",
         Phase::Recovering => "waiting for the workloads",
         Phase::RollingBack => "rolling back",
-        Phase::Broken => "the node is Broken",
-        Phase::PreparingTrial | Phase::Finalizing => "finishing",
+        Phase::Finalizing => "finishing",
     }
 }
 
@@ -307,7 +307,7 @@ fn withdrawal_error(error: &Error, nodes: &[String]) -> Error {
 struct OpenRequest {
     /// The current phase of the reboot or command request, or `None` if the request has not started
     /// on the node.
-    phase: Option<Phase>,
+    phase: Option<&'static str>,
     /// The last reported condition that the phase waits for.
     waiting_for: Option<String>,
     /// The number of consecutive polls that found neither the started request nor a result, or that
@@ -379,7 +379,7 @@ impl RequestProgress {
             if let Some(current) = transaction.filter(|t| {
                 [t.request.as_ref(), t.rollback_request()].contains(&Some(&self.request))
             }) {
-                if open.phase.replace(current.phase) != Some(current.phase) {
+                if open.phase.replace(current.describe_state()) != Some(current.describe_state()) {
                     changes.push(format!("{node}: {}", describe_phase(current)));
                 }
                 if open.waiting_for != current.waiting_for {
@@ -484,6 +484,8 @@ pub fn format_results(results: &[RequestResult]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use updates_api::api::{Change, Period};
+
     use super::*;
 
     #[test]
@@ -609,7 +611,11 @@ mod tests {
     #[test]
     fn a_broken_node_ends_its_own_request_and_the_requests_behind_it() {
         for (nodes, polls) in [(&["h1", "h2"][..], 1), (&["h2"], MAX_STALLED_POLLS)] {
-            let (mut progress, updates) = rebooting(nodes, "Broken");
+            let (mut progress, mut updates) = rebooting(nodes, "Verifying");
+            let t = updates[0].spec.transaction.as_mut().unwrap();
+            t.periods
+                .push(Period::new("h1", &t.id, Change::Repair, t.since.0));
+
             for _ in 0..polls {
                 assert!(!progress.has_failed());
                 progress.observe(&updates);

@@ -15,14 +15,16 @@ use kube::api::ListParams;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use system::{Error, Result};
-use updates_api::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+use updates_api::api::{
+    Approval, NodeUpdate, PlannedReboot, UpdateManagerSpec, UpdateManagerStatus,
+};
 use updates_api::edit::ManagerEdit;
 use updates_api::{
     BootId, FixReport, MaintenanceWindow, NodeCordon, PublicationDates, UpdateItem, UpdateSlot,
     names, time_format, window_at,
 };
 use updates_planner::simulation::{
-    PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
+    PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
 
 use self::blockers::{Blocker, Disruption, find_blockers};

@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use updates_api::api::{
     CanaryStatus, Finding, ItemsStatus, NODES_AVAILABLE, NodeStatus, NodeUpdateSpec,
-    NodeUpdateStatus, Overview, Phase, Reason, Rollback, RollbackOutcome, State, Suspect, Trial,
-    TrialState, Tristate, UpdateManagerSpec, UpdateManagerStatus,
+    NodeUpdateStatus, Overview, PeriodResult, Reason, Rollback, RollbackOutcome, State, Suspect,
+    Trial, TrialState, Tristate, UpdateManagerSpec, UpdateManagerStatus, describe_versions,
 };
 use updates_api::time_format::TIME_FORMAT;
 
@@ -89,7 +89,7 @@ pub fn format_status(view: StatusView<'_>) -> String {
         .iter()
         .filter(|c| !has_effect || c.type_ != NODES_AVAILABLE);
     notes.extend(conditions.filter_map(unmet_condition));
-    notes.extend(describe_progress(&status.standings.canary, reports));
+    notes.extend(describe_progress(reports));
     notes.extend(describe_host_needs(reports));
 
     let has_date = status.nodes.iter().any(|node| node.next_update.is_some());
@@ -135,7 +135,7 @@ fn nodes_table(nodes: &[NodeStatus], findings: &[Finding], view: StatusView<'_>)
         let update = report_of(&node.id, view.reports).and_then(|r| r.0.transaction.as_ref());
         let status = match (shown_reason(node, findings), update) {
             _ if !view.has_controller => State::Unknown.to_string(),
-            (Some(Reason::Updating), Some(update)) => update.phase.to_string(),
+            (Some(Reason::Updating), Some(update)) => update.describe_state().to_owned(),
             (Some(reason), _) => reason.to_string(),
             (None, _) => pending_items(node)
                 .map_or(&State::UpToDate, |i| &i.status)
@@ -191,11 +191,12 @@ fn describe_unreported(
         .map(|end| spec.format_time(end, TIME_FORMAT));
     let until = end.map(|end| format!(" until {end}")).unwrap_or_default();
 
-    let packages = spec.banned_packages.iter().map(ToString::to_string);
-    let banned: Vec<_> = packages
-        .chain(spec.banned_patches.iter().map(ToString::to_string))
+    let banned: Vec<_> = spec
+        .banned_versions(&canary.bans)
+        .iter()
+        .map(ToString::to_string)
         .collect();
-    let suspects: Vec<_> = canary.active_suspects().map(Suspect::describe).collect();
+    let suspects: Vec<_> = canary.suspects.iter().map(Suspect::describe).collect();
 
     let invalid = manager.spec.error.as_ref();
     let lines = [
@@ -236,13 +237,13 @@ fn all_reported(reports: &Reports) -> impl Iterator<Item = (&str, Reported<'_>)>
     nodes.filter_map(|node| Some((node.as_str(), report_of(node, reports)?)))
 }
 
-/// Describes the failures and waits of the updates in progress, and the canaries that must reboot.
-fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
+/// Describes the failures and waits of the updates in progress, and the deferred reboots.
+fn describe_progress(reports: &Reports) -> Vec<String> {
     let mut lines = Vec::new();
     for (node, (spec, status)) in all_reported(reports) {
         let transaction = spec.transaction.as_ref();
         // A finding describes a `Broken` node.
-        let active = transaction.filter(|t| t.phase != Phase::Broken);
+        let active = transaction.filter(|t| !t.is_broken());
         if let Some(failure) = active.and_then(|t| t.failure.as_ref()) {
             lines.push(format!(
                 "On {node}: the update did not succeed: {}: {}",
@@ -264,16 +265,20 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
         if let Some(wait) = active.and_then(|t| t.waiting_for.as_ref()) {
             lines.push(format!("On {node}: the update is waiting: {wait}"));
         }
+        if let Some(period) = spec
+            .evidence
+            .iter()
+            .rfind(|period| !period.versions.is_empty())
+            && period.result == PeriodResult::AwaitsReboot
+            && status.reboot.needed == Tristate::Yes
+        {
+            lines.push(format!(
+                "On {node}: the host must reboot to complete {}",
+                describe_versions(&period.versions)
+            ));
+        }
     }
 
-    for deferred in &canary.awaiting_reboot {
-        let versions: Vec<_> = deferred.versions.iter().map(ToString::to_string).collect();
-        lines.push(format!(
-            "On {}: the canary must reboot to complete {}",
-            deferred.node,
-            config::shorten_list(&versions, 5, ", ")
-        ));
-    }
     lines
         .iter()
         .map(|line| line.replace(char::is_control, " "))
@@ -297,7 +302,7 @@ fn describe_recovery(
     });
 
     let rollback = if let Some(transaction) = &spec.transaction {
-        transaction.rollback.as_ref().map(Rollback::describe)
+        transaction.rollback().as_ref().map(Rollback::describe)
     } else {
         let last = status.history.first().and_then(|run| run.rollback.as_ref());
         last.filter(|rollback| rollback.outcome == RollbackOutcome::Succeeded)

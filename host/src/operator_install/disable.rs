@@ -227,7 +227,7 @@ fn defined_kind(crd: &DynamicObject) -> Result<Option<GroupVersionKind>> {
 }
 
 /// Suspends updates in the `UpdateManager`, and waits for the updates that have already changed
-/// their nodes to finish. The function does not wait for updates in the phase `Broken`, which never
+/// their nodes to finish. The function does not wait for the updates of `Broken` nodes, which never
 /// finish on their own.
 async fn suspend_and_await_updates(objects: &ApiObjects<'_>) -> Result<()> {
     // A vendor's operator does not serve these kinds, so its updates in progress cannot be
@@ -312,7 +312,7 @@ async fn updates_in_progress(
     Ok(busy)
 }
 
-/// Returns the phase of a `NodeUpdate`, or `None` if no update is in progress or the phase is
+/// Returns the phase of a `NodeUpdate`, or `None` if no update is in progress or the node is
 /// `Broken`. Another version of the operator can have other phases, so an unknown phase counts as
 /// an update in progress.
 fn active_phase(update: &Value) -> Option<String> {
@@ -320,7 +320,9 @@ fn active_phase(update: &Value) -> Option<String> {
         .pointer("/spec/transaction")
         .filter(|t| !t.is_null())?;
     let phase = transaction["phase"].as_str().unwrap_or("unknown phase");
-    (phase != "Broken").then(|| phase.to_owned())
+    update["spec"]["brokenSince"]
+        .is_null()
+        .then(|| phase.to_owned())
 }
 
 /// Removes the labels that smartup has set from all nodes, and removes the operator's cordons and
@@ -419,12 +421,15 @@ mod tests {
         let updates =
             Api::<DynamicObject>::namespaced_with(fake.client(), names::NAMESPACE, &resource);
 
-        for (node, phase) in [("h1", "Installing"), ("h2", "Broken")] {
+        for (node, phase, broken) in [
+            ("h1", "Installing", None),
+            ("h2", "Verifying", Some("2027-01-01T00:00:00Z")),
+        ] {
             let name = format!("{}{node}", names::LOCK_PREFIX);
             let lease = json!({ "metadata": { "name": name }, "spec": { "holderIdentity": node } });
             fake.put(&format!("{}/{name}", leases.resource_url()), lease);
 
-            let spec = json!({ "transaction": { "phase": phase } });
+            let spec = json!({ "brokenSince": broken, "transaction": { "phase": phase } });
             let update = json!({ "metadata": { "name": node }, "spec": spec });
             fake.put(&format!("{}/{node}", updates.resource_url()), update);
         }
@@ -441,7 +446,9 @@ mod tests {
             Some("Installing")
         );
         assert_eq!(
-            active_phase(&update_in("Broken")),
+            active_phase(
+                &json!({ "spec": { "brokenSince": "2027-01-01T00:00:00Z", "transaction": {} } })
+            ),
             None,
             "a broken update never finishes on its own"
         );

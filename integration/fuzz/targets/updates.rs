@@ -226,6 +226,7 @@ fn plan(update: &NodeUpdate) {
         uid: name,
         ready: true,
         unready_since: None,
+        other_maintenance: None,
         server,
         cordon: NodeCordon::No,
         run_requested: None,

@@ -37,7 +37,13 @@ impl Agent {
     ) -> Result<Option<Value>> {
         let (download, transaction) = (&spec["download"]["id"], &spec["transaction"]);
         let overrides = &overrides[transaction["phase"].as_str().unwrap_or_default()];
-        let step = json!([download, transaction["id"], transaction["phase"], overrides]);
+        let step = json!([
+            download,
+            transaction["id"],
+            transaction["phase"],
+            transaction["since"],
+            overrides
+        ]);
 
         let status = match self.reported_step.replace(step.clone()) {
             None => Some(first_report(&spec["check"], is_outdated, now)),
@@ -62,14 +68,14 @@ impl Agent {
         let transaction =
             UpdateTransaction::deserialize(transaction).context("invalid transaction")?;
         let mut progress = json!({
-            "transaction": transaction.id, "phase": transaction.phase, "outcome": "Done", "at": now,
+            "transaction": transaction.id, "phase": transaction.phase(), "since": transaction.since, "outcome": "Done", "at": now,
         });
         for (field, value) in overrides.as_object().into_iter().flatten() {
             progress[field] = value.clone();
         }
 
         let installs = !transaction.packages.is_empty();
-        let mut status = match transaction.phase {
+        let mut status = match transaction.phase() {
             Phase::Checking if !transaction.is_for_reboot() => return Ok(None),
             Phase::Draining | Phase::Recovering => return Ok(None),
             _ if progress["outcome"] != "Done" => json!({}),

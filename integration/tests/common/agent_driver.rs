@@ -94,14 +94,21 @@ impl<'a> Node<'a> {
                 .trim()
                 .to_owned())
         };
-        let (now, host_modified) = (
-            date(0)?,
-            !packages.is_empty() && ["Installing", "Verifying", "Finalizing"].contains(&phase),
-        );
+        let now = date(0)?;
+        let work = if packages.is_empty() {
+            "Reboot"
+        } else {
+            "Install"
+        };
+        let period = json!({
+            "node": self.host.name(), "transaction": self.id(), "since": now, "change": work, "bootId": self.host.boot_id()?,
+        });
+        let has_started = ["Installing", "Rebooting", "Verifying", "Finalizing"].contains(&phase);
+
         self.patch(&json!({ "transaction": {
-            "work": if packages.is_empty() { "Reboot" } else { "Install" },
+            "work": work,
             "id": self.id(), "packages": packages, "reboot": "when-needed", "startedAt": now, "phase": phase, "since": now,
-            "deadline": date(timeout_seconds)?, "bootId": self.host.boot_id()?, "hostModified": host_modified,
+            "deadline": date(timeout_seconds)?, "periods": Vec::from_iter(has_started.then_some(period)),
         }}))
     }
 

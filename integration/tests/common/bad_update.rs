@@ -9,7 +9,7 @@ use integration::{Host, invariant, until};
 use serde_json::{Value, json};
 
 use super::WAIT_TIMEOUT;
-use super::timeline::{BAD_UPDATE, ensure_same_order};
+use super::timeline::{BAD_UPDATE, ensure_same_order, phase_of};
 use super::updating::{Admin, install_release, is_ready, text, version};
 
 /// The time for which no update may start after the failed node has released its slot. The
@@ -76,8 +76,7 @@ impl BadUpdate {
         let mut observe = || -> Result<Value> {
             only_host()?;
             let update = admin.update_of(host)?;
-            let phase = update["spec"]["transaction"]["phase"].as_str();
-            phases.extend(phase.map(str::to_owned));
+            phases.extend(phase_of(&update).map(str::to_owned));
             Ok(update)
         };
 

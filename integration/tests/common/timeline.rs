@@ -1,6 +1,7 @@
 //! Compares the phases of an update in the lab with the timeline of a simulated scenario.
 
 use anyhow::{Result, ensure};
+use serde_json::Value;
 
 /// The timeline of a good update that needs a drain and a reboot.
 pub const GOOD_UPDATE: &str =
@@ -11,6 +12,16 @@ pub const BAD_UPDATE: &str =
 
 /// The lowest number of observed phases with which a comparison is meaningful.
 const MIN_PHASES: usize = 3;
+
+/// Returns the name that a timeline has for the current step of a `NodeUpdate`.
+pub fn phase_of(update: &Value) -> Option<&str> {
+    let spec = &update["spec"];
+    match spec["transaction"]["mode"].as_str() {
+        _ if !spec["brokenSince"].is_null() => Some("Broken"),
+        Some("Isolation") => Some("Isolating"),
+        _ => spec["transaction"]["phase"].as_str(),
+    }
+}
 
 /// Checks that a host in `timeline` passes the `observed` phases in the same order. The lab polls,
 /// so short phases can be missing from `observed`.

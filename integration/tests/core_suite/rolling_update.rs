@@ -14,7 +14,7 @@ use integration::{Host, Lab, requests, until};
 use serde_json::Value;
 
 use crate::common::pod_clients::PodClients;
-use crate::common::timeline::{GOOD_UPDATE, ensure_same_order};
+use crate::common::timeline::{GOOD_UPDATE, ensure_same_order, phase_of};
 use crate::common::updating::{
     Admin, KERNEL, REQUEST_REBOOT, is_ready, name, release, text, version,
 };
@@ -64,7 +64,7 @@ impl Observer {
 
     /// Records the phase of a `NodeUpdate`, and returns whether the phase is new.
     fn record_phase(&mut self, update: &Value, holds_vip: bool) -> bool {
-        let (node, phase) = (name(update), text(&update["spec"]["transaction"]["phase"]));
+        let (node, phase) = (name(update), phase_of(update).unwrap_or_default());
         if self.runs.last().is_none_or(|run| run.node != node) {
             let held_vip = ["Checking", "Downloading"]
                 .contains(&phase)

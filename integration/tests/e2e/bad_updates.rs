@@ -91,9 +91,9 @@ fn detect_faults(admin: &Admin<'_>, host: &Host) -> Result<()> {
     )?;
     wait_for("network/pods")?;
     until("the node is drained and Broken", WAIT_TIMEOUT, || {
-        let phase = &admin.update_of(host)?["spec"]["transaction"]["phase"];
+        let is_broken = admin.update_of(host)?["spec"]["brokenSince"].is_string();
         let node = admin.get(&format!("node {}", host.name()))?;
-        Ok((phase == "Broken" && node["spec"]["unschedulable"] == true).then_some(()))
+        Ok((is_broken && node["spec"]["unschedulable"] == true).then_some(()))
     })?;
 
     // The existing pods are exempt, because the update agent reports through a Service.

@@ -243,8 +243,12 @@ fn rolls_back_and_withholds_a_broken_release(
     // A ban needs a second host, and agent nodes are upgraded only after the servers.
     until("the release has failed twice", ROLLOUT_TIMEOUT * 2, || {
         let manager = admin.get("updatemanager default")?;
-        let attempts = manager["status"]["canary"]["suspects"][0]["attempts"].as_array();
-        Ok(attempts.is_some_and(|all| all.len() == 2).then_some(()))
+        let evidence = manager["status"]["canary"]["evidence"].as_array();
+        let failures = evidence.into_iter().flatten().filter(|period| {
+            let installs = period["change"] == "Install" || period["change"] == "InstallAlone";
+            installs && period["failure"].is_object()
+        });
+        Ok((failures.count() == 2).then_some(()))
     })
     .with_context(|| admin.state())?;
     let suspects = admin.withheld("suspect")?;

@@ -301,12 +301,13 @@ fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
 
     // The health check on h4 never passes. The earlier deadline avoids the wait for the default timeout of 20 minutes.
     until("h4 is Broken", WAIT_TIMEOUT, || {
-        let transaction = &admin.update_of(h4)?["spec"]["transaction"];
-        if transaction["phase"] == "Verifying" {
+        let spec = &admin.update_of(h4)?["spec"];
+        let (transaction, is_broken) = (&spec["transaction"], spec["brokenSince"].is_string());
+        if transaction["phase"] == "Verifying" && !is_broken {
             let patch = json!({ "spec": { "transaction": { "deadline": transaction["since"] } } });
             admin.kubectl(&format!("patch nodeupdate h4 --type=merge -p '{patch}'"))?;
         }
-        Ok((transaction["phase"] == "Broken").then_some(()))
+        Ok(is_broken.then_some(()))
     })?;
     page.shows(&["Broken", "smartup updates unban"])?;
     let broken = ["Action is needed on h4", "row \"h4 Broken"];

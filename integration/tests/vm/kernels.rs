@@ -155,8 +155,9 @@ fn measure_cordon(node: &Node<'_>) -> Result<()> {
     eprintln!("  cordoned for {} s", cordoned.as_secs());
 
     // The controller records the kernel when the installation has finished.
+    let has_installed = transaction["periods"][0].is_object();
     ensure!(
-        transaction["drainFirst"] == false && transaction["kernel"] == node.new,
+        has_installed && transaction["kernel"] == node.new,
         "the cordon preceded the installation: {transaction:#}"
     );
     Ok(())

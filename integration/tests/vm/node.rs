@@ -191,9 +191,11 @@ impl<'a> Node<'a> {
     /// Suspends updates, and makes a version of the new kernel available to the next scenario.
     pub fn unban(&self, version: &str) -> Result<()> {
         self.updates(&["suspend"])?;
-        for package in [METAPACKAGE, &format!("linux-image-{}", self.new)] {
-            self.updates(&["unban", &format!("{package}={version}")])?;
-        }
+
+        // One version lifts a whole automatic ban, so a second command would find no ban.
+        let metapackage = format!("{METAPACKAGE}={version}");
+        let image = format!("linux-image-{}={version}", self.new);
+        self.updates(&["unban", &metapackage, &image])?;
         Ok(())
     }
 

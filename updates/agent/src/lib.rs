@@ -497,7 +497,7 @@ impl HostReading {
             None => (None, None),
         };
         let vip_location = match &vip {
-            Some(vip) if transaction.is_some_and(|t| t.phase == Phase::ReleasingVip) => {
+            Some(vip) if transaction.is_some_and(|t| t.phase() == Phase::ReleasingVip) => {
                 vip.locate_vip(host, Path::new(HOST_NETWORK), clients)
                     .await?
             }
@@ -507,7 +507,7 @@ impl HostReading {
 
         // In `Rebooting`, the controller needs the lock that the reboot task found, even if that
         // lock has been released since.
-        let reboot_inhibitor = if transaction.is_some_and(|t| t.phase.reboots()) {
+        let reboot_inhibitor = if transaction.is_some_and(|t| t.phase() == Phase::Rebooting) {
             inhibited_reboot(&units[0].as_snapshot())
         } else {
             host.systemd.reboot_inhibitor().await
@@ -593,7 +593,7 @@ type WorkId = (TransactionId, Option<Phase>);
 
 fn requested_work(object: &NodeUpdate) -> Option<WorkId> {
     match (&object.spec.transaction, &object.spec.download) {
-        (Some(transaction), _) => Some((transaction.id.clone(), Some(transaction.phase))),
+        (Some(transaction), _) => Some((transaction.id.clone(), Some(transaction.phase()))),
         (None, download) => download.as_ref().map(|request| (request.id.clone(), None)),
     }
 }
@@ -682,9 +682,9 @@ impl NodeAgent {
         self.record_reboot_need(&update, &reading.boot);
 
         if let Some(t) = &object.spec.transaction
-            && t.phase.records_history()
-            && t.host_modified
-            && (!t.packages.is_empty() || t.rollback.is_some())
+            && t.phase() == Phase::Finalizing
+            && t.host_modified()
+            && (!t.packages.is_empty() || t.has_rollback())
         {
             self.checks.expire_listing(&t.id);
         }
@@ -717,7 +717,12 @@ impl NodeAgent {
         self.connected = done.is_ok().then_some(host);
         let pause = Pause::after(ReconcileSummary {
             effect: self.record_action(action, matches!(done, Ok(true))),
-            phase: object.spec.transaction.as_ref().map(|t| t.phase),
+            phase: object
+                .spec
+                .transaction
+                .as_ref()
+                .filter(|t| !t.is_broken())
+                .map(UpdateTransaction::phase),
             outcome: report.map(|report| report.outcome),
             running_tasks: [update.is_running(), check.is_running()],
             awaits_check: self
@@ -890,7 +895,7 @@ impl NodeAgent {
         let transaction = object.spec.transaction.as_ref()?;
         let task = match StateDir::of(&self.host).read_task(TaskUnit::Update) {
             // The unreadable task can be a running installation.
-            Err(_) if transaction.phase == Phase::Installing => return None,
+            Err(_) if transaction.phase() == Phase::Installing => return None,
             task => task.ok().flatten(),
         };
 
@@ -902,7 +907,7 @@ impl NodeAgent {
             return status_with_report(object, &report, now);
         }
 
-        if matches!(transaction.phase, Phase::Installing | Phase::RollingBack) {
+        if matches!(transaction.phase(), Phase::Installing | Phase::RollingBack) {
             // The running installation may have made the host's D-Bus unavailable. Report nothing,
             // so that the controller only sees a lack of progress.
             if task.is_some_and(|task| {
@@ -1089,7 +1094,7 @@ impl NodeAgent {
 
         let installed = listing_outdated_at(update);
         let fingerprint = HostFingerprint::of_host(host, &spec.host);
-        let phase = spec.transaction.as_ref().map(|t| t.phase);
+        let phase = spec.transaction.as_ref().map(UpdateTransaction::phase);
         let request = CheckRequest {
             phase,
             check: &spec.check,
@@ -1221,7 +1226,8 @@ impl NodeAgent {
         match self.api.get(&self.pod.node).await {
             Ok(object) => {
                 let current = object.spec.transaction.as_ref();
-                current.map(|t| (&t.id, t.phase)) == transaction.map(|t| (&t.id, t.phase))
+                current.map(|t| (&t.id, &t.step, &t.since))
+                    == transaction.map(|t| (&t.id, &t.step, &t.since))
             }
             Err(e) => {
                 tracing::warn!(
@@ -1256,7 +1262,7 @@ mod tests {
         let object = json!({
             "metadata": {},
             "spec": { "stage": "fast", "requestedStage": "auto", "check": "", "transaction": {
-                "id": "0123456789abcdef", "packages": [], "patches": [], "drainFirst": false,
+                "id": "0123456789abcdef", "packages": [], "patches": [],
                 "reboot": updates_api::api::Reboots::default(), "startedAt": at, "phase": "Checking", "since": at,
             }},
         });

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    DownloadRequest, FailureCause, HostRules, Outcome, Part, Phase, TrialState, UpdateTransaction,
+    DownloadRequest, FailureCause, HostRules, Outcome, Part, Phase, Step, TrialState,
+    UpdateTransaction,
 };
 use updates_api::{BootId, HostCommand, K3sUpdate, TransactionId};
 
@@ -229,7 +230,7 @@ impl AgentStep {
 
 /// Returns the next action and progress report for the observed state of the host.
 pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
-    let disturbed = observed.transaction.is_some_and(|t| t.phase.disrupts());
+    let disturbed = observed.transaction.is_some_and(|t| t.phase().disrupts());
     if observed.vip_released && !disturbed {
         return AgentStep {
             action: Some(HostAction::RejoinVrrp),
@@ -252,7 +253,7 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
     };
 
     let is_early_phase = matches!(
-        transaction.phase,
+        transaction.phase(),
         Phase::Checking
             | Phase::Downloading
             | Phase::ReleasingVip
@@ -276,36 +277,29 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
         return step;
     }
 
-    match transaction.phase {
-        Phase::Checking if transaction.is_for_reboot() => view.check_reboot(),
-        Phase::Checking | Phase::Draining | Phase::Isolating | Phase::RollbackDraining => {
-            AgentStep::default()
-        }
+    match &transaction.step {
+        Step::Checking if transaction.is_for_reboot() => view.check_reboot(),
+        Step::Checking | Step::Draining { .. } => AgentStep::default(),
         // The Jobs of the upgrade Plan perform these phases.
-        Phase::Downloading | Phase::Installing if transaction.plan.is_some() => {
-            AgentStep::default()
-        }
-        Phase::Downloading => view.on_downloading(),
-        Phase::ReleasingVip => view.on_releasing_vip(),
-        Phase::PreparingDrain => {
+        Step::Downloading | Step::Installing if transaction.plan.is_some() => AgentStep::default(),
+        Step::Downloading => view.on_downloading(),
+        Step::ReleasingVip => view.on_releasing_vip(),
+        Step::PreparingDrain => {
             let command = observed.rules.pre_drain_command.as_ref();
             let message = "waiting for preDrainCommand to succeed";
             view.run_until_success(command, message, None)
         }
-        Phase::Installing => view.on_installing(),
-        Phase::Rebooting | Phase::RollbackRebooting => view.on_rebooting(),
-        Phase::RollingBack => view.on_rolling_back(),
-        Phase::Verifying | Phase::RollbackVerifying | Phase::Broken => view.on_verifying(),
+        Step::Installing => view.on_installing(),
+        Step::Rebooting { .. } => view.on_rebooting(),
+        Step::RollingBack { updates } => view.on_rolling_back(updates),
+        Step::Verifying => view.on_verifying(),
         // Wait for a fresh listing. Otherwise, the controller would immediately request the updates
         // that were just installed.
-        Phase::PreparingTrial | Phase::Finalizing
-            if transaction.host_modified && observed.listing_stale =>
-        {
+        Step::Finalizing if transaction.host_modified() && observed.listing_stale => {
             view.keep_running("checking for remaining updates")
         }
-        Phase::Confirming | Phase::PreparingTrial => view.report(Outcome::Done, None),
-        Phase::Finalizing if transaction.recovering => view.report(Outcome::Done, None),
-        Phase::Recovering | Phase::Finalizing => {
+        Step::Confirming | Step::Finalizing => view.report(Outcome::Done, None),
+        Step::Recovering => {
             let command = observed.rules.post_update_command.as_ref();
             let message = "waiting for postUpdateCommand to succeed";
             view.run_until_success(command, message, None)
@@ -337,7 +331,7 @@ pub(super) fn report_shutdown(
     task: &HostTask,
     now: Timestamp,
 ) -> Option<ProgressReport> {
-    let is_rebooting = transaction.phase.reboots()
+    let is_rebooting = transaction.phase() == Phase::Rebooting
         && task.transaction.as_ref() == Some(&transaction.id)
         && matches!(task.action, TaskKind::Reboot { .. });
 
@@ -460,7 +454,7 @@ impl<'a> TransactionView<'a> {
     /// Returns true if the task was created in this boot, and since the current phase last started.
     fn is_current(&self, task: &HostTask) -> bool {
         task.transaction.as_ref() == Some(&self.transaction.id)
-            && task.phase == Some(self.transaction.phase)
+            && task.phase == Some(self.transaction.phase())
             && task.phase_since == Some(self.transaction.since.0)
             && task.boot == *self.observed.boot
     }
@@ -640,8 +634,7 @@ impl<'a> TransactionView<'a> {
             // host was replaced by another host with the same name.
             let same_boot = self
                 .transaction
-                .boot_id
-                .as_ref()
+                .boot_id()
                 .is_none_or(|boot| boot == self.observed.boot);
             let reason = "the host rebooted, and the result of this update is unknown";
             return if same_boot {
@@ -773,8 +766,7 @@ impl<'a> TransactionView<'a> {
         // request.
         let before = self
             .transaction
-            .boot_id
-            .as_ref()
+            .boot_id()
             .or(own_task.map(|(task, _)| &task.boot));
         if before.is_some_and(|before| before != self.observed.boot) {
             return self.report(Outcome::Done, None);
@@ -829,7 +821,7 @@ impl<'a> TransactionView<'a> {
                 target: recovery::boot_target(self.transaction),
                 // A graceful shutdown ends the operator's pods for good. An admission webhook that
                 // waits for the uncordon could then reject their replacements forever.
-                keeps_pods: self.transaction.keeps_pods
+                keeps_pods: matches!(self.transaction.step, Step::Rebooting { keeps_pods: true })
                     || self.transaction.limits.is_some_and(|l| l.only_server),
             },
         )

@@ -27,7 +27,7 @@ pub(super) enum ReconcileEffect {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReconcileSummary {
     pub effect: ReconcileEffect,
-    /// The phase of the node's update transaction, or `None` if the node has no transaction.
+    /// The phase of the node's update transaction, or `None` if the node is idle or `Broken`.
     pub phase: Option<Phase>,
     /// The outcome that the reconciliation reported for the current phase, or `None` if there was
     /// no progress report.
@@ -63,12 +63,13 @@ impl Pause {
         let has_task = summary.running_tasks.contains(&true);
         let timeout = match (summary.effect, summary.phase) {
             (ReconcileEffect::Advanced, _) => return Self::fixed(Duration::ZERO),
-            (
-                ReconcileEffect::Idle,
-                Some(Phase::ReleasingVip | Phase::Verifying | Phase::RollbackVerifying),
-            ) if summary.outcome == Some(Outcome::Running) => SHORT_INTERVAL,
+            (ReconcileEffect::Idle, Some(Phase::ReleasingVip | Phase::Verifying))
+                if summary.outcome == Some(Outcome::Running) =>
+            {
+                SHORT_INTERVAL
+            }
             // The watch reports the next phase, and a broken node waits for an administrator.
-            (ReconcileEffect::Idle, None | Some(Phase::Checking | Phase::Broken))
+            (ReconcileEffect::Idle, None | Some(Phase::Checking))
                 if !has_task && !summary.awaits_check =>
             {
                 HEARTBEAT_INTERVAL

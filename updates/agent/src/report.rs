@@ -146,7 +146,7 @@ pub(super) fn status_due(
             input.refused,
         )
     });
-    if let Some(transaction) = transaction.filter(|t| t.phase.records_history()) {
+    if let Some(transaction) = transaction.filter(|t| t.phase() == Phase::Finalizing) {
         record_run(transaction, &mut status, now);
     }
 
@@ -248,13 +248,14 @@ fn transaction_progress(
                 (part == Part::K3s) == package.is_k3s_update() || skipped.contains(package)
             };
             let all = transaction.packages.iter().filter(is_skipped).cloned();
-            (all.collect(), drain_first || transaction.drain_first)
+            (all.collect(), drain_first)
         }
     };
 
     let current = AgentProgress {
         transaction: transaction.id.clone(),
-        phase: transaction.phase,
+        phase: transaction.phase(),
+        since: transaction.since.clone(),
         outcome: report.outcome,
         at: Time(report.at),
         message: report.message.as_deref().map(shorten_text),
@@ -272,7 +273,7 @@ fn transaction_progress(
             at: b.at.clone(),
             ..current.clone()
         } == **b;
-        let is_installing = matches!(transaction.phase, Phase::Installing | Phase::RollingBack)
+        let is_installing = matches!(transaction.phase(), Phase::Installing | Phase::RollingBack)
             && report.outcome == Outcome::Running;
         is_unchanged && (!is_installing || report.at.duration_since(b.at.0) < PROGRESS_INTERVAL)
     });
@@ -284,7 +285,7 @@ fn transaction_progress(
 fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, now: Timestamp) {
     let mut runs = status.history.iter_mut();
     if let Some(run) = runs.find(|run| run.transaction == transaction.id) {
-        run.rollback.clone_from(&transaction.rollback);
+        run.rollback = transaction.rollback();
         if run.failure.is_none() && transaction.failure.is_some() {
             run.failure.clone_from(&transaction.failure);
             let succeeded = runs.find(|run| run.failure.is_none());
@@ -356,39 +357,11 @@ mod tests {
     }
 
     fn transaction(phase: Phase) -> UpdateTransaction {
-        UpdateTransaction {
-            id: "0123456789abcdef".parse().unwrap(),
-            packages: vec!["bash=5".parse().unwrap()],
-            patches: vec![],
-            plan: None,
-            request: None,
-            reboot: Reboots::Never,
-            drain_first: false,
-            started_at: Time(at(0)),
-            boot_id: None,
-            phase,
-            since: Time(at(0)),
-            deadline: None,
-            host_modified: true,
-            rebooted: false,
-            kernel: None,
-            limits: None,
-            rollback: None,
-            work: updates_api::api::Work::Install,
-            retrial: None,
-            failed_checks: None,
-            isolating: false,
-            unproven: false,
-            overwritten_metadata: Vec::new(),
-            remaining_pods: None,
-            reboot_was_blocked: false,
-            baseline: None,
-            recovering: false,
-            keeps_pods: false,
-            activates: None,
-            waiting_for: None,
-            failure: None,
-        }
+        let id = "0123456789abcdef";
+        serde_json::from_value(serde_json::json!({
+            "id": id, "packages": ["bash=5"], "reboot": Reboots::Never, "startedAt": at(0), "phase": phase, "since": at(0),
+            "periods": [{ "node": "h1", "transaction": id, "since": at(0), "change": "Install" }],
+        })).unwrap()
     }
 
     fn object(phase: Option<Phase>) -> NodeUpdate {
@@ -783,6 +756,7 @@ mod tests {
         let mut status = status_due(&object, minimal_input(&host), at(4)).unwrap();
         status.progress = Some(AgentProgress {
             transaction: ended.id.clone(),
+            since: Time(at(0)),
             phase: Phase::Verifying,
             outcome: Outcome::Done,
             at: Time(at(4)),

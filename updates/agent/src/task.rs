@@ -95,8 +95,10 @@ pub(super) enum TaskKind {
     /// A task that restores the packages from before an update. Packages that migrate data are
     /// downgraded only if `is_manual` is true.
     RollBack {
-        target: RollbackTarget,
-        is_manual: bool,
+        /// The updates to undo, newest first.
+        updates: Vec<TransactionId>,
+        /// The target that an administrator has requested. `None` for an automatic rollback.
+        requested: Option<RollbackTarget>,
     },
     /// A task that selects the default kernel at the end of an update.
     SettleBoot,

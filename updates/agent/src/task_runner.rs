@@ -356,19 +356,25 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                     reboot: self.reboot_need(rules).await,
                 })
             }
-            TaskKind::RollBack { target, is_manual } => {
+            TaskKind::RollBack { updates, requested } => {
                 self.record_start(None)?;
                 let trigger = RollbackTrigger::Controller;
                 rollback::roll_back(
                     &self.host,
                     self.find_manager,
                     rules,
-                    &target.transaction,
+                    updates,
                     trigger,
-                    *is_manual,
+                    requested.is_some(),
                 )
                 .await?;
-                rollback::ensure_removed(&self.host, &target.transaction, target.package.as_ref())?;
+                if let Some(target) = requested {
+                    rollback::ensure_removed(
+                        &self.host,
+                        &target.transaction,
+                        target.package.as_ref(),
+                    )?;
+                }
                 Ok(TaskOutput::RebootChecked {
                     reboot: self.reboot_need(rules).await,
                 })

@@ -159,7 +159,8 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
         now,
     } = request;
 
-    if phase.is_some_and(|p| !p.verifies() && !p.records_history() && p != Phase::Recovering) {
+    if phase.is_some_and(|p| !matches!(p, Phase::Verifying | Phase::Recovering | Phase::Finalizing))
+    {
         return None;
     }
 
@@ -191,10 +192,10 @@ pub(super) fn delays_uncordon(transaction: &UpdateTransaction, uptime: SignedDur
     let since = transaction.since.0;
     let deadline = transaction.deadline.as_ref();
 
-    transaction.phase == Phase::Verifying
-        && transaction.rebooted
+    transaction.phase() == Phase::Verifying
+        && transaction.rebooted()
         && transaction.failure.is_none()
-        && transaction.rollback.is_none()
+        && !transaction.has_rollback()
         && deadline.is_some_and(|at| uptime < at.0.duration_since(since) / 2)
 }
 
@@ -634,7 +635,7 @@ mod tests {
         };
         assert_eq!(in_phase(&history, None, 59), None);
         assert_eq!(in_phase(&history, None, 60), Some(false));
-        assert_eq!(in_phase(&history, Some(Phase::Broken), 60), Some(false));
+        assert_eq!(in_phase(&history, Some(Phase::Verifying), 60), Some(false));
         for phase in [
             Phase::Checking,
             Phase::Downloading,
@@ -658,7 +659,8 @@ mod tests {
             let failure =
                 reason.map(|r| serde_json::json!({ "reason": r, "message": "m", "at": at(0) }));
             let transaction = serde_json::json!({
-                "id": "0123456789abcdef", "reboot": "when-needed", "startedAt": at(0), "rebooted": true,
+                "id": "0123456789abcdef", "reboot": "when-needed", "startedAt": at(0),
+                "periods": [{ "node": "h1", "transaction": "0123456789abcdef", "since": at(0), "change": "Install", "booted": true }],
                 "phase": phase, "since": at(0), "deadline": at(20), "failure": failure,
             });
             let transaction: UpdateTransaction = serde_json::from_value(transaction).unwrap();

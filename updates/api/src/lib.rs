@@ -24,7 +24,7 @@ mod values;
 mod verdict;
 mod wait_reason;
 
-pub use bans::{BanLists, BanNote, ban_notes};
+pub use bans::BanLists;
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;

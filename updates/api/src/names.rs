@@ -25,7 +25,7 @@ pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at"
 /// Annotation of the `UpdateManager` that requests specific fixes now. The value is a
 /// [`crate::api::FixRollout`] as JSON.
 pub const FIX_ANNOTATION: &str = "maintenance.virtuozzo.io/fix";
-/// Annotation of the `UpdateManager` that names the suspects that an administrator has released with
+/// Annotation of the `UpdateManager` that names the suspects and automatic bans that an administrator has released with
 /// `smartup updates unban`.
 pub const RELEASE_ANNOTATION: &str = "maintenance.virtuozzo.io/release";
 /// Annotation of the `UpdateManager`. When the value changes, the controller sends a test
@@ -39,9 +39,6 @@ pub const RUN_ANNOTATION: &str = "maintenance.virtuozzo.io/run-requested-at";
 /// Node annotation that requests a command or a reboot. The value is a [`crate::NodeRequest`] as
 /// JSON.
 pub const REQUEST_ANNOTATION: &str = "maintenance.virtuozzo.io/request";
-/// Annotation of the `UpdateManager` that records the author, time and reason of each ban. The
-/// value is a JSON object keyed by banned item. No decision depends on the value.
-pub const BANS_ANNOTATION: &str = "maintenance.virtuozzo.io/bans";
 /// Annotation on the `UpdateManager` with the name of the cluster, which the status and the
 /// notifications show.
 pub const CLUSTER_NAME_ANNOTATION: &str = "maintenance.virtuozzo.io/cluster-name";

@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 use system::{Error, Result};
 use updates_api::api::{
-    NodeUpdateSpec, Phase, UpdateManagerSpec, UpdateTransaction, WorkloadBaseline, WorkloadName,
+    DrainMode, NodeUpdateSpec, UpdateManagerSpec, UpdateTransaction, WorkloadBaseline, WorkloadName,
 };
 use updates_api::{
     Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait, TransactionId,
@@ -26,8 +26,8 @@ use crate::{queries, resources};
 /// Returns true if the drain of `transaction` moves pods away from a faulty node.
 pub(crate) fn is_urgent(transaction: &UpdateTransaction) -> bool {
     matches!(
-        transaction.phase,
-        Phase::Isolating | Phase::RollbackDraining
+        transaction.step.drain_mode(),
+        Some(DrainMode::Isolation | DrainMode::Rollback)
     )
 }
 
@@ -54,7 +54,7 @@ impl<'a> EarlierDrains<'a> {
         let is_earlier = |id: &TransactionId| transaction.is_none_or(|t| t.id != *id);
         let is_urgent = transaction.is_some_and(is_urgent);
 
-        let is_rollback = transaction.is_some_and(|t| t.isolating || t.rollback.is_some());
+        let is_rollback = transaction.is_some_and(|t| t.is_isolating() || t.has_rollback());
         let is_requested = transaction.is_some_and(|t| t.request.is_some());
 
         let failed = nodes

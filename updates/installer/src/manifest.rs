@@ -285,7 +285,7 @@ mod tests {
             });
         insta::assert_snapshot!(descriptions.collect::<Vec<_>>().join("\n"), @r"
         vz-maintenance-operator:
-          updatemanagers: get,list,watch,patch
+          updatemanagers: get,list,watch
           updatemanagers/status: patch
           nodeupdates: get,list,watch,create,patch
           leases: get,list,watch,create,update,delete

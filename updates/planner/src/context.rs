@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use updates_api::NodeCordon;
-use updates_api::api::{CanaryStatus, Reason, UpdateManagerSpec};
+use updates_api::api::{Reason, UpdateManagerSpec};
 
+use crate::diagnosis::Diagnosis;
 use crate::due::filter::UpdateFilter;
 use crate::input::outage::{Outages, is_set_aside};
 use crate::input::{AlertState, NodeInput, OperationState, PlanInput};
@@ -15,8 +15,7 @@ pub(super) struct PlanContext<'a, 'i> {
     pub(super) input: &'i PlanInput<'a>,
     pub(super) spec: &'i UpdateManagerSpec,
     pub(super) rules: &'i UpdateFilter<'i>,
-    /// Stored results of the canaries, together with the failures that are not stored yet.
-    pub(super) canary: &'i CanaryStatus,
+    pub(super) diagnosis: &'i Diagnosis,
     pub(super) nodes: BTreeMap<&'a str, &'a NodeInput<'a>>,
     /// Numbers of the occupied update slots, by the name of the node that holds the slot.
     pub(super) slots: BTreeMap<&'a str, u32>,
@@ -24,7 +23,32 @@ pub(super) struct PlanContext<'a, 'i> {
     pub(super) now: Timestamp,
 }
 
-impl PlanContext<'_, '_> {
+impl<'a, 'i> PlanContext<'a, 'i> {
+    pub(super) fn new(
+        input: &'i PlanInput<'a>,
+        rules: &'i UpdateFilter<'i>,
+        diagnosis: &'i Diagnosis,
+    ) -> Self {
+        let nodes: BTreeMap<_, _> = input.nodes.iter().map(|n| (n.name(), n)).collect();
+        let slots = input
+            .locks
+            .iter()
+            .filter(|lock| nodes.get(lock.node).is_some_and(|n| n.uid == lock.uid))
+            .map(|lock| (lock.node, lock.slot))
+            .collect();
+
+        Self {
+            input,
+            spec: rules.spec,
+            rules,
+            diagnosis,
+            nodes,
+            slots,
+            outages: Outages::new(input, rules.now),
+            now: rules.now,
+        }
+    }
+
     pub(super) fn free_slots(&self) -> FreeSlots {
         let taken = self.input.locks.iter().map(|lock| lock.slot).collect();
         // A `Broken` node keeps its Lease after the node is set aside.
@@ -139,18 +163,6 @@ impl PlanContext<'_, '_> {
     fn describe_other_tool(&self, node: &NodeInput<'_>) -> Option<String> {
         let tool = &node.other_tool(self.now)?.tool;
         Some(format!("{} is in maintenance by {tool}", node.name()))
-    }
-
-    /// Returns true if a node other than `node` accepts new pods. A witness runs no applications.
-    pub(super) fn has_other_schedulable_node(&self, node: &NodeInput<'_>) -> bool {
-        let mut others = self
-            .input
-            .nodes
-            .iter()
-            .filter(|other| other.name() != node.name());
-        others.any(|other| {
-            other.ready && other.cordon == NodeCordon::No && (!other.server || other.runs_api())
-        })
     }
 
     /// Returns true if a server other than `node` is ready and can take over the VIP. A witness

@@ -6,31 +6,30 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod api_patch;
-mod canary;
 mod context;
+mod diagnosis;
 mod due;
 mod input;
 pub mod node_status;
-mod phases;
 mod plan;
 mod report;
 mod start;
+mod steps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use updates_api::api::{Reason, UpdateManagerSpec};
-use updates_api::{NodeCordon, WaitReason};
+use updates_api::WaitReason;
+use updates_api::api::{CanaryStatus, Reason, UpdateManagerSpec};
 
-pub use self::api_patch::{bans_patch, spec_patch};
+pub use self::api_patch::spec_patch;
 use self::context::PlanContext;
-use self::due::filter;
-use self::input::outage;
+use self::due::filter::UpdateFilter;
 pub use self::input::quorum_hold::{EtcdState, EtcdVoter};
 pub use self::input::{
     AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput, REQUEST_TTL,
 };
-pub use self::plan::{Ban, NextStep, PlanAction, UpdatePlan};
+pub use self::plan::{NextStep, PlanAction, UpdatePlan};
 pub use self::report::assessment::assess_nodes;
 pub use self::report::{overview, simulation};
 pub use self::start::estimate::estimate_duration;
@@ -39,108 +38,80 @@ use self::start::scheduler;
 /// Returns the next step for every node. The planner keeps no state. Call this function again after
 /// applying the plan to get the following steps.
 pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a> {
-    let empty = UpdateManagerSpec::default();
-    let spec = input.spec.unwrap_or(&empty);
-    let canary = canary::results::with_failures(input, now);
-    let rules = filter::UpdateFilter::new(spec, input, &canary, now);
+    let default = UpdateManagerSpec::default();
+    let spec = input.spec.unwrap_or(&default);
 
-    let nodes: BTreeMap<_, _> = input.nodes.iter().map(|n| (n.name(), n)).collect();
-    let slots = input
-        .locks
-        .iter()
-        .filter(|lock| nodes.get(lock.node).is_some_and(|n| n.uid == lock.uid))
-        .map(|lock| (lock.node, lock.slot))
-        .collect();
-    let ctx = PlanContext {
-        input,
-        spec,
-        rules: &rules,
-        canary: &canary,
-        nodes,
-        slots,
-        outages: outage::Outages::new(input, now),
-        now,
-    };
+    // What is known about each version?
+    let diagnosis = diagnosis::diagnose(input, &BTreeSet::new(), now);
 
-    let mut decision = UpdatePlan {
-        unlock: phases::orphaned_slots(&ctx),
-        ban: canary::experiment::due_ban(&ctx),
-        outages: ctx.outages.describe(),
-        ..UpdatePlan::default()
-    };
+    // What is due on each node?
+    let rules = UpdateFilter::new(spec, input, &diagnosis, now);
+    let ctx = PlanContext::new(input, &rules, &diagnosis);
+
+    // What is the next step of each transaction? These nodes have the first claim to a slot.
     let mut slots = ctx.free_slots();
+    let mut in_progress = steps::next_steps(&ctx, &mut slots);
+    let canary = store_evidence_first(&ctx, &mut in_progress);
 
-    // Only one server at a time may enter a disruptive phase, even if several servers have a
-    // transaction.
-    let mut server = input
-        .nodes
-        .iter()
-        .find(|node| node.server && node.transaction().is_some_and(|t| t.phase.disrupts()))
-        .map(NodeInput::name);
+    // Which other nodes may start?
+    let mut queue = scheduler::schedule_updates(&ctx, &in_progress, &mut slots);
+    queue.standings.canary = canary;
 
-    let mut in_progress = BTreeMap::new();
-    for node in input.nodes {
-        let Some(transaction) = node.transaction() else {
-            // A cordon without a transaction means that the NodeUpdate was deleted during an
-            // update.
-            if node.cordon == NodeCordon::Ours {
-                in_progress.insert(node.name(), NextStep::Act(PlanAction::Uncordon));
-            }
-            continue;
-        };
-
-        let mut next = phases::next(node, transaction, &ctx, &mut slots);
-
-        if node.server
-            && matches!(&next, NextStep::Act(PlanAction::SetTransaction(to)) if to.phase.disrupts())
-        {
-            let first = *server.get_or_insert(node.name());
-            if first != node.name() {
-                next = NextStep::Wait(WaitReason::for_reason(Reason::ClusterUnhealthy));
-            }
-        }
-
-        in_progress.insert(node.name(), next);
+    // What is the user told? `assess_nodes` continues from this plan.
+    UpdatePlan {
+        holds: report::cluster_holds(&ctx, &queue.nodes),
+        outages: ctx.outages.describe(),
+        nodes: input
+            .nodes
+            .iter()
+            .map(NodeInput::name)
+            .zip(queue.nodes)
+            .collect(),
+        unlock: steps::orphaned_slots(&ctx),
+        standings: queue.standings,
+        awaiting_drain: queue.awaiting_drain,
     }
+}
 
-    // No update starts while a ban is pending, because the spec does not contain the ban yet.
-    let starts = decision.ban.is_none();
-    let results = canary::results::with_completions(&ctx, &mut in_progress);
-    let queue = scheduler::schedule_updates(&ctx, &in_progress, starts, &mut slots);
-
-    decision.standings = queue.standings;
-    decision.standings.canary = results;
-    decision.awaiting_drain = queue.awaiting_drain;
-    decision.nodes = input
-        .nodes
+/// Returns the results to store, including those of the transactions that end in `steps`. Postpones the
+/// end of those transactions until the results are stored.
+fn store_evidence_first(
+    ctx: &PlanContext<'_, '_>,
+    steps: &mut BTreeMap<&str, NextStep>,
+) -> CanaryStatus {
+    let ends = |name: &str, step: &NextStep| match step {
+        NextStep::Act(PlanAction::Finish { .. }) => true,
+        NextStep::Act(PlanAction::SetTransaction(next)) => ctx
+            .nodes
+            .get(name)
+            .and_then(|node| node.transaction())
+            .is_some_and(|t| t.id != next.id),
+        _ => false,
+    };
+    let ending: BTreeSet<_> = steps
         .iter()
-        .zip(queue.nodes)
-        .map(|(node, next)| (node.name(), next))
+        .filter(|(name, step)| ends(name, step))
+        .map(|(name, _)| *name)
         .collect();
-
-    let is_idle = |node: &NodeInput<'_>| node.transaction().is_none() || node.is_broken();
-    if input.nodes.iter().all(is_idle) {
-        let steps = input.nodes.iter().zip(&decision.nodes);
-        let waiting = steps.filter(|(_, (_, next))| {
-            !matches!(
-                next,
-                NextStep::UpToDate | NextStep::Act(PlanAction::Start { .. })
-            )
-        });
-        let halt = ctx
-            .outages
-            .halt
-            .map(|halt| (Reason::ClusterUnhealthy, halt.to_owned()));
-        decision.holds = waiting
-            .filter_map(|(node, _)| {
-                Some((
-                    node.name(),
-                    halt.clone().or_else(|| ctx.cluster_hold(node))?,
-                ))
-            })
-            .collect();
+    if ending.is_empty() {
+        return report::canary_status(ctx.diagnosis);
     }
-    decision
+
+    // Without a spec, there may be no `UpdateManager` in which to store the results. Only a suspect
+    // is worth waiting for then.
+    let results = report::canary_status(&diagnosis::diagnose(ctx.input, &ending, ctx.now));
+    if results != ctx.input.standings.canary
+        && (ctx.input.spec.is_some() || !results.suspects.is_empty())
+    {
+        for name in ending {
+            steps.insert(
+                name,
+                NextStep::Wait(WaitReason::for_reason(Reason::Updating)),
+            );
+        }
+    }
+
+    results
 }
 
 #[cfg(test)]

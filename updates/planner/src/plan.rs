@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use updates_api::api::{
-    DownloadRequest, Reason, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
+    DownloadRequest, Period, Reason, RolloutStatuses, UpdateBackoff, UpdateFailure,
+    UpdateTransaction,
 };
-use updates_api::{CronJobName, UpdateItem, WaitReason};
+use updates_api::{CronJobName, WaitReason};
 
 /// Result of one pass of the planner: the next action of each node, or the reason why the node
 /// waits.
@@ -16,8 +17,6 @@ pub struct UpdatePlan<'a> {
     /// Numbers of the orphaned update slots. The controller deletes the Lease of each slot after a
     /// fresh read confirms that the Lease is orphaned.
     pub unlock: Vec<u32>,
-    /// Pending automatic ban. The controller writes the ban before any other action.
-    pub ban: Option<Ban>,
     /// New rollout status of the groups and clusters, to be written to the `UpdateManager` status.
     pub standings: RolloutStatuses,
     /// Message that names the nodes that are `Broken`, or not ready outside an update, with their
@@ -74,6 +73,8 @@ pub enum PlanAction {
     },
     /// Replaces the transaction of the node, which moves the update to another phase.
     SetTransaction(Box<UpdateTransaction>),
+    /// Adds a change that no transaction has caused to `spec.evidence`.
+    RecordPeriod(Box<Period>),
     /// Inspects the pods on the node to find pods that block the update.
     ObservePods,
     /// Compares the node with the baseline of the transaction, or records a missing baseline.
@@ -96,15 +97,4 @@ pub enum PlanAction {
         /// Backoff after a failure, or `None` if the next update needs no delay.
         retry: Option<UpdateBackoff>,
     },
-}
-
-/// An automatic ban, which lasts until an administrator removes it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ban {
-    /// Packages and live patches to ban for all nodes.
-    pub bans: Vec<UpdateItem>,
-    /// Name of the node on which the versions failed.
-    pub node: String,
-    /// Human-readable reason for the ban.
-    pub message: String,
 }

@@ -6,6 +6,7 @@ mod groups;
 mod large_cluster;
 
 use updates_api::PackageName;
+use updates_api::api::DrainMode;
 
 use crate::PlanAction;
 
@@ -26,7 +27,11 @@ fn describe_action(action: &PlanAction) -> String {
         }
         PlanAction::SetTransaction(t) => format!(
             "goes to {} {:?}",
-            t.phase,
+            match t.step.drain_mode() {
+                Some(mode @ (DrainMode::Isolation | DrainMode::Rollback)) =>
+                    format!("Draining({mode})"),
+                _ => t.describe_state().to_owned(),
+            },
             t.failure.as_ref().map(|f| &f.reason)
         ),
         PlanAction::Finish { retry } => {

@@ -14,7 +14,7 @@ use kube::api::ListParams;
 use serde_json::json;
 use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
-use updates_api::api::{FixRollout, Phase};
+use updates_api::api::FixRollout;
 use updates_api::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
 
 pub(super) use self::lookup::request_lookup;
@@ -232,13 +232,15 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
 
     let stored = FixRollout::from_annotations(&manager.metadata.annotations.unwrap_or_default());
     let transactions = updates.values().filter_map(|u| u.spec.transaction.as_ref());
-    let phases: Vec<_> = transactions.map(|t| t.phase).collect();
+    let phases: Vec<_> = transactions
+        .filter(|t| !t.is_broken())
+        .map(|t| t.step.phase())
+        .collect();
     Ok(Observation {
         outcomes,
         lines,
         is_disrupted: phases.iter().any(|phase| phase.disrupts()),
-        is_busy: phases.iter().any(|phase| *phase != Phase::Broken)
-            || updates.values().copied().any(is_downloading),
+        is_busy: !phases.is_empty() || updates.values().copied().any(is_downloading),
         is_requested: now < request.expires_at()
             && stored.is_some_and(|stored| stored.request.at == request.at),
     })

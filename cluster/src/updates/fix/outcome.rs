@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use system::{Error, Result};
 use updates_api::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, FixBuilds, FixRequest, NodeUpdate,
-    NodeUpdateStatus, Outcome, Phase, Reason, Tristate, UpdateFailure, UpdateListing,
+    NodeUpdateStatus, Outcome, Reason, Tristate, UpdateFailure, UpdateListing,
 };
 use updates_api::{PackageName, UpdateImpact};
 
@@ -130,7 +130,7 @@ impl NodeProgress<'_> {
     pub(super) fn activity(&self, outcomes: &[FixOutcome]) -> String {
         if let Some(t) = self.update.and_then(|u| u.spec.transaction.as_ref()) {
             let failure = t.failure.as_ref().map(|failure| failure.reason.as_str());
-            let pods = t.waiting_for.as_deref().filter(|_| t.phase.evicts());
+            let pods = t.waiting_for.as_deref().filter(|_| t.step.evicts());
             return match failure.or(pods) {
                 Some(cause) => format!("{} ({cause})", describe_phase(t)),
                 None => describe_phase(t).to_owned(),
@@ -152,8 +152,8 @@ impl NodeProgress<'_> {
                 Some(cause) => format!("{} ({cause})", describe_phase(t)),
                 None => describe_phase(t).to_owned(),
             };
-            return match t.phase {
-                Phase::Broken => (FixState::Failed, details),
+            return match t.phase() {
+                _ if t.is_broken() => (FixState::Failed, details),
                 _ => (FixState::Pending, details),
             };
         }

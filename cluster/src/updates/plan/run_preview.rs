@@ -3,9 +3,9 @@
 use host::format_table;
 use system::Result;
 use updates_api::PackageName;
-use updates_api::api::{AvailableUpdate, FixRequest, Reboots, Tristate, UpdateManagerSpec};
+use updates_api::api::{AvailableUpdate, FixRequest, PlannedReboot, Tristate, UpdateManagerSpec};
 use updates_planner::REQUEST_TTL;
-use updates_planner::simulation::{PlannedReboot, PlannedUpdate, SimulatedNode};
+use updates_planner::simulation::{PlannedUpdate, SimulatedNode};
 
 use super::blockers::{Disruption, find_blockers};
 use super::{PlanSources, ShownPlan};
@@ -100,16 +100,13 @@ impl<'a> NodeEffect<'a> {
 
         let group = spec.groups.group_of(&node.labels);
         let is_required = status.is_some_and(|status| status.reboot.needed == Tristate::Yes);
-        let reboot = match group.and_then(|group| group.reboot).unwrap_or(spec.reboot) {
-            Reboots::Never => PlannedReboot::No,
-            Reboots::WhenNeeded if !is_required => PlannedReboot::IfNeeded,
-            Reboots::WhenNeeded | Reboots::Always => PlannedReboot::Yes,
-        };
+        let policy = group.and_then(|group| group.reboot).unwrap_or(spec.reboot);
+        let reboot = PlannedReboot::of(policy, true, is_required);
 
         Self {
             node: &node.name,
             updates: known.iter().map(|update| update.name.to_string()).collect(),
-            drains: known.iter().any(|update| update.needs_drain()),
+            drains: updates_api::api::needs_drain(known, reboot),
             reboot,
         }
     }

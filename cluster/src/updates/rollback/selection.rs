@@ -196,8 +196,9 @@ mod tests {
 
     fn selected(package: Option<&str>) -> String {
         let mut unhealthy = node("unhealthy", &[("bash=2", "Failed")]);
-        let transaction =
-            json!({ "id": ID, "reboot": "never", "startedAt": AT, "since": AT, "phase": "Broken" });
+        let repair =
+            json!({ "node": "unhealthy", "transaction": ID, "since": AT, "change": "Repair" });
+        let transaction = json!({ "id": ID, "reboot": "never", "startedAt": AT, "since": AT, "phase": "Verifying", "periods": [repair] });
         unhealthy.spec.transaction = from_value(transaction).unwrap();
 
         let updates = vec![

@@ -80,7 +80,16 @@ fn describes_rollbacks_trials_and_image_hosts() {
         "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at, "packages": 1, "patches": 0,
         "rebooted": true, "rollback": { "outcome": "Succeeded" },
     }]);
-    let broken = json!({ "phase": "Broken", "rollback": { "outcome": "Ineffective", "message": "network/dns" } });
+    let period = |change: &str, result: &str| json!({ "node": "n1", "transaction": "0123456789abcdef", "since": at, "change": change, "result": result });
+    let mut rollback = period("Rollback", "NetworkFailed");
+    rollback["failure"] =
+        json!({ "reason": "HealthCheckFailed", "message": "network/dns", "at": at });
+    let periods = [
+        period("Install", "NetworkFailed"),
+        rollback,
+        period("Repair", "Pending"),
+    ];
+    let broken = json!({ "phase": "Verifying", "periods": periods });
     let boot = json!({ "trial": { "kernel": "6.2", "state": "BootFailed" } });
     let reports = reports_of([
         (
@@ -97,10 +106,7 @@ fn describes_rollbacks_trials_and_image_hosts() {
         ("n3", json!({ "status": { "rebootOnly": true } })),
     ]);
 
-    let lines = [
-        describe_progress(&CanaryStatus::default(), &reports),
-        describe_host_needs(&reports),
-    ];
+    let lines = [describe_progress(&reports), describe_host_needs(&reports)];
     insta::assert_snapshot!(lines.concat().join("\n"), @"
     On n1: the rollback did not help: network/dns
     On n2: kernel 6.2 failed to boot, so the previous kernel is running
@@ -206,12 +212,12 @@ fn download_is_no_obstacle_to_a_requested_update() {
 #[test]
 fn shows_the_failure_and_the_wait_of_an_update_in_progress() {
     let transaction = json!({
-        "phase": "RollbackVerifying", "waitingFor": "pod-start: pending",
+        "phase": "Verifying", "waitingFor": "pod-start: pending",
         "failure": { "reason": "HealthCheckFailed", "message": "network/dns: timed out", "at": now().timestamp() },
     });
     let reports = reports_of([("h1", updating(&transaction))]);
 
-    insta::assert_snapshot!(describe_progress(&CanaryStatus::default(), &reports).join("\n"), @r"
+    insta::assert_snapshot!(describe_progress( &reports).join("\n"), @r"
     On h1: the update did not succeed: HealthCheckFailed: network/dns: timed out
     On h1: the update is waiting: pod-start: pending
     ");
@@ -223,7 +229,7 @@ fn shows_why_a_host_does_not_recover_by_itself() {
     let status = json!({ "boot": { "trial": trial }, "guardError": "the unit is masked" });
     let reports = reports_of([("h1", json!({ "status": status }))]);
 
-    insta::assert_snapshot!(describe_progress(&CanaryStatus::default(), &reports).join("\n"), @r"
+    insta::assert_snapshot!(describe_progress( &reports).join("\n"), @r"
     On h1: kernel 6.2 is running on trial
     On h1: the return to the previous kernel is postponed: no quorum
     On h1: the host cannot roll back without the controller: the unit is masked

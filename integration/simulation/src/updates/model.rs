@@ -165,7 +165,12 @@ impl Model {
             return;
         };
 
-        let phase = node_update(state, id)["spec"]["transaction"]["phase"].as_str();
+        let spec = &node_update(state, id)["spec"];
+        let phase = match spec["transaction"]["mode"].as_str() {
+            _ if !spec["brokenSince"].is_null() => Some("Broken"),
+            Some("Isolation") => Some("Isolating"),
+            _ => spec["transaction"]["phase"].as_str(),
+        };
         if phase != host.phase.as_deref() {
             let before = std::mem::replace(&mut host.phase, phase.map(str::to_owned));
             host.broken_since = (phase == Some("Broken")).then_some(state.now);
@@ -231,11 +236,15 @@ impl Model {
     }
 
     fn observe_bans(&mut self, state: &State) {
-        let listed = manager(state)["spec"]["bannedPackages"]
+        let automatic = manager(state)["status"]["canary"]["bans"]
             .as_array()
             .into_iter()
             .flatten();
-        let bans: BTreeSet<_> = listed
+        let bans: BTreeSet<_> = automatic
+            .map(|ban| &ban["versions"])
+            .chain([&manager(state)["spec"]["bannedPackages"]])
+            .filter_map(Value::as_array)
+            .flatten()
             .map(|ban| script_name(ban.as_str().unwrap()))
             .collect();
 

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k3s_fake_api::ApiRequest;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE};
+use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE, RELEASE_ANNOTATION};
 
 use super::api::write_custom_resource;
 use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, WEEK, Windows};
@@ -282,6 +282,7 @@ impl Run {
                     json!({ "spec": patch }),
                 );
             }
+            Command::Unban => lift_bans(&mut state),
             Command::Deploy(app) => model.workloads.deploy(app.clone(), &mut state),
             Command::LoseImage(app) => {
                 let hosts = model
@@ -584,4 +585,23 @@ fn write_manager(state: &mut State, method: &str, path: String, body: Value) {
     };
     let now = state.now;
     write_custom_resource(&mut state.cluster_mut().objects, &request, now);
+}
+
+/// Lifts all automatic bans, as `smartup updates unban` does.
+fn lift_bans(state: &mut State) {
+    let canary = super::model::manager(state)["status"]["canary"].clone();
+    let canary: updates_api::api::CanaryStatus = serde_json::from_value(canary).unwrap();
+    let versions = canary
+        .bans
+        .iter()
+        .flat_map(|ban| ban.versions.clone())
+        .collect();
+
+    let annotations = json!({ RELEASE_ANNOTATION: canary.release_annotation(&versions, "") });
+    write_manager(
+        state,
+        "PATCH",
+        manager_path(),
+        json!({ "metadata": { "annotations": annotations } }),
+    );
 }

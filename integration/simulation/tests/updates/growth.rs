@@ -18,7 +18,7 @@ mod edge_cases {
         power-off a1
         power-on a1
         run 7d
-        set bannedPackages=null
+        unban
         run 2m
         measure-state";
     /// The months after which every list has reached its limit.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use k3s::K3sHost;
 use system::{Context as _, Machine, Redactor, Result};
-use updates_api::api::{NodeUpdate, RecordState, RollbackRecord, UpdateRun};
+use updates_api::api::{NodeUpdate, Phase, RecordState, RollbackRecord, UpdateRun};
 use updates_api::{K3sUpdate, PackageName, TransactionId};
 use updates_packages::FindManager;
 
@@ -66,7 +66,7 @@ pub(super) fn record_output(host: &Machine, id: Option<&TransactionId>, output: 
 /// update, from the host to the update's entry in `history`.
 pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [UpdateRun]) {
     if let Some(transaction) = &object.spec.transaction
-        && transaction.phase.records_history()
+        && transaction.phase() == Phase::Finalizing
         && let Some(run) = history.iter_mut().find(|r| r.transaction == transaction.id)
     {
         // The flag remains set if the record is unreadable.

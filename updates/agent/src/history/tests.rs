@@ -22,7 +22,7 @@ fn request(host: &Machine, packages: &Value) -> (NodeUpdate, UpdateRun) {
         "metadata": {},
         "spec": { "stage": "fast", "requestedStage": "auto", "check": "", "transaction": {
             "id": ID, "packages": packages, "patches": [], "reboot": updates_api::api::Reboots::default(),
-            "drainFirst": false, "startedAt": AT, "phase": "Finalizing", "since": AT,
+            "startedAt": AT, "phase": "Finalizing", "since": AT,
         }},
         "status": { "agentVersion": "1", "reportedAt": AT, "kernel": "6", "check": "", "packages": {
             "available": [{ "name": "ssh=2", "installed": "ssh=1", "since": AT, "security": {} }],

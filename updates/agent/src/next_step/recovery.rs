@@ -14,12 +14,8 @@ pub(super) fn must_stop_timer(observed: &Observed<'_>) -> bool {
     observed.trial == Some(TrialState::Running)
         && observed.transaction.is_none_or(|t| {
             matches!(
-                t.phase,
-                Phase::Confirming
-                    | Phase::Recovering
-                    | Phase::RollingBack
-                    | Phase::PreparingTrial
-                    | Phase::Finalizing
+                t.phase(),
+                Phase::Confirming | Phase::Recovering | Phase::RollingBack | Phase::Finalizing
             )
         })
 }
@@ -44,7 +40,7 @@ pub(super) fn settle_abandoned_trial(observed: &Observed<'_>) -> Option<HostActi
 /// Returns the kernel that the reboot of a transaction must start.
 pub(super) fn boot_target(transaction: &UpdateTransaction) -> BootTarget {
     match (&transaction.kernel, transaction.limits) {
-        _ if transaction.rollback.is_some() => BootTarget::Previous,
+        _ if transaction.has_rollback() => BootTarget::Previous,
         (Some(kernel), Some(limits)) => BootTarget::New {
             kernel: kernel.clone(),
             trial_seconds: limits.trial_seconds,
@@ -65,10 +61,13 @@ impl TransactionView<'_> {
         }
     }
 
-    pub(super) fn on_rolling_back(&self) -> AgentStep {
+    pub(super) fn on_rolling_back(&self, updates: &[updates_api::TransactionId]) -> AgentStep {
         let action = TaskKind::RollBack {
-            target: self.transaction.rollback_target(),
-            is_manual: self.transaction.rollback_request().is_some(),
+            updates: updates.to_vec(),
+            requested: self
+                .transaction
+                .rollback_request()
+                .and_then(|request| request.rollback.clone()),
         };
         self.run_once("restoring the previous packages", action)
     }
@@ -76,8 +75,8 @@ impl TransactionView<'_> {
     /// Returns the step that selects the default kernel in `Finalizing`, until that task has ended.
     /// After a failure, the previous kernel stays the default.
     pub(super) fn settle_boot(&self) -> Option<AgentStep> {
-        let is_needed = self.observed.holds_kernel || self.transaction.rollback.is_some();
-        if !self.transaction.phase.records_history() || !is_needed {
+        let is_needed = self.observed.holds_kernel || self.transaction.has_rollback();
+        if self.transaction.phase() != Phase::Finalizing || !is_needed {
             return None;
         }
 

@@ -2,7 +2,7 @@ mod recovery;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proptest::prelude::*;
-use updates_api::api::{RebootNeed, Reboots};
+use updates_api::api::{Change, Period, RebootNeed, Reboots};
 use updates_api::{HostCommand, PackageName};
 
 use super::*;
@@ -25,40 +25,39 @@ fn boot(number: u32) -> BootId {
         .unwrap()
 }
 
-fn transaction(phase: Phase) -> UpdateTransaction {
-    UpdateTransaction {
-        id: "0123456789abcdef".parse().unwrap(),
-        packages: vec!["bash=5".parse().unwrap(), "vim=9".parse().unwrap()],
-        patches: vec!["1-2-r3".parse().unwrap()],
-        plan: None,
-        request: None,
-        reboot: Reboots::WhenNeeded,
-        drain_first: false,
-        started_at: Time(at(0)),
+const ID: &str = "0123456789abcdef";
+
+fn step_of(phase: Phase) -> Step {
+    serde_json::from_value(serde_json::json!({ "phase": phase, "updates": [ID] })).unwrap()
+}
+
+/// Returns a period that has started in the first boot.
+fn period(change: Change) -> Period {
+    Period {
         boot_id: Some(boot(1)),
-        phase,
-        since: Time(at(0)),
-        deadline: Some(Time(at(0) + TIMEOUT)),
-        host_modified: false,
-        rebooted: false,
-        kernel: None,
-        limits: None,
-        rollback: None,
-        work: updates_api::api::Work::Install,
-        retrial: None,
-        failed_checks: None,
-        isolating: false,
-        unproven: false,
-        overwritten_metadata: Vec::new(),
-        remaining_pods: None,
-        reboot_was_blocked: false,
-        baseline: None,
-        recovering: false,
-        keeps_pods: false,
-        activates: None,
-        waiting_for: None,
-        failure: None,
+        ..Period::new("a1", &ID.parse().unwrap(), change, at(0))
     }
+}
+
+fn transaction(phase: Phase) -> UpdateTransaction {
+    let fields = serde_json::json!({
+        "id": ID, "packages": ["bash=5", "vim=9"], "patches": ["1-2-r3"], "reboot": Reboots::WhenNeeded,
+        "startedAt": at(0), "phase": "Checking", "since": at(0), "deadline": at(0) + TIMEOUT,
+    });
+    let is_untouched =
+        matches!(phase, Phase::Checking | Phase::Downloading) || phase.prepares_change();
+
+    UpdateTransaction {
+        step: step_of(phase),
+        periods: Vec::from_iter((!is_untouched).then(|| period(Change::Install))),
+        ..serde_json::from_value(fields).unwrap()
+    }
+}
+
+fn broken_transaction() -> UpdateTransaction {
+    let mut broken = transaction(Phase::Verifying);
+    broken.periods.push(period(Change::Repair));
+    broken
 }
 
 /// The state of the simulated task runner.
@@ -95,7 +94,7 @@ struct World {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum Event {
     /// The update agent observes the host and acts.
     Agent,
     /// The update agent is killed between writing a task and starting the task.
@@ -175,7 +174,7 @@ impl World {
     }
 
     fn phase(&self) -> Option<Phase> {
-        self.transaction.as_ref().map(|t| t.phase)
+        self.transaction.as_ref().map(|t| t.phase())
     }
 
     fn agent(&mut self, dies: bool) {
@@ -203,11 +202,11 @@ impl World {
                 if matches!(action, TaskKind::Install { .. }) {
                     self.started_in.extend(self.phase());
                 }
-                self.step(Step::TimePasses(SignedDuration::from_secs(1)));
+                self.step(Event::TimePasses(SignedDuration::from_secs(1)));
                 let (transaction, phase) = self
                     .transaction
                     .as_ref()
-                    .map(|t| (t.id.clone(), t.phase))
+                    .map(|t| (t.id.clone(), t.phase()))
                     .unzip();
                 self.task = Some(HostTask {
                     at: self.now,
@@ -297,7 +296,7 @@ impl World {
         else {
             return;
         };
-        if *phase != transaction.phase {
+        if *phase != transaction.phase() {
             return;
         }
         self.seen.push((*phase, report.outcome));
@@ -313,20 +312,24 @@ impl World {
             }
         };
         if matches!(to, Phase::Installing | Phase::Rebooting) {
-            transaction.boot_id = Some(boot(self.boot));
+            transaction.periods = vec![Period {
+                boot_id: Some(boot(self.boot)),
+                booted: to == Phase::Rebooting,
+                ..period(Change::Install)
+            }];
         }
-        transaction.phase = to;
+        transaction.step = step_of(to);
         transaction.since = Time(self.now);
         transaction.deadline = Some(Time(self.now + TIMEOUT));
     }
 
-    fn step(&mut self, step: Step) {
+    fn step(&mut self, step: Event) {
         match step {
-            Step::Agent => self.agent(false),
-            Step::AgentDies => self.agent(true),
-            Step::Runner => self.runner(),
-            Step::RunnerDies => self.kill_runner(),
-            Step::RunnerHangs => {
+            Event::Agent => self.agent(false),
+            Event::AgentDies => self.agent(true),
+            Event::Runner => self.runner(),
+            Event::RunnerDies => self.kill_runner(),
+            Event::RunnerHangs => {
                 let installs = matches!(
                     &self.task,
                     Some(HostTask {
@@ -336,13 +339,13 @@ impl World {
                 );
                 self.stuck |= self.runner == Runner::Started && installs;
             }
-            Step::PowerCut => self.power_cut(),
-            Step::Controller => self.controller(),
-            Step::TimePasses(time) => {
+            Event::PowerCut => self.power_cut(),
+            Event::Controller => self.controller(),
+            Event::TimePasses(time) => {
                 self.now += time;
                 self.uptime += time;
             }
-            Step::ClockJumps(by) => self.now += by,
+            Event::ClockJumps(by) => self.now += by,
         }
     }
 
@@ -351,17 +354,17 @@ impl World {
     }
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<Event>> {
     let step = prop_oneof![
-        8 => Just(Step::Agent),
-        2 => Just(Step::AgentDies),
-        8 => Just(Step::Runner),
-        1 => Just(Step::RunnerDies),
-        1 => Just(Step::RunnerHangs),
-        1 => Just(Step::PowerCut),
-        5 => Just(Step::Controller),
-        1 => (1..100_i64).prop_map(|minutes| Step::TimePasses(SignedDuration::from_mins(minutes))),
-        1 => (-10_000_000..10_000_000_i64).prop_map(|millis| Step::ClockJumps(SignedDuration::from_millis(millis))),
+        8 => Just(Event::Agent),
+        2 => Just(Event::AgentDies),
+        8 => Just(Event::Runner),
+        1 => Just(Event::RunnerDies),
+        1 => Just(Event::RunnerHangs),
+        1 => Just(Event::PowerCut),
+        5 => Just(Event::Controller),
+        1 => (1..100_i64).prop_map(|minutes| Event::TimePasses(SignedDuration::from_mins(minutes))),
+        1 => (-10_000_000..10_000_000_i64).prop_map(|millis| Event::ClockJumps(SignedDuration::from_millis(millis))),
     ];
     proptest::collection::vec(step, 0..60)
 }
@@ -376,7 +379,7 @@ proptest! {
             world.step(step);
         }
         for _ in 0..40 {
-            for step in [Step::Agent, Step::Runner, Step::Agent, Step::Runner, Step::Agent, Step::Controller, Step::TimePasses(SignedDuration::from_mins(11))] {
+            for step in [Event::Agent, Event::Runner, Event::Agent, Event::Runner, Event::Agent, Event::Controller, Event::TimePasses(SignedDuration::from_mins(11))] {
                 world.step(step);
             }
         }
@@ -443,7 +446,7 @@ impl Scenario {
 
     fn task(mut self, action: TaskKind) -> Self {
         let transaction = Some(self.transaction.id.clone());
-        let phase = Some(self.transaction.phase);
+        let phase = Some(self.transaction.phase());
         self.task = Some(HostTask {
             at: at(1),
             boot: boot(1),
@@ -544,12 +547,12 @@ fn a_hung_installation_is_stopped_and_reported_as_a_crash() {
         Some(HostAction::Stop(TaskUnit::Update))
     );
     // The hung task is also stopped if the controller has already marked the update as broken.
-    scenario.transaction.phase = Phase::Broken;
+    scenario.transaction = broken_transaction();
     assert_eq!(
         scenario.next(51).action,
         Some(HostAction::Stop(TaskUnit::Update))
     );
-    scenario.transaction.phase = Phase::Installing;
+    scenario.transaction = transaction(Phase::Installing);
     scenario.unit = TaskUnitState::Inactive;
     assert_eq!(scenario.reported(52).0, Outcome::Crashed);
     insta::assert_snapshot!(scenario.reported(52).1, @"the installation was interrupted or stopped making progress");
@@ -584,7 +587,7 @@ fn k3s_is_installed_last_and_a_failed_k3s_update_counts_as_a_crash() {
     assert_eq!(failed.next(3).report.unwrap().part, Some(Part::K3s));
     // An interrupted k3s update is resumed.
     let mut died = failed.ended(None);
-    died.transaction.phase = Phase::Verifying;
+    died.transaction.step = Step::Verifying;
     let Some(HostAction::StartTask { action, .. }) = died.next(4).action else {
         panic!("{:?}", died.next(4))
     };
@@ -708,7 +711,7 @@ fn damaged_task_files_do_not_repeat_the_installation() {
         (None, Some((Outcome::Running, at(1))))
     );
     // The damaged task does not block the next task once the unit has exited.
-    scenario.transaction.phase = Phase::Downloading;
+    scenario.transaction.step = Step::Downloading;
     assert_eq!(
         (scenario.next(20).action, scenario.reported(20).0),
         (None, Outcome::Running)
@@ -838,8 +841,8 @@ fn waits_for_a_scheduled_reboot_without_rerunning_the_command() {
         (scenario.next(20).action, scenario.reported(20).0),
         (None, Outcome::Running)
     );
-    for phase in [Phase::Verifying, Phase::Broken] {
-        scenario.transaction.phase = phase;
+    for verifying in [transaction(Phase::Verifying), broken_transaction()] {
+        scenario.transaction = verifying;
         assert_eq!(
             scenario.reported(60),
             (Outcome::Running, "waiting for a pending reboot".into())
@@ -865,7 +868,7 @@ fn waits_for_a_scheduled_reboot_without_rerunning_the_command() {
             ..
         })
     ));
-    scenario.transaction.phase = Phase::Verifying;
+    scenario.transaction.step = Step::Verifying;
     assert_eq!(scenario.reported(4).0, Outcome::Done);
     insta::assert_snapshot!(scenario.reported(4).1, @"the host did not reboot: shutdown ended with 1: no");
 }
@@ -906,7 +909,7 @@ fn runs_the_pre_drain_and_post_update_commands() {
         ("noout".parse().unwrap(), "no-noout".parse().unwrap());
     for (phase, command) in [
         (Phase::PreparingDrain, &before),
-        (Phase::Finalizing, &after),
+        (Phase::Recovering, &after),
     ] {
         let mut scenario = Scenario::of(phase);
         assert_eq!(
@@ -996,12 +999,13 @@ fn verification_requires_running_services_and_a_passing_health_check() {
         Outcome::Done,
         "the result counts even if the controller's clock is ahead"
     );
-    scenario.transaction.phase = Phase::Broken;
+    scenario.transaction = broken_transaction();
     assert!(
         scenario.next(2).action.is_some(),
-        "a health check from another phase does not count"
+        "a health check from another step does not count"
     );
-    (scenario.transaction.phase, scenario.boot) = (Phase::Verifying, 2);
+    scenario.transaction = self::transaction(Phase::Verifying);
+    (scenario.transaction.since, scenario.boot) = (Time(at(500)), 2);
     assert!(
         scenario.next(2).action.is_some(),
         "a health check from before the reboot does not count"
@@ -1016,12 +1020,13 @@ fn an_update_finishes_only_after_the_listing_is_refreshed() {
             .task(install())
             .ended(Some(TaskResult::Done(TaskOutput::Nothing {})))
     };
+    scenario.transaction.periods.clear();
     assert_eq!(
         scenario.reported(2).0,
         Outcome::Done,
         "nothing was installed"
     );
-    scenario.transaction.host_modified = true;
+    scenario.transaction.periods.push(period(Change::Install));
     assert_eq!(
         (scenario.next(2).action, scenario.reported(2)),
         (
@@ -1051,17 +1056,14 @@ fn releases_the_vip_and_rejoins_vrrp() {
         (None, Outcome::Done)
     );
     for phase in Phase::ALL {
-        scenario.transaction.phase = *phase;
+        scenario.transaction.step = step_of(*phase);
         let stays = matches!(
             phase,
             Phase::ReleasingVip
                 | Phase::PreparingDrain
                 | Phase::Draining
                 | Phase::Installing
-                | Phase::Isolating
                 | Phase::RollingBack
-                | Phase::RollbackDraining
-                | Phase::RollbackRebooting
                 | Phase::Rebooting
         );
         assert_eq!(
@@ -1083,7 +1085,11 @@ fn repairs_partially_installed_packages_before_verification_succeeds() {
         })
     ));
     let recover = || {
-        Scenario::of(Phase::Broken).task(TaskKind::Recover {
+        Scenario {
+            transaction: broken_transaction(),
+            ..Scenario::of(Phase::Verifying)
+        }
+        .task(TaskKind::Recover {
             interrupted: None,
             k3s: None,
         })
@@ -1137,8 +1143,8 @@ fn a_sole_server_keeps_the_vip_and_runs_the_pre_drain_command() {
         })
     ));
     // Releasing the VIP runs no command.
-    (scenario.transaction.phase, scenario.vip_location) =
-        (Phase::ReleasingVip, VipLocation::Elsewhere);
+    (scenario.transaction.step, scenario.vip_location) =
+        (Step::ReleasingVip, VipLocation::Elsewhere);
     assert_eq!(
         (scenario.next(1).action, scenario.reported(1).0),
         (None, Outcome::Done)
@@ -1162,7 +1168,7 @@ fn a_refused_reboot_fails_at_once_and_is_not_awaited() {
         );
         assert!(message.contains("no initrd"), "{message}");
     }
-    scenario.transaction.phase = Phase::Verifying;
+    scenario.transaction.step = Step::Verifying;
     let (outcome, message) = scenario.reported(1);
     assert_eq!(outcome, Outcome::Done);
     assert!(message.contains("no initrd"), "{message}");
@@ -1251,7 +1257,7 @@ fn the_task_files_alone_determine_the_state_of_a_download() {
     assert!(listing_outdated_at(&done.update()).is_some());
     done.download.as_mut().unwrap().id = "0000000000000001".parse().unwrap();
     assert_eq!(download_step(&done), start, "the request is new");
-    (done.download, done.transaction.phase) = (None, Phase::Downloading);
+    (done.download, done.transaction.step) = (None, Step::Downloading);
     assert_eq!(
         done.next(2).action,
         Some(start_download()),

@@ -12,8 +12,8 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use system::{Error, Machine, Result};
 use tokio::time::Instant;
-use updates_api::TransactionId;
-use updates_api::api::{RecordState, RollbackTrigger, TrialState};
+use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger, TrialState};
+use updates_api::{BootId, TransactionId};
 use updates_packages::rollback::boot_id;
 use updates_packages::{FindManager, reboot_blocker};
 
@@ -45,6 +45,8 @@ struct Situation {
     /// The last state of the node that was not `Unknown`.
     last_known_node: NodeState,
     trial: Option<TrialState>,
+    /// The updates whose rollback the other fields describe.
+    updates: Vec<TransactionId>,
     rollback: RecordState,
     /// True if the host has not rebooted since the packages were restored.
     restored_in_this_boot: bool,
@@ -108,6 +110,53 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
     }
 }
 
+/// Returns the updates that the guard may undo now. The earlier updates follow if the host has not reached
+/// the API in a boot without the newest update.
+fn current_updates<'a>(
+    orders: &'a GuardOrders,
+    records: &[RollbackRecord],
+    boot: &BootId,
+    has_contact: bool,
+) -> &'a [TransactionId] {
+    let (state, restored_in_this_boot) = combined_state(&orders.updates, records, boot);
+    let is_ruled_out =
+        orders.updates.is_empty() || state == RecordState::Restored && !restored_in_this_boot;
+
+    if is_ruled_out && !has_contact {
+        &orders.earlier
+    } else {
+        &orders.updates
+    }
+}
+
+/// Returns the state of the rollback of several updates, and whether one of them was undone in `boot`.
+fn combined_state(
+    updates: &[TransactionId],
+    records: &[RollbackRecord],
+    boot: &BootId,
+) -> (RecordState, bool) {
+    use RecordState::{Available, Failed, Restored, Running, Unavailable};
+
+    let own = || {
+        records
+            .iter()
+            .filter(|record| updates.contains(&record.transaction))
+    };
+
+    // An update that is still available after a rollback in this boot is one that the host has refused.
+    let restored_in_this_boot = own().any(|record| record.boot_id.as_ref() == Some(boot));
+    let precedence = if restored_in_this_boot {
+        [Running, Failed, Restored, Available]
+    } else {
+        [Running, Failed, Available, Restored]
+    };
+
+    let state = precedence
+        .into_iter()
+        .find(|state| own().any(|record| record.state == *state));
+    (state.unwrap_or(Unavailable), restored_in_this_boot)
+}
+
 /// Runs the host guard until the update agent removes the guard. The guard discovers the k3s
 /// installation of `host`.
 ///
@@ -121,7 +170,7 @@ pub async fn run_guard(host: &K3sHost, find_manager: FindManager<'_>) -> Result<
         idle_since: host_uptime(host),
         last_known_node: NodeState::Unknown,
         has_requested_reboot: false,
-        resumed: None,
+        resumed: Vec::new(),
     };
 
     while let Some(orders) = GuardOrders::read(&guard.state_dir)? {
@@ -157,8 +206,8 @@ struct Guard<'a> {
     idle_since: SignedDuration,
     last_known_node: NodeState,
     has_requested_reboot: bool,
-    /// The update whose interrupted rollback this process has already resumed once.
-    resumed: Option<TransactionId>,
+    /// The updates whose interrupted rollback this process has already resumed once.
+    resumed: Vec<TransactionId>,
 }
 
 impl Guard<'_> {
@@ -180,35 +229,33 @@ impl Guard<'_> {
         }
 
         let now = self.observe(orders, node)?;
-        let result = match (next_action(orders, &now), &orders.update) {
-            (Some(GuardAction::StopTrialTimer), _) => {
+        let result = match next_action(orders, &now) {
+            Some(GuardAction::StopTrialTimer) => {
                 tracing::warn!(
                     "stopping the timer of the trial boot, because the node is schedulable"
                 );
                 updates_boot::disarm(&self.k3s).await
             }
-            (Some(GuardAction::RecordApiFailure(has_failed)), _) => {
+            Some(GuardAction::RecordApiFailure(has_failed)) => {
                 return kernel::record_api_failure(&self.k3s, has_failed);
             }
-            (Some(GuardAction::RollBack(trigger)), Some(update))
-                if self.resumed != orders.update =>
-            {
+            Some(GuardAction::RollBack(trigger)) if self.resumed != now.updates => {
                 if now.rollback == RecordState::Running {
-                    self.resumed = Some(update.clone());
+                    self.resumed.clone_from(&now.updates);
                 }
 
-                tracing::warn!("rolling back update {update} without the controller");
+                for update in &now.updates {
+                    tracing::warn!("rolling back update {update} without the controller");
+                }
 
                 let timeout = Duration::from_secs(orders.limits.trial_seconds.into());
                 tokio::select! {
                     biased;
-                    result = rollback::roll_back(&self.k3s, self.find_manager, &orders.rules, update, trigger, false) => result,
+                    result = rollback::roll_back(&self.k3s, self.find_manager, &orders.rules, &now.updates, trigger, false) => result,
                     error = detect_hang(&self.k3s, timeout) => Err(error),
                 }
             }
-            (Some(GuardAction::Reboot), _) if !self.has_requested_reboot => {
-                self.reboot(orders).await
-            }
+            Some(GuardAction::Reboot) if !self.has_requested_reboot => self.reboot(orders).await,
             _ => return Ok(()),
         };
 
@@ -219,19 +266,20 @@ impl Guard<'_> {
     fn observe(&self, orders: &GuardOrders, node: NodeState) -> Result<Situation> {
         let boot = boot_id(&self.k3s)?;
         let records = rollback::records(&self.k3s)?;
-        let record = records
-            .iter()
-            .find(|record| Some(&record.transaction) == orders.update.as_ref());
+        let contact = Contact::read(&self.state_dir)?;
+        let updates = current_updates(orders, &records, &boot, contact.is_some());
+        let (rollback, restored_in_this_boot) = combined_state(updates, &records, &boot);
 
         Ok(Situation {
             uptime: host_uptime(&self.k3s),
             idle_since: self.idle_since,
-            contact: Contact::read(&self.state_dir)?,
+            contact,
             node,
             last_known_node: self.last_known_node,
             trial: kernel::trial(&self.k3s)?.map(|trial| trial.state),
-            rollback: record.map_or(RecordState::Unavailable, |record| record.state),
-            restored_in_this_boot: record.is_some_and(|record| record.boot_id == Some(boot)),
+            updates: updates.to_vec(),
+            rollback,
+            restored_in_this_boot,
         })
     }
 
@@ -310,7 +358,8 @@ mod tests {
     fn action(change: impl FnOnce(&mut GuardOrders, &mut Situation)) -> Option<GuardAction> {
         let mut orders = GuardOrders {
             node: "a1".into(),
-            update: "0123456789abcdef".parse().ok(),
+            updates: vec!["0123456789abcdef".parse().unwrap()],
+            earlier: Vec::new(),
             is_unverified: true,
             may_reboot: true,
             limits: HostLimits {
@@ -327,6 +376,7 @@ mod tests {
             node: NodeState::Unknown,
             last_known_node: NodeState::Unknown,
             trial: None,
+            updates: orders.updates.clone(),
             rollback: RecordState::Available,
             restored_in_this_boot: false,
         };

@@ -10,7 +10,7 @@ use system::{ActiveState, Context as _, Error, Host, Machine, Result};
 use templates::operator::GuardService;
 use updates_api::TransactionId;
 use updates_api::api::{
-    HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, TrialState,
+    HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, Step, TrialState,
 };
 
 use crate::host::install_binary;
@@ -31,10 +31,12 @@ pub(crate) const CONTACT_INTERVAL: Duration = Duration::from_secs(5);
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GuardOrders {
     pub node: String,
-    /// The update whose interrupted rollback the guard resumes. `None` if the guard only watches a
-    /// trial.
-    pub update: Option<TransactionId>,
-    /// True if the guard rolls `update` back when the controller's heartbeats stop.
+    /// The updates whose interrupted rollback the guard resumes, newest first.
+    pub updates: Vec<TransactionId>,
+    /// The updates that the guard undoes if the host cannot reach the API in a boot without `updates`.
+    #[serde(default)]
+    pub earlier: Vec<TransactionId>,
+    /// True if the guard rolls `updates` back when the controller's heartbeats stop.
     #[serde(default)]
     pub is_unverified: bool,
     /// True if the node is drained, and the controller cannot uncordon the node without a report.
@@ -53,47 +55,49 @@ impl GuardOrders {
         let t = object.spec.transaction.as_ref()?;
         let rules = &object.spec.host;
 
-        let has_installed = (t.host_modified || t.phase == Phase::Installing)
-            && t.packages.iter().any(|package| !package.is_k3s_update())
-            || t.activates.is_some();
-        // Any other phase follows the node checks, or the controller's verdict that they have failed.
-        let awaits_verdict = t.rollback.is_none()
-            && !t.isolating
-            && matches!(
-                t.phase,
-                Phase::ReleasingVip
-                    | Phase::PreparingDrain
-                    | Phase::Draining
-                    | Phase::Installing
-                    | Phase::Rebooting
-                    | Phase::Verifying
-            );
-        let is_unverified =
-            has_installed && awaits_verdict && rules.rollback == Rollbacks::Automatic;
-        let rolls_back = is_unverified || t.phase == Phase::RollingBack;
+        // Any other step follows the node checks, or the controller's verdict that they have failed.
+        let awaits_verdict = !t.has_rollback()
+            && !t.is_isolating()
+            && !t.is_broken()
+            && (t.phase().disrupts() || t.step == Step::Verifying);
+        let is_unverified = awaits_verdict && rules.rollback == Rollbacks::Automatic;
+
+        let has_installed =
+            t.host_modified() && t.packages.iter().any(|package| !package.is_k3s_update());
+        let updates = match &t.step {
+            Step::RollingBack { updates } => updates.clone(),
+            _ if is_unverified && has_installed => vec![t.id.clone()],
+            _ => Vec::new(),
+        };
+        let earlier = if is_unverified {
+            object.spec.earlier_candidates(t)
+        } else {
+            Vec::new()
+        };
+
         let has_trial = matches!(trial, Some(TrialState::Armed | TrialState::Running))
-            || (t.phase == Phase::Rebooting && t.kernel.is_some());
-        if !rolls_back && !has_trial {
+            || (t.phase() == Phase::Rebooting && t.kernel.is_some());
+        if updates.is_empty() && earlier.is_empty() && !has_trial {
             return None;
         }
 
         let progress = object.status.as_ref().and_then(|s| s.progress.as_ref());
-        let is_done = progress.is_some_and(|p| {
-            p.transaction == t.id && p.phase == t.phase && p.outcome == Outcome::Done
-        });
-        let is_drained = match t.phase {
-            Phase::Installing => t.drain_first,
-            Phase::Rebooting => true,
-            Phase::Verifying => (t.drain_first || t.rebooted) && !is_done,
+        let is_done = progress.is_some_and(|p| p.is_current(t) && p.outcome == Outcome::Done);
+        let stays_cordoned = match t.phase() {
+            Phase::Installing | Phase::Rebooting => true,
+            Phase::Verifying => !is_done,
             // `RollingBack` can follow an incomplete drain.
             _ => false,
         };
 
         Some(Self {
             node: object.name_any(),
-            update: rolls_back.then(|| t.rollback_target().transaction),
+            updates,
+            earlier,
             is_unverified,
-            may_reboot: is_drained && t.remaining_pods.is_none() && t.reboot != Reboots::Never,
+            may_reboot: stays_cordoned
+                && t.is_drained()
+                && (t.reboot != Reboots::Never || t.is_for_reboot()),
             limits: t.limits?,
             rules: rules.clone(),
         })
@@ -173,7 +177,7 @@ pub(crate) async fn sync_guard(
     let before = GuardOrders::read(&state_dir)?;
     if before
         .as_ref()
-        .is_none_or(|before| before.update != orders.update)
+        .is_none_or(|before| before.updates != orders.updates)
     {
         // New orders come from a working controller.
         let uptime = host_uptime(machine);

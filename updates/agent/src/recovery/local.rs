@@ -86,7 +86,7 @@ impl LocalRollback {
             host,
             find_manager,
             &rules,
-            update,
+            std::slice::from_ref(update),
             RollbackTrigger::Local,
             true,
         )

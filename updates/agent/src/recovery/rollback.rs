@@ -48,9 +48,35 @@ pub(super) fn records(host: &Machine) -> Result<Vec<RollbackRecord>> {
     Ok(records)
 }
 
-/// Restores the packages from before `update` on this host, and restarts the affected services. The
-/// caller must hold the lock of [`try_lock`].
+/// Undoes the `updates` in order. The caller must hold the lock of [`try_lock`].
+///
+/// # Errors
+/// Fails if a rollback fails, or if the host refuses all of them. For example, the host refuses to undo
+/// an update whose packages migrate data, or have been changed since.
 pub(crate) async fn roll_back(
+    host: &K3sHost,
+    find_manager: FindManager<'_>,
+    rules: &HostRules,
+    updates: &[TransactionId],
+    trigger: RollbackTrigger,
+    is_manual: bool,
+) -> Result<()> {
+    let mut result = Err(Error::refused("the host has no update to roll back"));
+    for update in updates {
+        match roll_back_update(host, find_manager, rules, update, trigger, is_manual).await {
+            Err(e) if e.kind != ErrorKind::Refused => return Err(e),
+            Err(e) => {
+                tracing::warn!("cannot roll back update {update}: {}", e.chain());
+                result = result.or(Err(e));
+            }
+            Ok(()) => result = Ok(()),
+        }
+    }
+    result
+}
+
+/// Restores the packages from before `update` on this host, and restarts the affected services.
+async fn roll_back_update(
     host: &K3sHost,
     find_manager: FindManager<'_>,
     rules: &HostRules,

@@ -24,6 +24,9 @@ pub struct Baseline {
     /// the update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skipped_checks: Option<String>,
+    /// True if the host already reported `status.reboot.blockedBy`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reboot_blocked: bool,
     /// Digest of the `NetworkPolicies` that can affect the probes.
     pub network_policies: String,
     /// Taints, bad node conditions and unhealthy resources that already existed.
@@ -65,6 +68,7 @@ impl Baseline {
             at: Time(now),
             probes: Vec::new(),
             skipped_checks: None,
+            reboot_blocked: false,
             network_policies: String::new(),
             faults: Vec::new(),
             capacities: BTreeMap::new(),

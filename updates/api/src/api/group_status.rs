@@ -12,7 +12,7 @@ use crate::{GroupName, PackageName, PatchName};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RolloutStatuses {
-    /// Versions that a canary has completed, and versions that are suspect after a failure.
+    /// Evidence from the updates of all nodes, suspect versions and automatic bans.
     #[serde(default, skip_serializing_if = "CanaryStatus::is_empty")]
     pub canary: CanaryStatus,
     /// Rollout status of each group in `spec.groups`. The last entry covers the nodes that match no

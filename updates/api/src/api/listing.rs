@@ -159,8 +159,8 @@ impl AvailableUpdate<PackageName> {
         advisory_name(self.source.as_deref().unwrap_or(self.name.name()))
     }
 
-    /// Returns true if the node is drained before the installation or for its reboot.
-    pub fn needs_drain(&self) -> bool {
+    /// Returns true if the installation, or the boot that activates the build, disrupts pods.
+    pub fn disrupts_pods(&self) -> bool {
         self.disruptive_trigger || UpdateImpact::of_package(self.name.name()).is_some()
     }
 }

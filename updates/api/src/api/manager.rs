@@ -9,6 +9,7 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::canary::Ban;
 use super::download::DownloadSettings;
 use super::group_status::RolloutStatuses;
 use super::overview::{Notified, Overview};
@@ -19,6 +20,7 @@ use super::settings::{
     AlertSilences, Approval, BlockingAlerts, DrainSettings, HostRules, NodeMetadata,
     NotifySettings, PhaseTimeouts, Reboots, SecurityDelays, StageDelays,
 };
+use super::version::Version;
 use crate::values::k3s_release;
 use crate::{
     BannedPackages, Blackout, BootId, CaBundle, CheckPattern, CronJobName, GroupName, IntOrPercent,
@@ -189,9 +191,30 @@ impl UpdateManagerSpec {
         at.strftime(format).to_string()
     }
 
-    /// Returns the packages that must not be installed: `bannedPackages` and `excludedPackages`.
-    pub fn blocked_packages(&self) -> BannedPackages<'_> {
-        BannedPackages::new(&self.banned_packages, &self.excluded_packages)
+    /// Returns the packages that must not be installed: `bannedPackages`, `excludedPackages` and the
+    /// `automatic` bans.
+    pub fn blocked_packages<'a>(&'a self, automatic: &'a [Ban]) -> BannedPackages<'a> {
+        let automatic = automatic
+            .iter()
+            .flat_map(|ban| &ban.versions)
+            .filter_map(|version| match version {
+                Version::Package(package) => Some(package),
+                _ => None,
+            });
+        BannedPackages::new(
+            self.banned_packages.iter().chain(automatic),
+            &self.excluded_packages,
+        )
+    }
+
+    /// Returns `bannedPackages`, `bannedPatches` and the versions of the `automatic` bans.
+    pub fn banned_versions(&self, automatic: &[Ban]) -> std::collections::BTreeSet<Version> {
+        let packages = self.banned_packages.iter().cloned().map(Version::Package);
+        let patches = self.banned_patches.iter().copied().map(Version::Patch);
+        packages
+            .chain(patches)
+            .chain(automatic.iter().flat_map(|ban| ban.versions.clone()))
+            .collect()
     }
 }
 

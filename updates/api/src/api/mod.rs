@@ -24,7 +24,7 @@ mod version;
 
 pub use crate::node_request::RollbackTarget;
 pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
-pub use canary::{Attempt, AttemptResult, CanaryStatus, DeferredReboot, NextTrial, Suspect};
+pub use canary::{Ban, CanaryStatus, Suspect, describe_versions};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NODES_AVAILABLE,
@@ -48,9 +48,8 @@ pub use node_update::{
 pub use overview::{Finding, Notified, Overview};
 pub use reason::{Reason, State};
 pub use recovery::{
-    BootStatus, CheckGroup, HostLimits, RecordState, Retrial, RetrialKind, Rollback,
-    RollbackForecast, RollbackOutcome, RollbackRecord, RollbackTrigger, Rollbacks, Trial,
-    TrialBoots, TrialState, WithheldKernels,
+    BootStatus, HostLimits, RecordState, Rollback, RollbackForecast, RollbackOutcome,
+    RollbackRecord, RollbackTrigger, Rollbacks, Trial, TrialBoots, TrialState, WithheldKernels,
 };
 pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};
@@ -59,9 +58,14 @@ pub use settings::{
     NodeMetadata, NotifySettings, PackageSelection, PhaseTimeouts, Reboots, SecurityDelays,
     ServiceRestarts, StageDelays,
 };
+pub use transaction::disruption::{PlannedReboot, needs_drain};
+pub use transaction::period::{
+    Change, InstalledUpdate, MAX_NODE_PERIODS, MIN_KEPT_UPDATES, Period, PeriodResult,
+};
+pub use transaction::step::{DrainMode, Phase, Step};
 pub use transaction::{
-    AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, Phase,
-    RebootNeed, Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
+    AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, RebootNeed,
+    Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
 };
 pub use version::{RequestKind, Version};
 

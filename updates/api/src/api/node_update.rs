@@ -16,12 +16,14 @@ use super::listing::UpdateListing;
 use super::recovery::{BootStatus, RollbackForecast, RollbackRecord, WithheldKernels};
 use super::schema;
 use super::settings::HostRules;
+use super::transaction::period::{self, InstalledUpdate, Period, PeriodResult};
 use super::transaction::{
-    AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction,
+    AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
 };
 use crate::values::k3s_release;
 use crate::{
-    BootId, Disrupted, Distribution, NodePolicy, PackageName, PatchName, ServiceName, UpdateStage,
+    BootId, Disrupted, Distribution, NodePolicy, PackageName, PatchName, ServiceName,
+    TransactionId, UpdateStage,
 };
 
 // The resource is namespaced so that a Role is enough for the update agents, and so that deleting
@@ -42,6 +44,7 @@ use crate::{
     printcolumn = r#"{"name":"Stage","type":"string","jsonPath":".spec.stage"}"#,
     printcolumn = r#"{"name":"Requested","type":"string","jsonPath":".spec.requestedStage"}"#,
     printcolumn = r#"{"name":"Phase","type":"string","jsonPath":".spec.transaction.phase"}"#,
+    printcolumn = r#"{"name":"Broken","type":"date","jsonPath":".spec.brokenSince"}"#,
     printcolumn = r#"{"name":"Kernel","type":"string","jsonPath":".status.kernel"}"#,
     printcolumn = r#"{"name":"Reboot","type":"string","jsonPath":".status.reboot.needed"}"#,
     printcolumn = r#"{"name":"Updated","type":"date","jsonPath":".status.lastUpdate"}"#,
@@ -79,6 +82,14 @@ pub struct NodeUpdateSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "UpdateTransaction")]
     pub transaction: Option<UpdateTransaction>,
+    /// Time since which the node is `Broken`. The node did not recover from its update, and keeps its
+    /// cordon until it passes its checks. Unset for any other node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub broken_since: Option<Time>,
+    /// Up to 32 recent changes of the node before `transaction`, with their results, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub evidence: Vec<Period>,
     /// Backoff after a failed or deferred update. Cleared by the next successful update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "UpdateBackoff")]
@@ -116,10 +127,55 @@ impl NodeUpdateSpec {
             fix: None,
             download: None,
             transaction: None,
+            broken_since: None,
+            evidence: Vec::new(),
             retry: None,
             plan_backoffs: Vec::new(),
             disrupted: Disrupted::default(),
         }
+    }
+
+    /// Replaces the transaction. The periods of a transaction that ends move to the evidence.
+    pub fn set_transaction(&mut self, transaction: Option<UpdateTransaction>) {
+        let last = transaction.as_ref().and_then(|t| t.periods.last());
+        if let Some(ended) = self.transaction.take()
+            && last.is_none()
+        {
+            self.add_evidence(ended.periods);
+        }
+
+        self.broken_since = match (&transaction, last) {
+            (Some(t), Some(period)) if t.is_broken() => Some(period.since.clone()),
+            _ => None,
+        };
+        self.transaction = transaction;
+    }
+
+    /// Appends finished periods to the evidence, and removes the oldest periods at the size limit.
+    pub fn add_evidence(&mut self, periods: impl IntoIterator<Item = Period>) {
+        self.evidence.extend(periods);
+        period::limit_size(&mut self.evidence);
+    }
+
+    /// Returns the updates that the node has after its evidence and the `current` periods, newest first.
+    pub fn installed_updates<'a>(&'a self, current: &'a [Period]) -> Vec<InstalledUpdate<'a>> {
+        period::installed_updates(self.evidence.iter().chain(current))
+    }
+
+    /// Returns the earlier updates that can have caused a failure of `t`, newest first. The controller and
+    /// the host guard share this rule.
+    pub fn earlier_candidates(&self, t: &UpdateTransaction) -> Vec<TransactionId> {
+        if !t.rebooted() || !matches!(t.work, Work::Install | Work::Reboot) {
+            return Vec::new();
+        }
+
+        self.installed_updates(&[])
+            .iter()
+            .filter(|update| {
+                !update.has_good_boot && update.period.result == PeriodResult::AwaitsReboot
+            })
+            .map(|update| update.period.transaction.clone())
+            .collect()
     }
 
     /// Returns the failure or deferral that has ended the request in `fix` on this node.
@@ -160,7 +216,13 @@ impl NodeUpdateSpec {
     #[must_use]
     pub fn after_update(&self, backoff: Option<UpdateBackoff>) -> Self {
         let mut after = self.clone();
-        match after.transaction.take().map(|t| (t.plan, t.request)) {
+        after.set_transaction(None);
+
+        match self
+            .transaction
+            .as_ref()
+            .map(|t| (t.plan.clone(), t.initial_request()))
+        {
             // A requested command or reboot is attempted only once, so no backoff applies.
             Some((None, Some(_))) => {}
             None | Some((None, None)) => after.retry = backoff,

@@ -259,6 +259,15 @@ impl Reason {
         ) || self.is_harmful()
     }
 
+    /// Returns true if this reason, after the start of an installation, has only prevented the reboot.
+    pub fn leaves_update_installed(&self) -> bool {
+        match self {
+            Self::RebootFailed => true,
+            Self::PackageManagerLocked => false,
+            _ => !self.is_failure(),
+        }
+    }
+
     /// Returns true if the update harmed the node.
     pub fn is_harmful(&self) -> bool {
         matches!(

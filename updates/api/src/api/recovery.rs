@@ -196,7 +196,7 @@ choice! {
     }
 }
 
-/// Progress or result of a rollback. The controller writes this object.
+/// Progress or result of a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Rollback {
@@ -210,16 +210,6 @@ pub struct Rollback {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NodeRequest")]
     pub request: Option<NodeRequest>,
-    /// True if the restored host must reboot before it is verified.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub needs_reboot: bool,
-    /// True if the controller has requested a reboot for the rollback, or if the host has rebooted
-    /// by itself after the rollback.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub rebooted: bool,
-    /// True if the host returned from a trial boot to its previous kernel before the rollback.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fell_back: bool,
 }
 
 choice! {
@@ -257,45 +247,6 @@ impl Rollback {
             Some(message) => format!("{outcome}: {message}"),
             None => outcome.to_owned(),
         }
-    }
-}
-
-choice! {
-    /// A group of health checks.
-    CheckGroup, "check group", "Group of health checks." {
-        /// The checks before the uncordon.
-        #[default]
-        Node = "Node",
-        /// The checks after the uncordon, which include the applications on the node.
-        Workloads = "Workloads",
-    }
-}
-
-/// Marks an update as a trial of suspect versions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Retrial {
-    /// ID of the update attempt that last failed with the suspect versions.
-    pub of: TransactionId,
-    /// Conditions of the trial.
-    pub kind: RetrialKind,
-    /// True if the trial installs all candidates, so that a failure repeats the last failure.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub repeats: bool,
-    /// True if the trial leaves other suspect versions for later trials.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub partial: bool,
-}
-
-choice! {
-    /// Conditions of a trial of suspect versions.
-    RetrialKind, "trial kind", "Conditions of a trial of suspect versions." {
-        /// The node is drained first, so that the trial affects no application.
-        #[default]
-        Drained = "Drained",
-        /// The node is drained only if the packages require a drain, as in any other update.
-        Serving = "Serving",
-        /// The rollback did not help an application, so that application's failure is ignored.
-        Reinstallation = "Reinstallation",
     }
 }
 

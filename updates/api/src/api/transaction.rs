@@ -1,132 +1,26 @@
 //! Types for an attempt to update a node: the request from the controller and the progress that the
 //! update agent reports.
 
+pub(super) mod disruption;
+pub(super) mod period;
+pub(super) mod step;
+
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use self::period::{Change, Period, PeriodResult};
+use self::step::{DrainMode, Phase, Step};
 use super::Reason;
 use super::baseline::Baseline;
 use super::change::VersionChange;
-use super::recovery::{CheckGroup, HostLimits, Retrial, RetrialKind, Rollback, RollbackOutcome};
+use super::recovery::{HostLimits, Rollback, RollbackOutcome};
 use super::schema;
 use super::settings::Reboots;
-use crate::node_request::RollbackTarget;
 use crate::upgrade_plan::PlanRun;
 use crate::values::string_enum::choice;
 use crate::{BootId, MetadataKey, NodeRequest, PackageName, PatchName, ServiceName, TransactionId};
-
-choice! {
-    /// Phase of a node's update. Only the controller changes the phase. See
-    /// `docs/development/updates.md` for the transitions.
-    ///
-    /// A node without a transaction is idle. The phase is stored in the API server and therefore
-    /// survives any restart. After a restart, the controller evaluates the phase again and
-    /// continues. The update agent repeats the work of the phase, which is idempotent. The
-    /// exception is `Installing`, for which the update agent records the intent on the host's disk
-    /// in advance.
-    Phase, "phase", "Phase of an update." {
-        /// The controller checks whether pods, `PodDisruptionBudgets`, alerts and etcd quorum allow
-        /// the update to start. The update is aborted after `timeouts.check`.
-        #[default]
-        Checking = "Checking",
-        /// The update agent verifies that the packages are in the cache and downloads any missing
-        /// package, or the `prepare` Job of an upgrade Plan runs. The host is not modified. The
-        /// update is aborted after `timeouts.download`.
-        Downloading = "Downloading",
-        /// The update agent moves the VIP to another server. The update is aborted after
-        /// `timeouts.preDrain`.
-        ReleasingVip = "ReleasingVip",
-        /// The pre-drain hooks run. The update is aborted after `timeouts.preDrain`.
-        PreparingDrain = "PreparingDrain",
-        /// The controller cordons and drains the node. The update is aborted after
-        /// `timeouts.drain`.
-        Draining = "Draining",
-        /// The update agent installs the updates, which is allowed only in this phase. For an
-        /// upgrade Plan, the `upgrade` Job runs instead, up to the deadline of the Job. After
-        /// `timeouts.install` without progress, the phase changes to `Broken`. The timeout counts
-        /// as a crash if the update agent had started the installation and the node is still
-        /// ready.
-        Installing = "Installing",
-        /// The update agent reboots the host, which is allowed only in this phase. The phase
-        /// changes to `Broken` after `timeouts.reboot`.
-        Rebooting = "Rebooting",
-        /// The update agent checks the critical services and runs `healthCheckCommand`. The
-        /// controller compares the node with the baseline, for at most `timeouts.verify`.
-        Verifying = "Verifying",
-        /// The node has passed its checks during a trial boot, and the update agent stops the timer
-        /// that would reboot the host. The phase changes to `Broken` after `timeouts.verify`.
-        Confirming = "Confirming",
-        /// The controller uncordons the node, the post-update hooks run, and the controller waits
-        /// for the applications on the node, for at most `timeouts.workloads`.
-        Recovering = "Recovering",
-        /// A check keeps failing, so the controller cordons the node and drains it within the PDBs.
-        /// The phase ends after `timeouts.preDrain`, even if pods remain.
-        Isolating = "Isolating",
-        /// The update agent restores the previous packages and the previous default kernel. The
-        /// rollback fails after `timeouts.install` without progress.
-        RollingBack = "RollingBack",
-        /// The controller evicts the remaining pods before the reboot of a rollback, for at most
-        /// `timeouts.drain`.
-        RollbackDraining = "RollbackDraining",
-        /// The update agent reboots the host into the previous kernel. The phase changes to
-        /// `Broken` after `timeouts.reboot`.
-        RollbackRebooting = "RollbackRebooting",
-        /// The checks of `Verifying` run after a rollback.
-        RollbackVerifying = "RollbackVerifying",
-        /// The node has passed its checks after a rollback or a trial, and stays drained while the
-        /// update agent records the update in the history. The next trial then replaces the
-        /// transaction.
-        PreparingTrial = "PreparingTrial",
-        /// The node did not pass its checks in time, and the checks continue. The node keeps any
-        /// cordon. This phase has no timeout and lasts until the node is healthy or deleted.
-        Broken = "Broken",
-        /// The update agent records the update in the history.
-        /// Then the controller removes the transaction and the Lease. If
-        /// the update agent does not report, the controller removes both after 5 minutes.
-        Finalizing = "Finalizing",
-    }
-}
-
-impl Phase {
-    /// Returns true if the controller evicts pods in this phase.
-    pub fn evicts(self) -> bool {
-        matches!(
-            self,
-            Self::Draining | Self::Isolating | Self::RollbackDraining
-        )
-    }
-
-    /// Returns true if the update agent reboots the host in this phase.
-    pub fn reboots(self) -> bool {
-        matches!(self, Self::Rebooting | Self::RollbackRebooting)
-    }
-
-    /// Returns true if the checks before the uncordon run in this phase.
-    pub fn verifies(self) -> bool {
-        matches!(
-            self,
-            Self::Verifying | Self::RollbackVerifying | Self::Broken
-        )
-    }
-
-    /// Returns true if the update agent records the update in the history in this phase.
-    pub fn records_history(self) -> bool {
-        matches!(self, Self::PreparingTrial | Self::Finalizing)
-    }
-
-    /// Returns true if the node is or may be unavailable to the cluster in this phase.
-    pub fn disrupts(self) -> bool {
-        let others = [
-            Self::ReleasingVip,
-            Self::PreparingDrain,
-            Self::Installing,
-            Self::RollingBack,
-        ];
-        self.evicts() || self.reboots() || others.contains(&self)
-    }
-}
 
 choice! {
     /// Kind of work that an update does.
@@ -134,13 +28,15 @@ choice! {
         /// The update installs `packages` and `patches`.
         #[default]
         Install = "Install",
+        /// The update installs or boots suspect versions.
+        Trial = "Trial",
         /// The update only reboots the host.
         Reboot = "Reboot",
         /// The update runs the upgrade Plan in `plan`.
         Plan = "Plan",
         /// The update runs the command in `request`.
         Command = "Command",
-        /// The update rolls back the earlier update that `request` names.
+        /// The update rolls back an earlier update.
         Rollback = "Rollback",
     }
 }
@@ -198,20 +94,15 @@ choice! {
     }
 }
 
-/// One attempt to update a node. The controller writes this object.
+/// One attempt to take a node to a set of versions, as a list of steps. The controller writes this object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct UpdateTransaction {
     /// Unique ID of this update attempt.
     pub id: TransactionId,
     /// Kind of work.
     #[serde(default)]
     pub work: Work,
-    /// Place of this update in the search for a bad package. Unset unless the versions are suspect.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Retrial")]
-    pub retrial: Option<Retrial>,
     /// Package versions to install. A package that depends on an unlisted version is skipped
     /// and reported in `status.progress.skippedPackages`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -223,27 +114,22 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "PlanRun")]
     pub plan: Option<PlanRun>,
-    /// Command or reboot that an administrator requested. The request runs instead of a package
-    /// update.
+    /// Command, reboot or rollback that an administrator requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NodeRequest")]
     pub request: Option<NodeRequest>,
     /// Reboot policy for this update.
     pub reboot: Reboots,
-    /// True if the node is drained before the installation. If false, the node is drained only if a
-    /// reboot is required.
-    #[serde(default)]
-    pub drain_first: bool,
     /// Time when the update started.
     #[schemars(schema_with = "schema::time_schema")]
     pub started_at: Time,
-    /// Boot ID of the host before the update. A different boot ID shows that the host has rebooted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "BootId")]
-    pub boot_id: Option<BootId>,
-    /// Current phase of the update. `Isolating` drains a node that fails its checks. `Broken` means
-    /// that the node did not recover in time and needs attention.
-    pub phase: Phase,
+    /// Current step.
+    #[serde(flatten)]
+    pub step: Step,
+    /// Remaining steps. The controller skips a step that has nothing to do, and replaces the list after
+    /// a failure.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub next: Vec<Step>,
     /// Time when the current phase started.
     #[schemars(schema_with = "schema::time_schema")]
     pub since: Time,
@@ -253,56 +139,22 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub deadline: Option<Time>,
-    /// True if the installation has started, so the host may have been modified.
-    #[serde(default)]
-    pub host_modified: bool,
-    /// True if the host already reported `status.reboot.blockedBy` when the update started.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub reboot_was_blocked: bool,
-    /// True if the controller has requested the reboot of the update. The reboot of a rollback does
-    /// not count.
-    #[serde(default)]
-    pub rebooted: bool,
     /// Kernel release that must run after the reboot. Unset if the host has no new kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub kernel: Option<String>,
-    /// ID of an earlier update whose packages take effect with the reboot of this update. An automatic
-    /// rollback undoes the earlier update instead of this update.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "TransactionId")]
-    pub activates: Option<TransactionId>,
     /// Time limits that the host enforces without the controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "HostLimits")]
     pub limits: Option<HostLimits>,
-    /// Rollback of this update, or the rollback that `request` specifies. Unset if the update needs
-    /// no rollback.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Rollback")]
-    pub rollback: Option<Rollback>,
-    /// Group of checks that the controller has seen fail with this update. Unset if a rollback
-    /// cannot show whether the update was the cause.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "CheckGroup")]
-    pub failed_checks: Option<CheckGroup>,
-    /// True if `ReleasingVip` and `PreparingDrain` lead to `Isolating`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub isolating: bool,
-    /// True if a check has failed for long or has no result, so that the update proves no version.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unproven: bool,
+    /// Periods that the transaction has started. They move to `spec.evidence` when the transaction ends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub periods: Vec<Period>,
     /// State of the node and its workloads before the first disruption. Everything that worked in
     /// this state must work again before the update succeeds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Baseline")]
     pub baseline: Option<Baseline>,
-    /// True if the post-update hooks run or have run in the `Recovering` phase.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub recovering: bool,
-    /// True if the reboot skips the graceful node shutdown, because the API did not admit new pods.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_pods: bool,
     /// Checks or pods that the current phase is waiting for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
@@ -311,64 +163,173 @@ pub struct UpdateTransaction {
     /// overwrote. The controller restores these values when it uncordons the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overwritten_metadata: Vec<OverwrittenMetadata>,
-    /// Pods that were still on the node when `drain.forceReboot` or a rollback ended the drain.
+    /// Descriptions of the pods that were still on the node at the end of the last drain. Empty after a
+    /// complete drain, and unset before a drain has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 1024))]
-    pub remaining_pods: Option<String>,
+    pub remaining_pods: Option<Vec<String>>,
     /// Reason why the update failed or was aborted. Unset if there is no failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<UpdateFailure>,
 }
 
 impl UpdateTransaction {
-    /// Returns true if the update repeats an update whose rollback did not help an application.
-    pub fn is_reinstallation(&self) -> bool {
-        self.retrial
-            .as_ref()
-            .is_some_and(|r| r.kind == RetrialKind::Reinstallation)
+    /// Returns the kind of the current step.
+    pub fn phase(&self) -> Phase {
+        self.step.phase()
     }
 
-    /// Returns the administrator's request for a rollback, which can also arrive while the
-    /// transaction is `Broken`. Returns `None` for an automatic rollback.
-    pub fn rollback_request(&self) -> Option<&NodeRequest> {
-        self.rollback.as_ref()?.request.as_ref()
+    /// Returns the current step and the remaining steps.
+    pub fn steps(&self) -> impl Iterator<Item = &Step> {
+        std::iter::once(&self.step).chain(&self.next)
     }
 
-    /// Returns the result of the rollback so far, or `None` if there is no rollback.
-    pub fn rollback_outcome(&self) -> Option<RollbackOutcome> {
-        self.rollback.as_ref().map(|rollback| rollback.outcome)
+    /// Returns true if the current step or a remaining step is of the given kind.
+    pub fn has_step(&self, phase: Phase) -> bool {
+        self.steps().any(|step| step.phase() == phase)
     }
 
-    /// Returns the update that the `RollingBack` phase undoes. Defaults to this transaction.
-    pub fn rollback_target(&self) -> RollbackTarget {
-        let requested = self.rollback_request().and_then(|r| r.rollback.clone());
-        requested.unwrap_or_else(|| RollbackTarget {
-            transaction: self.activates.as_ref().unwrap_or(&self.id).clone(),
-            package: None,
+    /// Returns true in the last step, in which the node is back in service.
+    pub fn is_ending(&self) -> bool {
+        self.step == Step::Finalizing && self.next.is_empty()
+    }
+
+    /// Returns true if only a repair of the node lets the transaction continue.
+    pub fn is_broken(&self) -> bool {
+        self.step == Step::Verifying && self.periods.last().is_some_and(Period::awaits_repair)
+    }
+
+    /// Returns `Broken` for a node that needs a repair, and otherwise the phase.
+    pub fn describe_state(&self) -> &'static str {
+        if self.is_broken() {
+            "Broken"
+        } else {
+            self.phase().as_str()
+        }
+    }
+
+    /// Returns true while the VIP and the pods leave a faulty node. No obstacle aborts these steps,
+    /// because the update may have caused the obstacle.
+    pub fn is_isolating(&self) -> bool {
+        let goal = self
+            .steps()
+            .find(|step| !matches!(step, Step::ReleasingVip | Step::PreparingDrain));
+        goal.and_then(Step::drain_mode) == Some(DrainMode::Isolation)
+    }
+
+    /// Returns true if the transaction has packages or live patches.
+    pub fn installs(&self) -> bool {
+        !self.packages.is_empty() || !self.patches.is_empty()
+    }
+
+    /// Returns true if an installation, a command or a rollback has started.
+    pub fn host_modified(&self) -> bool {
+        self.periods.iter().any(|period| {
+            (period.change.installs() || period.change.rolls_back())
+                && period.result != PeriodResult::ChangeRefused
         })
+    }
+
+    /// Returns true if the controller has requested a boot of the update, or if the update has failed
+    /// after a boot. The reboot of a rollback does not count.
+    pub fn rebooted(&self) -> bool {
+        self.periods
+            .first()
+            .is_some_and(|period| period.booted && !period.change.rolls_back())
+    }
+
+    /// Returns the boot ID of the host at the start of the last change or reboot.
+    pub fn boot_id(&self) -> Option<&BootId> {
+        self.periods.last()?.boot_id.as_ref()
+    }
+
+    /// Returns true if a drain has ended, and has left no pod.
+    pub fn is_drained(&self) -> bool {
+        self.remaining_pods.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    /// Returns true if a drain has ended, but has left pods on the node.
+    pub fn has_remaining_pods(&self) -> bool {
+        self.remaining_pods.is_some() && !self.is_drained()
+    }
+
+    /// Returns the administrator's request for a rollback, which can also arrive while the node is
+    /// `Broken`. Returns `None` for an automatic rollback.
+    pub fn rollback_request(&self) -> Option<&NodeRequest> {
+        self.request
+            .as_ref()
+            .filter(|request| request.rollback.is_some())
+    }
+
+    /// Returns the request that has started the transaction.
+    pub fn initial_request(&self) -> Option<&NodeRequest> {
+        self.request
+            .as_ref()
+            .filter(|request| request.rollback.is_none() || self.work == Work::Rollback)
+    }
+
+    /// Returns the period of the latest rollback, which may have been impossible.
+    pub fn last_rollback(&self) -> Option<&Period> {
+        self.periods
+            .iter()
+            .rfind(|period| period.change.rolls_back())
+    }
+
+    /// Returns true if the transaction has or has needed a rollback.
+    pub fn has_rollback(&self) -> bool {
+        self.rollback_outcome().is_some()
+    }
+
+    /// Returns the result of the latest rollback so far, or `None` if there is no rollback.
+    pub fn rollback_outcome(&self) -> Option<RollbackOutcome> {
+        if self.has_step(Phase::RollingBack) {
+            return Some(RollbackOutcome::Pending);
+        }
+        let Some(rollback) = self.last_rollback() else {
+            return (self.work == Work::Rollback).then_some(RollbackOutcome::Failed);
+        };
+
+        let result = match rollback.result {
+            PeriodResult::Pending => self.periods.last()?.result,
+            result => result,
+        };
+        // Only the checks that failed can show that the rollback has helped.
+        let needs_applications = !self.periods.first()?.result.failed_before_uncordon();
+
+        Some(match result {
+            PeriodResult::ChangeRefused => RollbackOutcome::Impossible,
+            PeriodResult::ChangeFailed => RollbackOutcome::Failed,
+            PeriodResult::NodePassed if needs_applications => RollbackOutcome::Restored,
+            _ if result.has_passed() => RollbackOutcome::Succeeded,
+            _ if result.has_failed() => RollbackOutcome::Ineffective,
+            _ => RollbackOutcome::Restored,
+        })
+    }
+
+    /// Summarizes the latest rollback for the history and for messages.
+    pub fn rollback(&self) -> Option<Rollback> {
+        let failure = self
+            .last_rollback()
+            .map_or(&self.failure, |period| &period.failure);
+        Some(Rollback {
+            outcome: self.rollback_outcome()?,
+            message: failure.as_ref().map(|failure| failure.message.clone()),
+            request: self.rollback_request().cloned(),
+        })
+    }
+
+    /// Returns true if the transaction changes nothing except for its reboot.
+    pub fn is_reboot_only(&self) -> bool {
+        self.work == Work::Reboot || self.work == Work::Trial && !self.installs()
     }
 
     /// Returns true if the transaction reboots the host regardless of any installation.
     pub fn is_for_reboot(&self) -> bool {
-        self.work == Work::Reboot || self.request.as_ref().is_some_and(|r| r.reboot)
+        self.is_reboot_only() || self.request.as_ref().is_some_and(|r| r.reboot)
     }
 
-    /// Returns true if the transaction is known to drain the node. Any other package update drains
-    /// the node only if the installation turns out to require a reboot.
+    /// Returns true if the current step or a remaining step evicts pods.
     pub fn will_drain(&self) -> bool {
-        !self.skips_drain()
-            && (self.drain_first
-                || self.work == Work::Reboot
-                || self.reboot == Reboots::Always
-                || self.phase.evicts())
-    }
-
-    /// Returns true if this transaction runs an upgrade Plan or a requested command without
-    /// draining the node. Returns false for a regular update.
-    pub fn skips_drain(&self) -> bool {
-        let plan = self.plan.as_ref().is_some_and(|run| run.drain.is_none());
-        let request = self.request.as_ref().is_some_and(|r| !r.drains());
-        (plan || request) && self.rollback.is_none() && !self.isolating
+        self.steps().any(Step::evicts)
     }
 
     /// Returns the health checks that cannot verify this update, with their errors.
@@ -381,7 +342,7 @@ impl UpdateTransaction {
     pub fn describe_operation(&self) -> Option<String> {
         let plan = self.plan.as_ref();
         let plan = plan.map(|run| format!("upgrade Plan {} at {}", run.name, run.version));
-        plan.or_else(|| self.request.as_ref().map(NodeRequest::describe))
+        plan.or_else(|| self.initial_request().map(NodeRequest::describe))
     }
 }
 
@@ -454,6 +415,9 @@ pub struct AgentProgress {
     /// Phase that this progress belongs to. The progress is stale if this phase differs from
     /// `spec.transaction.phase`.
     pub phase: Phase,
+    /// Value of `spec.transaction.since` that this progress belongs to. A phase can occur repeatedly.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub since: Time,
     /// Result of the phase so far. `Crashed` means that the host rebooted, or that the installer
     /// was killed or hung, during the installation.
     pub outcome: Outcome,
@@ -486,6 +450,15 @@ pub struct AgentProgress {
     /// running pods. Set from the `Downloading` phase onward.
     #[serde(default)]
     pub drain_first: bool,
+}
+
+impl AgentProgress {
+    /// Returns true if the progress belongs to the current step of `transaction`.
+    pub fn is_current(&self, transaction: &UpdateTransaction) -> bool {
+        self.transaction == transaction.id
+            && self.phase == transaction.phase()
+            && self.since == transaction.since
+    }
 }
 
 /// Maximum length of the package name list in a history entry, in bytes. The limit is small because
@@ -561,12 +534,14 @@ impl UpdateRun {
             patches: u32::try_from(transaction.patches.len()).unwrap_or(u32::MAX),
             operation: transaction.describe_operation(),
             requested_at: transaction
-                .request
-                .as_ref()
+                .initial_request()
                 .map(|request| request.at.clone()),
-            rebooted: transaction.rebooted || transaction.rollback.iter().any(|r| r.rebooted),
+            rebooted: transaction
+                .periods
+                .iter()
+                .any(|p| p.booted && p.change != Change::UnplannedBoot),
             skipped_checks: transaction.skipped_checks().map(str::to_owned),
-            rollback: transaction.rollback.clone(),
+            rollback: transaction.rollback(),
             failure: transaction.failure.clone(),
             output: None,
         }

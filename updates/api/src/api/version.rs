@@ -87,6 +87,14 @@ impl Version {
         matches!(self, Self::Plan { name, .. } if *name == run.name) && *self != Self::of_plan(run)
     }
 
+    /// Returns true for a package that contains a kernel, and for the boot of a kernel release.
+    pub fn is_kernel(&self) -> bool {
+        match self {
+            Self::Package(package) => package.is_kernel(),
+            version => matches!(version, Self::Kernel(_)),
+        }
+    }
+
     /// Returns the item that bans this version, or `None` unless the version is a package or a live
     /// patch.
     pub fn to_item(&self) -> Option<UpdateItem> {

@@ -67,6 +67,11 @@ const RPM_ARCHES: [&str; 22] = [
 ];
 
 impl PackageName {
+    /// Returns true if the package contains a kernel.
+    pub fn is_kernel(&self) -> bool {
+        crate::UpdateImpact::of_package(self.name()) == Some(crate::UpdateImpact::Kernel)
+    }
+
     /// Returns the package name without the version and the architecture, e.g. `bash`.
     pub fn name(&self) -> &str {
         match &*self.0 {
@@ -245,9 +250,12 @@ pub struct BannedPackages<'a> {
 }
 
 impl<'a> BannedPackages<'a> {
-    pub(crate) fn new(builds: &'a [PackageName], exclusions: &'a [NamePattern]) -> Self {
+    pub(crate) fn new(
+        builds: impl IntoIterator<Item = &'a PackageName>,
+        exclusions: &'a [NamePattern],
+    ) -> Self {
         Self {
-            builds: builds.iter().collect(),
+            builds: builds.into_iter().collect(),
             exclusions,
         }
     }

@@ -97,11 +97,11 @@ fn needs_silence(cluster: &ObservedCluster, name: &str) -> bool {
     let update = cluster.updates.get(name);
     update
         .and_then(|update| update.spec.transaction.as_ref())
-        .is_some_and(|transaction| is_disruptive(transaction.phase))
+        .is_some_and(|t| is_disruptive(t.phase()) && !t.is_broken() && !t.is_ending())
 }
 
 /// Returns true if an update in this phase can cause alerts about the node, so the alerts are
-/// silenced. Returns false for `Broken`, because alerts about a broken node must not be silenced.
+/// silenced. The caller exempts a `Broken` node, and the last step.
 fn is_disruptive(phase: Phase) -> bool {
     matches!(
         phase,
@@ -111,12 +111,8 @@ fn is_disruptive(phase: Phase) -> bool {
             | Phase::Rebooting
             | Phase::Verifying
             | Phase::Confirming
-            | Phase::Isolating
             | Phase::RollingBack
-            | Phase::RollbackDraining
-            | Phase::RollbackRebooting
-            | Phase::RollbackVerifying
-            | Phase::PreparingTrial
+            | Phase::Finalizing
     )
 }
 
@@ -371,8 +367,7 @@ mod tests {
             Phase::Checking,
             Phase::Downloading,
             Phase::ReleasingVip,
-            Phase::Broken,
-            Phase::Finalizing,
+            Phase::Recovering,
         ];
         assert!(!unsilenced.into_iter().any(is_disruptive));
     }

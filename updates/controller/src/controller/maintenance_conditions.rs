@@ -41,7 +41,7 @@ impl MaintenanceConditions {
     pub(super) fn of(phase: Option<Phase>, cordon: NodeCordon, awaits_drain: bool) -> Self {
         let is_ours = cordon == NodeCordon::Ours;
         match phase {
-            None | Some(Phase::Finalizing) => Self {
+            None => Self {
                 planned: awaits_drain,
                 ..Self::default()
             },
@@ -52,8 +52,8 @@ impl MaintenanceConditions {
             Some(phase) => Self {
                 planned: false,
                 in_progress: true,
-                draining: phase.evicts(),
-                drained: is_ours && phase != Phase::PreparingDrain && !phase.evicts(),
+                draining: phase == Phase::Draining,
+                drained: is_ours && phase != Phase::PreparingDrain && phase != Phase::Draining,
             },
         }
     }
@@ -171,7 +171,7 @@ mod tests {
             names(Some(Phase::Installing), none),
             ["MaintenanceInProgress"]
         );
-        assert!(names(Some(Phase::Finalizing), ours).is_empty());
+        assert!(names(None, ours).is_empty());
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl SuspectLabel {
         let plain = |text: &str| text.replace(['"', '\\', '\n'], "");
         Self {
             node: suspect.node.clone(),
-            versions: plain(&suspect.describe_versions()),
+            versions: plain(&updates_api::api::describe_versions(&suspect.versions)),
             reason: suspect.failure.reason.to_string(),
             check: plain(suspect.failed_check().unwrap_or_default()),
             needs_person: suspect.needs_person().to_string(),
@@ -281,8 +281,8 @@ impl ControllerMetrics {
     }
 
     /// Updates the metric for the number of banned packages and live patches.
-    pub(super) fn record_bans(&self, spec: &UpdateManagerSpec) {
-        let all = spec.banned_packages.len() + spec.banned_patches.len();
+    pub(super) fn record_bans(&self, spec: &UpdateManagerSpec, status: &UpdateManagerStatus) {
+        let all = spec.banned_versions(&status.standings.canary.bans).len();
         self.bans.set(i64::try_from(all).unwrap_or(i64::MAX));
     }
 
@@ -301,7 +301,7 @@ impl ControllerMetrics {
             if let Some(transaction) = &update.spec.transaction {
                 self.phases
                     .get_or_create(&PhaseLabel {
-                        phase: transaction.phase.to_string(),
+                        phase: transaction.describe_state().to_owned(),
                     })
                     .inc();
             }
@@ -324,7 +324,7 @@ impl ControllerMetrics {
         self.node_status.clear();
         self.suspects.clear();
 
-        for suspect in status.standings.canary.active_suspects() {
+        for suspect in &status.standings.canary.suspects {
             self.suspects
                 .get_or_create(&SuspectLabel::of(suspect))
                 .set(i64::try_from(suspect.versions.len()).unwrap_or(i64::MAX));

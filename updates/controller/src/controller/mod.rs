@@ -436,8 +436,8 @@ impl LeadingController {
             self.metrics.record_status(status);
             executor.notifier.announce(&cluster, status, now);
         }
-        if let Some(spec) = spec {
-            self.metrics.record_bans(spec);
+        if let Some((spec, manager)) = spec.zip(cluster.manager.as_ref()) {
+            self.metrics.record_bans(spec, &manager.status);
         }
         self.metrics
             .record_updates(cluster.updates.values().map(AsRef::as_ref));

@@ -10,13 +10,12 @@ use kube::ResourceExt as _;
 use kube::api::{DynamicObject, ObjectMeta};
 use kube::core::Object;
 use serde::Deserialize;
-use serde_json::json;
 use system::Clock;
 use updates_api::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Phase,
     StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates_api::{BanNote, NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, names};
+use updates_api::{NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, names};
 
 use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
@@ -255,7 +254,6 @@ pub(super) struct ManagerView {
     pub(super) test_requested: Option<String>,
     /// The value of [`names::CLUSTER_NAME_ANNOTATION`].
     pub(super) cluster_name: Option<String>,
-    pub(super) ban_notes: BTreeMap<String, BanNote>,
     pub(super) status: UpdateManagerStatus,
 }
 
@@ -265,14 +263,12 @@ impl ManagerView {
             || Ok(UpdateManagerSpec::default()),
             UpdateManagerSpec::deserialize,
         );
-        let bans = json!({ "metadata": object.metadata, "spec": object_field(object, "spec") });
 
         Self {
             cluster_name: object
                 .annotations()
                 .get(names::CLUSTER_NAME_ANNOTATION)
                 .cloned(),
-            ban_notes: BanNote::all_of(&bans),
             uid: object.uid(),
             generation: object.metadata.generation,
             spec: spec.map_err(|e| e.to_string()),
@@ -337,7 +333,7 @@ impl ObservedCluster {
 
     /// Returns the phase of a node's update, or `None` if no update is in progress.
     pub(super) fn phase_of(&self, name: &str) -> Option<Phase> {
-        Some(self.updates.get(name)?.spec.transaction.as_ref()?.phase)
+        Some(self.updates.get(name)?.spec.transaction.as_ref()?.phase())
     }
 
     /// Returns the latest status of each node whose update agent has reported a status.

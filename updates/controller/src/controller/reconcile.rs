@@ -19,7 +19,7 @@ use updates_planner::node_status::{
 };
 use updates_planner::overview::{OverviewInput, overview};
 
-use super::executor::{NodeDecisions, UpdateEvent, announcements, suspect_found};
+use super::executor::{NodeDecisions, UpdateEvent, announcements, suspect_found, versions_banned};
 use super::k3s_rollout::RolloutPlan;
 use super::observed::{ManagerView, NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
@@ -66,7 +66,7 @@ pub(super) struct StatusWrite {
     pub(super) spec_changed: bool,
     /// The Events to create after the status of the `UpdateManager` is written.
     pub(super) events: Vec<EventRecord>,
-    /// The suspects that this write stores, which are announced after the write.
+    /// The bans and suspects that this write stores, which are announced after the write.
     pub(super) new_suspects: Vec<UpdateEvent>,
 }
 
@@ -94,18 +94,8 @@ impl PendingWrites {
 /// excludes kernels installs them by other means, and expects the next boot to start them.
 fn withheld_kernels(spec: &UpdateManagerSpec, canary: &CanaryStatus) -> WithheldKernels {
     let mut withheld = WithheldKernels::default();
-    withheld
-        .packages
-        .extend(spec.banned_packages.iter().cloned());
-    withheld.releases.extend(
-        canary
-            .active_suspects()
-            .filter_map(|suspect| suspect.kernel.clone()),
-    );
-    for version in canary
-        .active_suspects()
-        .flat_map(|suspect| &suspect.versions)
-    {
+    let suspects = canary.suspects.iter().flat_map(|suspect| &suspect.versions);
+    for version in spec.banned_versions(&canary.bans).iter().chain(suspects) {
         match version {
             Version::Package(package) => withheld.packages.extend([package.clone()]),
             Version::Kernel(release) => withheld.releases.extend([release.clone()]),
@@ -238,7 +228,6 @@ fn overview_of(
         spec: manager.spec.as_ref().map_err(String::as_str),
         nodes: &decided.assessments,
         canary: &decided.standings.canary,
-        ban_notes: &manager.ban_notes,
         causes: decided.notices.iter().filter_map(notice_cause).collect(),
         before: before.map_or(&[], |before| &before.findings),
     };
@@ -388,7 +377,7 @@ fn blocked_reason(
         return Some((CLUSTER_SUSPENDED, message));
     }
 
-    let suspects = standings.canary.active_suspects();
+    let suspects = standings.canary.suspects.iter();
     let suspects: Vec<_> = suspects
         .filter(|suspect| suspect.needs_person())
         .map(Suspect::describe)
@@ -397,22 +386,28 @@ fn blocked_reason(
     (!suspects.is_empty()).then_some(("Suspect", message))
 }
 
-/// Returns an event for each suspect that is new in the status `after`, or that has started to need
+/// Returns an event for each ban or suspect that is new in the status `after`, or that has started to need
 /// an administrator. A further trial on the same node is not announced.
 fn new_suspects(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Vec<UpdateEvent> {
     let is_announced = |new: &Suspect| {
-        before.standings.canary.active_suspects().any(|old| {
-            let mut attempts = new.attempts.iter().map(|attempt| &attempt.transaction);
-            (old.transaction == new.transaction || attempts.any(|id| *id == old.transaction))
+        before.standings.canary.suspects.iter().any(|old| {
+            !old.versions.is_disjoint(&new.versions)
                 && (old.needs_person() || !new.needs_person())
                 && (old.needs_other_node() || !new.needs_other_node())
         })
     };
 
-    let suspects = after.standings.canary.active_suspects();
+    let bans = after
+        .standings
+        .canary
+        .bans
+        .iter()
+        .filter(|ban| !before.standings.canary.bans.contains(ban));
+    let suspects = after.standings.canary.suspects.iter();
     suspects
         .filter(|suspect| !is_announced(suspect))
         .map(suspect_found)
+        .chain(bans.map(versions_banned))
         .collect()
 }
 
@@ -565,7 +560,6 @@ mod tests {
             release_requested: None,
             test_requested: None,
             cluster_name: None,
-            ban_notes: BTreeMap::new(),
             status: UpdateManagerStatus::default(),
         };
         ObservedCluster {
@@ -582,9 +576,8 @@ mod tests {
         let spec = serde_json::json!({ "bannedPackages": ["linux-image-6.1-amd64=1", "vim=9"] });
         let suspect = serde_json::json!({
             "node": "h1", "transaction": "0123456789abcdef",
-            "kernel": "6.2-amd64",
-            "versions": ["linux-image-6.2-amd64=1", "bash=5", Version::of_kernel("6.3-amd64")],
-            "failure": { "reason": "RebootFailed", "message": "no boot", "at": now() },
+            "versions": ["linux-image-6.2-amd64=1", "bash=5", Version::of_kernel("6.2-amd64"), Version::of_kernel("6.3-amd64")],
+            "failure": { "reason": "RebootFailed", "message": "no boot", "at": now() }, "nextStep": "Decide",
         });
         let mut canary = CanaryStatus::default();
         canary
@@ -605,7 +598,7 @@ mod tests {
     fn a_suspect_is_announced_once_and_remains_in_the_condition() {
         let suspect = serde_json::json!({
             "node": "h1", "transaction": "0123456789abcdef", "versions": ["bash=5"],
-            "failure": { "reason": "InstallFailed", "message": "m", "at": now() },
+            "failure": { "reason": "InstallFailed", "message": "m", "at": now() }, "nextStep": "Decide",
         });
         let mut manager = Arc::unwrap_or_clone(cluster(&[]).manager.unwrap());
         manager.status =
@@ -619,6 +612,20 @@ mod tests {
             blocked_reason(&manager, &manager.status.standings, Timestamp::UNIX_EPOCH),
             Some(("Suspect", events[0].note.clone()))
         );
+    }
+
+    #[test]
+    fn a_ban_is_announced_once() {
+        let ban = serde_json::json!({
+            "node": "h1", "transaction": "0123456789abcdef", "versions": ["bash-5-1.noarch"], "at": now(), "message": "it crashed",
+        });
+        let status =
+            serde_json::from_value(serde_json::json!({ "canary": { "bans": [ban] } })).unwrap();
+
+        let events = new_suspects(&UpdateManagerStatus::default(), &status);
+        assert!(events[0].is_warning);
+        insta::assert_snapshot!(events[0].note, @"banned bash-5-1.noarch on all nodes (it crashed). Newer versions are installed as usual");
+        assert_eq!(new_suspects(&status, &status), []);
     }
 
     fn relabel(cluster: &mut ObservedCluster, node: &str, labels: &[(&str, &str)]) {

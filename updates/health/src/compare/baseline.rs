@@ -75,6 +75,7 @@ impl Snapshot {
             skipped_checks: (!skipped.is_empty()).then(|| finding::describe(&skipped)),
             network_policies: self.network_policies.clone(),
             faults,
+            reboot_blocked: false,
             capacities: self.node.capacities.clone(),
             workloads: workloads.filter_map(record_workload).collect(),
         })

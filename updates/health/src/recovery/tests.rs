@@ -5,7 +5,7 @@ use k3s::DrainRules;
 use k3s_fake_api::FakeApi;
 use serde_json::{Value, json};
 use system::Clock;
-use updates_api::api::Baseline;
+use updates_api::api::{Baseline, Step};
 use updates_api::{NodePolicy, PodBlocker, UpdateStage};
 
 use super::*;
@@ -222,7 +222,9 @@ async fn an_unhealthy_resource_postpones_all_drains_except_on_a_faulty_node() {
 
     let (mut later, rules) = (transaction("b", cluster.now), DrainRules::default());
     assert_eq!(cluster.evictions(&later, &rules).await, 0);
-    later.phase = Phase::Isolating;
+    later.step = Step::Draining {
+        mode: DrainMode::Isolation,
+    };
     assert_eq!(cluster.evictions(&later, &rules).await, 2);
 
     set_health(&cluster.api, json!(true));

@@ -3,30 +3,19 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sha2::{Digest as _, Sha256};
 use updates_api::api::{
-    AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Rollback, Tristate, UpdateBackoff,
-    UpdateListing, UpdateTransaction, Work,
+    AvailableUpdate, NodeUpdateStatus, PlannedReboot, Reason, Tristate, UpdateBackoff,
+    UpdateTransaction, Work,
 };
-use updates_api::upgrade_plan::PlanRun;
-use updates_api::{NodeRequest, PackageName, PatchName, TransactionId, WaitReason};
+use updates_api::{PackageName, PatchName, TransactionId, WaitReason};
 
 use crate::due::backoff;
 use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::{Choice, Permission};
 use crate::due::selection;
 use crate::input::NodeInput;
-use crate::input::{groups, versions};
-
-/// Returns the available updates of a listing, or an empty slice if the last check for updates
-/// failed or has not run.
-pub(crate) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[AvailableUpdate<T>] {
-    listing
-        .filter(|l| l.error.is_none() && l.checked_at.is_some())
-        .map(|l| l.available.as_slice())
-        .unwrap_or_default()
-}
+use crate::input::{groups, listed_updates, versions};
 
 /// Eligibility of a node for an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +33,11 @@ pub(crate) enum Eligibility {
 /// Returns true if the host reports a pending reboot, and the reboot policy of its group allows
 /// reboots.
 pub(crate) fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
-    scope.group.reboot != Reboots::Never && status.reboot.needed == Tristate::Yes
+    PlannedReboot::of(
+        scope.group.reboot,
+        false,
+        status.reboot.needed == Tristate::Yes,
+    ) == PlannedReboot::Yes
 }
 
 /// Returns true if a node should reboot, and nothing on the host blocks the reboot.
@@ -310,119 +303,21 @@ pub(crate) fn due_patch(
     due.map(|item| item.name).max()
 }
 
-/// Returns a transaction in the `Checking` phase that contains all due updates of a node.
-pub(crate) fn due_transaction(
+/// Returns the packages and the live patch of the next update. Both are empty for a reboot.
+pub(crate) fn next_versions(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
-    scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
-    now: Timestamp,
-) -> UpdateTransaction {
-    let mut packages = Vec::new();
-    let mut patches = Vec::new();
-    if !reboots_first(node, status, scope, rules) {
-        packages = next_packages(node, status, scope, rules);
-        patches = due_patch(status, scope, rules).into_iter().collect();
+) -> (Vec<PackageName>, Vec<PatchName>) {
+    let scope = rules.node_scope(node);
+    if reboots_first(node, status, scope, rules) {
+        return (Vec::new(), Vec::new());
     }
-    UpdateTransaction {
-        reboot: scope.group.reboot,
-        ..update_transaction(node, status, packages, patches, now)
-    }
-}
 
-/// Returns a transaction in the `Checking` phase that runs a due upgrade Plan. The transaction does
-/// not reboot the host. A reboot that is required afterwards is handled separately.
-pub(crate) fn plan_transaction(
-    node: &NodeInput<'_>,
-    status: &NodeUpdateStatus,
-    run: &PlanRun,
-    now: Timestamp,
-) -> UpdateTransaction {
-    UpdateTransaction {
-        work: Work::Plan,
-        plan: Some(run.clone()),
-        drain_first: run.drain.is_some(),
-        ..update_transaction(node, status, Vec::new(), Vec::new(), now)
-    }
-}
-
-/// Returns a transaction in the `Checking` phase that runs a user's `NodeRequest` on a node.
-pub(crate) fn request_transaction(
-    node: &NodeInput<'_>,
-    status: &NodeUpdateStatus,
-    request: &NodeRequest,
-    scope: NodeScope<'_>,
-    now: Timestamp,
-) -> UpdateTransaction {
-    let rollback = request.rollback.as_ref().map(|_| Rollback {
-        request: Some(request.clone()),
-        ..Rollback::default()
-    });
-
-    UpdateTransaction {
-        reboot: rollback
-            .as_ref()
-            .map_or(Reboots::Never, |_| scope.group.reboot),
-        work: match (&request.rollback, &request.command) {
-            (Some(_), _) => Work::Rollback,
-            (None, Some(_)) => Work::Command,
-            (None, None) => Work::Reboot,
-        },
-        rollback,
-        request: Some(request.clone()),
-        drain_first: request.drains(),
-        ..update_transaction(node, status, Vec::new(), Vec::new(), now)
-    }
-}
-
-/// Returns a transaction in the `Checking` phase that installs the given versions, or that only
-/// reboots the host if there are none.
-pub(crate) fn update_transaction(
-    node: &NodeInput<'_>,
-    status: &NodeUpdateStatus,
-    packages: Vec<PackageName>,
-    patches: Vec<PatchName>,
-    now: Timestamp,
-) -> UpdateTransaction {
-    UpdateTransaction {
-        id: transaction_id(node, &packages, &patches, now),
-        work: if packages.is_empty() && patches.is_empty() {
-            Work::Reboot
-        } else {
-            Work::Install
-        },
-        retrial: None,
-        drain_first: listed_updates(status.packages.as_ref())
-            .iter()
-            .any(|build| build.needs_drain() && packages.contains(&build.name)),
-        packages,
-        patches,
-        plan: None,
-        request: None,
-        reboot: Reboots::Never,
-        started_at: Time(now),
-        boot_id: status.boot_id.clone(),
-        phase: Phase::Checking,
-        since: Time(now),
-        deadline: None,
-        host_modified: false,
-        reboot_was_blocked: status.reboot.blocked_by.is_some(),
-        rebooted: false,
-        kernel: None,
-        activates: None,
-        limits: None,
-        rollback: None,
-        failed_checks: None,
-        isolating: false,
-        unproven: false,
-        baseline: None,
-        recovering: false,
-        keeps_pods: false,
-        waiting_for: None,
-        overwritten_metadata: Vec::new(),
-        remaining_pods: None,
-        failure: None,
-    }
+    (
+        next_packages(node, status, scope, rules),
+        Vec::from_iter(due_patch(status, scope, rules)),
+    )
 }
 
 /// Derives a transaction ID from the node's UID, the time and the updates. The ID differs for each
@@ -473,7 +368,7 @@ pub(crate) fn cancel_reason(
                 .into(),
         ));
     }
-    if transaction.retrial.is_some() {
+    if transaction.work == Work::Trial {
         let banned = transaction.packages.iter().find(|p| rules.is_banned(p))?;
         return spec_change(banned, Permission::Banned);
     }

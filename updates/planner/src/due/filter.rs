@@ -9,17 +9,18 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    Approval, AvailableUpdate, CanaryStatus, Installer, Reboots, StageDelays, UpdateManagerSpec,
-    Version,
+    Approval, AvailableUpdate, Installer, PlannedReboot, Reboots, StageDelays, UpdateManagerSpec,
+    Version, needs_drain,
 };
 use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
 
 use self::drains::DrainHolds;
 use self::requested_fix::RequestedFix;
+use crate::diagnosis::Diagnosis;
 use crate::due::group_rules::{GroupRules, later};
 use crate::due::permission::{Choice, Permission};
 use crate::input::outage::is_set_aside;
-use crate::input::{NodeInput, PlanInput};
+use crate::input::{NodeInput, PlanInput, versions};
 use crate::node_status::{hold_reasons, is_agent_silent};
 
 /// Longest time that the replacement of a build in its repository adds to the stage delay, and to
@@ -30,7 +31,7 @@ const MAX_EXTRA_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 pub(crate) struct UpdateFilter<'a> {
     pub(crate) spec: &'a UpdateManagerSpec,
     pub(crate) bans: BannedPackages<'a>,
-    patch_bans: HashSet<PatchName>,
+    banned_versions: BTreeSet<Version>,
     approved: ApprovedItems<'a>,
     /// Versions that no node may start because of their canary.
     canary_holds: HashMap<&'a Version, Permission>,
@@ -83,15 +84,16 @@ impl NodeScope<'_> {
 
     /// Returns true if the installation of `package` is known to drain the node.
     pub(crate) fn drains_for(&self, package: &AvailableUpdate<PackageName>) -> bool {
-        self.group.reboot == Reboots::Always || package.needs_drain()
+        needs_drain([package], PlannedReboot::of(self.group.reboot, true, false))
     }
 }
 
 /// Returns the suspect versions, and the versions whose canary is expected to reboot. A canary that
 /// is suspended, down or unable to reboot does not hold up other nodes.
 fn canary_holds<'a>(
-    input: &PlanInput<'_>,
-    canary: &'a CanaryStatus,
+    spec: &UpdateManagerSpec,
+    input: &PlanInput<'a>,
+    diagnosis: &'a Diagnosis,
     reboot_holds: &HashMap<&str, Permission>,
     drains: &DrainHolds<'_>,
     now: Timestamp,
@@ -103,23 +105,25 @@ fn canary_holds<'a>(
                 && hold_reasons(input.spec, &node.node, now).is_empty()
                 && node.status().is_some_and(|s| !is_agent_silent(s, now))
     };
-    let deferred = canary.awaiting_reboot.iter().filter(|deferred| {
-        let mut nodes = input.nodes.iter();
-        nodes.any(|node| {
-            node.name() == deferred.node
-                && is_available(node)
-                && !reboots::is_stalled(node, deferred)
-                && !reboot_holds.contains_key(node.name())
-                && !drains.is_blocked(node)
-        })
-    });
+    let will_reboot = |node: &&NodeInput<'_>| {
+        let group = spec.groups.group_of(node.node.labels);
+        is_available(node)
+            && group.and_then(|group| group.reboot).unwrap_or(spec.reboot) != Reboots::Never
+            && !reboots::is_stalled(node)
+            && !reboot_holds.contains_key(node.name())
+            && !drains.is_blocked(node)
+    };
 
-    let suspect_versions = canary
-        .active_suspects()
-        .flat_map(|suspect| &suspect.versions);
-    let suspect_versions = suspect_versions.chain(&canary.failed_requests);
-    deferred
-        .flat_map(|deferred| &deferred.versions)
+    let suspect_versions = diagnosis
+        .suspect_versions()
+        .chain(&diagnosis.failed_requests);
+    input
+        .nodes
+        .iter()
+        .map(|node| (node, versions::awaiting_reboot(node)))
+        .filter(|(node, versions)| !versions.is_empty() && will_reboot(node))
+        .flat_map(|(_, versions)| versions)
+        .filter(|version| !diagnosis.proven.contains(version))
         .map(|version| (version, Permission::CanaryMustReboot))
         .chain(suspect_versions.map(|version| (version, Permission::Suspect)))
         .collect()
@@ -129,7 +133,7 @@ impl<'a> UpdateFilter<'a> {
     pub(crate) fn new(
         spec: &'a UpdateManagerSpec,
         input: &PlanInput<'a>,
-        canary: &'a CanaryStatus,
+        diagnosis: &'a Diagnosis,
         now: Timestamp,
     ) -> Self {
         let standings = input.standings;
@@ -139,18 +143,18 @@ impl<'a> UpdateFilter<'a> {
             boots: spec.approved.reboots.iter().collect(),
         };
 
-        let bans = spec.blocked_packages();
+        let bans = spec.blocked_packages(&diagnosis.bans);
         let reboot_holds: HashMap<_, _> = (input.nodes.iter())
-            .filter_map(|node| Some((node.name(), reboots::hold(node, canary, &bans)?)))
+            .filter_map(|node| Some((node.name(), reboots::hold(node, diagnosis, &bans)?)))
             .collect();
         let drains = DrainHolds::new(spec, input.nodes, now);
 
         Self {
             spec,
-            patch_bans: spec.banned_patches.iter().copied().collect(),
+            banned_versions: spec.banned_versions(&diagnosis.bans),
             approved,
-            canary_holds: canary_holds(input, canary, &reboot_holds, &drains, now),
-            proven: &canary.proven,
+            canary_holds: canary_holds(spec, input, diagnosis, &reboot_holds, &drains, now),
+            proven: &diagnosis.proven,
             reboot_holds,
             drains,
             bans,
@@ -291,7 +295,7 @@ impl<'a> UpdateFilter<'a> {
         if self.installs_nothing() {
             return Some(Permission::HostManaged);
         }
-        if self.patch_bans.contains(&patch) {
+        if self.banned_versions.contains(&Version::Patch(patch)) {
             return Some(Permission::Banned);
         }
         (node.is_manual() && !self.approved.patches.contains(&patch))

@@ -5,4 +5,6 @@ pub(crate) mod eligibility;
 pub(crate) mod filter;
 pub(crate) mod group_rules;
 pub(crate) mod permission;
+pub(crate) mod search;
 pub(crate) mod selection;
+pub(crate) mod trial;

@@ -8,17 +8,17 @@ pub(crate) mod versions;
 
 use config::Role;
 use jiff::{SignedDuration, Timestamp};
-use updates_api::api::Baseline;
+use updates_api::api::{AvailableUpdate, Baseline, Period, UpdateListing};
 use updates_api::api::{
-    ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses,
-    UpdateManagerSpec, UpdateTransaction,
+    ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateManagerSpec,
+    UpdateTransaction,
 };
 use updates_api::api::{RollbackRecord, Rollbacks, UpdateBackoff};
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{
     DrainObservation, NodeCordon, NodeRequest, OtherMaintenance, SlotLease, UpdateStage,
 };
-use updates_api::{TransactionId, Verdict};
+use updates_api::{PackageName, TransactionId, Verdict};
 
 use self::quorum_hold::EtcdState;
 use crate::node_status;
@@ -49,6 +49,31 @@ pub struct PlanInput<'a> {
     pub operation: &'a OperationState,
     /// State of the blocking alerts. Must be current if the spec sets `alerts.blocking`.
     pub alerts: &'a AlertState,
+}
+
+impl<'a> PlanInput<'a> {
+    pub(super) fn node(&self, name: &str) -> Option<&'a NodeInput<'a>> {
+        self.nodes.iter().find(|node| node.name() == name)
+    }
+
+    /// Returns true if a node other than `node` accepts new pods. A witness runs no applications.
+    pub(super) fn has_other_schedulable_node(&self, node: &NodeInput<'_>) -> bool {
+        self.nodes.iter().any(|other| {
+            other.name() != node.name()
+                && other.ready
+                && other.cordon == NodeCordon::No
+                && (!other.server || other.runs_api())
+        })
+    }
+}
+
+/// Returns the available updates of a listing, or an empty slice if the last check for updates
+/// failed or has not run.
+pub(crate) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[AvailableUpdate<T>] {
+    listing
+        .filter(|l| l.error.is_none() && l.checked_at.is_some())
+        .map(|l| l.available.as_slice())
+        .unwrap_or_default()
 }
 
 /// The state of one cluster node, as input to the planner.
@@ -125,9 +150,9 @@ impl<'a> NodeInput<'a> {
     /// Returns the backoff after the node's last drain, if that drain was blocked. The backoff may
     /// have ended. No other node waits for such a node, because the blocker can last for months.
     pub(super) fn blocked_drain(&self) -> Option<&'a UpdateBackoff> {
-        let has_drained = self
-            .transaction()
-            .is_some_and(|t| t.rebooted || t.drain_first && t.host_modified);
+        let has_drained = self.transaction().is_some_and(|t| {
+            t.rebooted() || t.remaining_pods.is_some() && t.failure.is_none() && t.host_modified()
+        });
         let retry = self.spec()?.retry.as_ref();
         retry.filter(|retry| retry.failure.reason.blocks_only_drains() && !has_drained)
     }
@@ -144,10 +169,24 @@ impl<'a> NodeInput<'a> {
             .is_some_and(|at| at <= now && now.duration_since(at) <= REQUEST_TTL)
     }
 
-    /// Returns true if the host has run the reboot that `t` requested.
-    pub(super) fn has_rebooted(&self, t: &UpdateTransaction) -> bool {
-        let boot = self.status().and_then(|status| status.boot_id.as_ref());
-        t.rebooted && boot != t.boot_id.as_ref()
+    /// Returns the periods before the transaction, oldest first.
+    pub(super) fn evidence(&self) -> &'a [Period] {
+        self.spec().map_or(&[], |spec| &spec.evidence)
+    }
+
+    /// See [`listed_updates`].
+    pub(super) fn listed_packages(&self) -> &'a [AvailableUpdate<PackageName>] {
+        listed_updates(self.status().and_then(|status| status.packages.as_ref()))
+    }
+
+    /// Returns true if the last check for updates has succeeded.
+    pub(super) fn has_listing(&self) -> bool {
+        self.status().is_some_and(|status| {
+            status
+                .packages
+                .as_ref()
+                .is_none_or(|listing| listing.error.is_none() && listing.checked_at.is_some())
+        })
     }
 
     /// Returns the host's record of the packages that an update has replaced.
@@ -167,7 +206,7 @@ impl<'a> NodeInput<'a> {
 
     /// Returns true if the node has not recovered from its update.
     pub(super) fn is_broken(&self) -> bool {
-        self.transaction().is_some_and(|t| t.phase == Phase::Broken)
+        self.transaction().is_some_and(UpdateTransaction::is_broken)
     }
 
     /// Returns true if the node is a server that runs the Kubernetes API. A witness runs only etcd.

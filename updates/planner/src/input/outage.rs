@@ -32,7 +32,13 @@ impl<'a> Outage<'a> {
     fn of(node: &NodeInput<'a>, now: Timestamp) -> Option<Self> {
         let is_suspended = || hold_reasons(None, &node.node, now).contains(&Hold::NodeSuspended);
         let set_aside_at = match node.transaction() {
-            Some(t) if node.is_broken() => t.since.0.checked_add(BROKEN_GRACE_PERIOD).ok(),
+            Some(t) if t.is_broken() => t
+                .periods
+                .last()?
+                .since
+                .0
+                .checked_add(BROKEN_GRACE_PERIOD)
+                .ok(),
             None if !node.ready && is_suspended() => Some(Timestamp::MIN),
             None if !node.ready => node
                 .unready_since

@@ -2,14 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use updates_api::api::{UpdateTransaction, Version};
-use updates_api::{BannedPackages, K3sUpdate, PackageName, UpdateImpact};
+use updates_api::api::{PeriodResult, Tristate, UpdateTransaction, Version};
+use updates_api::{BannedPackages, K3sUpdate, PackageName};
 
 use crate::input::NodeInput;
-
-/// Maximum number of versions in each list, as for `bannedPackages`. The lists share the 1.5 MB
-/// that etcd allows for the `UpdateManager`.
-pub(crate) const MAX_VERSIONS: usize = 4096;
 
 /// Returns the version of a package, or `None` for a certificate renewal. A renewal installs
 /// nothing, and a suspect renewal would let the certificates of other nodes expire.
@@ -24,7 +20,7 @@ pub(crate) fn of_transaction(t: &UpdateTransaction) -> impl Iterator<Item = Vers
     packages
         .chain(t.patches.iter().copied().map(Version::Patch))
         .chain(t.plan.iter().map(Version::of_plan))
-        .chain(t.request.iter().map(Version::of_request))
+        .chain(t.initial_request().map(Version::of_request))
 }
 
 /// Returns the versions of a transaction that the node did not skip. The node's report can only
@@ -44,7 +40,7 @@ pub(crate) fn attempted(node: &NodeInput<'_>, t: &UpdateTransaction) -> BTreeSet
     versions
 }
 
-/// Returns the versions that a node lacks or is installing, whether or not the versions are due.
+/// Returns the versions that a node lacks, is installing or has not activated, whether or not they are due.
 pub(crate) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Version> + use<'a> {
     let packages = node.status().and_then(|status| status.packages.as_ref());
     let packages = packages.into_iter().flat_map(|listing| &listing.available);
@@ -57,16 +53,12 @@ pub(crate) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Vers
         .chain(node.plan.map(|plan| Version::of_plan(&plan.run)))
         .chain(node.request.map(Version::of_request))
         .chain(node.transaction().into_iter().flat_map(of_transaction))
-}
-
-/// Returns true if a version is a package that contains a kernel.
-pub(crate) fn is_kernel(version: &Version) -> bool {
-    matches!(version, Version::Package(p) if UpdateImpact::of_package(p.name()) == Some(UpdateImpact::Kernel))
+        .chain(awaiting_reboot(node).into_iter().cloned())
 }
 
 /// Returns true if a version is a kernel package that is banned or excluded.
 pub(crate) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> bool {
-    is_kernel(version) && matches!(version, Version::Package(p) if bans.includes(p))
+    version.is_kernel() && matches!(version, Version::Package(p) if bans.includes(p))
 }
 
 /// Returns the release of the new kernel that the next boot of a node starts.
@@ -74,11 +66,40 @@ pub(crate) fn pending_kernel<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
     node.status()?.reboot.kernel.as_deref()
 }
 
-/// Truncates `versions` to `room` entries, and reduces `room`. Returns true if a version remains.
-pub(crate) fn fit_versions(versions: &mut BTreeSet<Version>, room: &mut usize) -> bool {
-    while versions.len() > *room {
-        versions.pop_last();
+/// Returns the versions that earlier updates have installed, and whose required reboot was deferred.
+pub(crate) fn awaiting_reboot<'a>(node: &NodeInput<'a>) -> BTreeSet<&'a Version> {
+    let mut versions = BTreeSet::<&Version>::new();
+    if node.transaction().is_none()
+        && node.status().is_some_and(|status| {
+            status.reboot.needed == Tristate::No
+                && status.boot_id.as_ref()
+                    == node
+                        .evidence()
+                        .last()
+                        .and_then(|period| period.boot_id.as_ref())
+        })
+    {
+        return versions;
     }
-    *room -= versions.len();
-    !versions.is_empty()
+
+    let mut removed = BTreeSet::new();
+    for period in node.evidence().iter().rev() {
+        if period.result == PeriodResult::AwaitsReboot {
+            // The reboot starts only the latest kernel.
+            let has_release = versions.iter().any(|v| matches!(v, Version::Kernel(_)));
+            let has_kernel = versions
+                .iter()
+                .any(|v| matches!(v, Version::Package(p) if p.is_kernel()));
+            versions.extend(period.versions.iter().filter(|version| match version {
+                Version::Kernel(_) => !has_release,
+                _ => !(removed.contains(version) || has_kernel && version.is_kernel()),
+            }));
+        } else if period.booted {
+            break;
+        } else if period.change.rolls_back() {
+            removed.extend(&period.versions);
+        }
+    }
+
+    versions
 }

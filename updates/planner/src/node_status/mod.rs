@@ -146,6 +146,8 @@ pub fn desired_specs<'a>(
                 fix: None,
                 download,
                 transaction,
+                broken_since: before.and_then(|b| b.broken_since.clone()),
+                evidence: before.map(|b| b.evidence.clone()).unwrap_or_default(),
                 retry,
                 plan_backoffs,
                 disrupted: before.map(|b| b.disrupted.clone()).unwrap_or_default(),

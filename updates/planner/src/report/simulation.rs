@@ -10,13 +10,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::Verdict;
 use updates_api::api::Baseline;
 use updates_api::api::{
-    AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, Reason, Reboots,
-    RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
-    UpdateTransaction,
+    AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, PlannedReboot,
+    Reason, RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
+    UpdateTransaction, needs_drain,
 };
 use updates_api::{DrainObservation, FixReport, NodeCordon, PackageName, UpdateSlot, WaitReason};
 
-pub use self::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
+pub use self::forecast::{PlannedUpdate, SimulatedNode, UpdateForecast};
 use crate::node_status;
 use crate::report::assessment::report_fixes;
 use crate::{
@@ -170,8 +170,6 @@ struct SimulatedDecision {
     waiting: Vec<(String, WaitReason)>,
     unlock: Vec<u32>,
     standings: RolloutStatuses,
-    /// True if an automatic ban is pending.
-    has_ban: bool,
 }
 
 impl SimulatedDecision {
@@ -191,7 +189,6 @@ impl SimulatedDecision {
             waiting,
             unlock: decision.unlock,
             standings: decision.standings,
-            has_ban: decision.ban.is_some(),
         }
     }
 
@@ -296,10 +293,6 @@ impl Simulation<'_> {
     fn apply_actions(&mut self, decided: &SimulatedDecision) -> bool {
         self.locks
             .retain(|lock| !decided.unlock.contains(&lock.number));
-        // The forecast uses the stored spec, which does not contain a pending ban.
-        if decided.has_ban {
-            return false;
-        }
         for (at, action) in &decided.acts {
             self.apply_action(*at, action);
         }
@@ -334,13 +327,17 @@ impl Simulation<'_> {
                 });
                 if let PlanAction::Start { transaction, .. } = action {
                     update.spec.download = None;
-                    update.spec.transaction = Some(transaction.as_ref().clone());
+                    update
+                        .spec
+                        .set_transaction(Some(transaction.as_ref().clone()));
                     self.planned
                         .push(planned_update(&node.name, update, transaction, self.now));
                 }
             }
             PlanAction::SetTransaction(transaction) => {
-                update.spec.transaction = Some(transaction.as_ref().clone());
+                update
+                    .spec
+                    .set_transaction(Some(transaction.as_ref().clone()));
             }
             PlanAction::ObservePods | PlanAction::Evict => {
                 drop(
@@ -355,6 +352,7 @@ impl Simulation<'_> {
                 };
                 drop(self.jobs.insert(node.name.clone(), job));
             }
+            PlanAction::RecordPeriod(period) => update.spec.add_evidence([period.as_ref().clone()]),
             PlanAction::CheckHealth => {}
             PlanAction::Cordon => node.cordon = NodeCordon::Ours,
             PlanAction::Uncordon => node.cordon = NodeCordon::No,
@@ -409,7 +407,7 @@ impl Simulation<'_> {
         // work, and the update waits for a deadline or another event.
         if transactions.any(|t| {
             matches!(
-                t.phase,
+                t.phase(),
                 Phase::Installing | Phase::Rebooting | Phase::Finalizing
             )
         }) {
@@ -437,13 +435,16 @@ fn planned_update(
         .status
         .as_ref()
         .is_some_and(|s| s.reboot.needed == Tristate::Yes);
-    let reboot = match transaction.reboot {
-        Reboots::Never => PlannedReboot::No,
-        _ if is_reboot_only || needed => PlannedReboot::Yes,
-        Reboots::Always if !transaction.packages.is_empty() => PlannedReboot::Yes,
-        Reboots::WhenNeeded if !transaction.packages.is_empty() => PlannedReboot::IfNeeded,
-        Reboots::Always | Reboots::WhenNeeded => PlannedReboot::No,
-    };
+    let reboot = PlannedReboot::of(
+        transaction.reboot,
+        !transaction.packages.is_empty(),
+        is_reboot_only || needed,
+    );
+    let listed =
+        crate::input::listed_updates(update.status.as_ref().and_then(|s| s.packages.as_ref()));
+    let builds = listed
+        .iter()
+        .filter(|build| transaction.packages.contains(&build.name));
 
     PlannedUpdate {
         node: node.to_owned(),
@@ -452,10 +453,14 @@ fn planned_update(
         end_time: now,
         packages: transaction.packages.clone(),
         patches: transaction.patches.clone(),
-        drain_first: transaction.drain_first,
+        drain_first: needs_drain(builds, PlannedReboot::No)
+            || reboot != PlannedReboot::Yes && transaction.will_drain(),
         reboot,
         boot_id: if is_reboot_only {
-            transaction.boot_id.clone()
+            update
+                .status
+                .as_ref()
+                .and_then(|status| status.boot_id.clone())
         } else {
             None
         },
@@ -493,12 +498,11 @@ fn simulate_host(
     };
 
     let duration = estimate_duration(&status.history).unwrap_or(default_duration);
-    let is_done = status.progress.as_ref().is_some_and(|p| {
-        p.transaction == transaction.id
-            && p.phase == transaction.phase
-            && p.outcome == Outcome::Done
-    });
-    if is_done || transaction.phase == Phase::Draining {
+    let is_done = status
+        .progress
+        .as_ref()
+        .is_some_and(|p| p.is_current(transaction) && p.outcome == Outcome::Done);
+    if is_done || transaction.phase() == Phase::Draining {
         return false;
     }
 
@@ -508,18 +512,18 @@ fn simulate_host(
         .deadline
         .as_ref()
         .is_some_and(|deadline| deadline.0.duration_since(now) <= STEP_INTERVAL);
-    match transaction.phase {
+    match transaction.phase() {
         Phase::Installing if busy => {
             status.progress = Some(agent_progress(transaction, Outcome::Running, now));
             return false;
         }
-        Phase::Rebooting if busy && !transaction.host_modified && !is_near_deadline => {
+        Phase::Rebooting if busy && !transaction.host_modified() && !is_near_deadline => {
             return false;
         }
         _ => {}
     }
 
-    match transaction.phase {
+    match transaction.phase() {
         Phase::ReleasingVip => status.has_vip = false,
         Phase::Confirming => status.boot = None,
         Phase::Installing => {
@@ -592,7 +596,7 @@ fn agent_progress(
 ) -> AgentProgress {
     AgentProgress {
         transaction: transaction.id.clone(),
-        phase: transaction.phase,
+        phase: transaction.phase(),
         outcome,
         at: Time(now),
         message: None,
@@ -600,7 +604,8 @@ fn agent_progress(
         part: None,
         skipped_packages: Vec::new(),
         patches_skipped: false,
-        drain_first: transaction.drain_first,
+        drain_first: false,
+        since: transaction.since.clone(),
     }
 }
 
@@ -751,12 +756,16 @@ mod tests {
 
     #[test]
     fn an_unready_node_is_not_simulated_minute_by_minute() {
-        for (phase, steps) in [("Verifying", 2), ("Broken", 1)] {
+        let period = |change: &str| json!({ "node": "h1", "transaction": "0123456789abcdef", "since": "2026-11-21T11:50:00Z", "change": change, "versions": ["bash-5-1.noarch"] });
+        for (phase, periods, steps) in [
+            ("Verifying", vec![period("Install")], 2),
+            ("Broken", vec![period("Install"), period("Repair")], 1),
+        ] {
             let mut unready = node("h1", false, &json!({}));
             unready.ready = false;
             let transaction = json!({
                 "id": "0123456789abcdef", "packages": ["bash-5-1.noarch"], "reboot": "never", "startedAt": "2026-11-21T11:00:00Z",
-                "phase": phase, "since": "2026-11-21T11:50:00Z", "hostModified": true,
+                "phase": "Verifying", "since": "2026-11-21T11:50:00Z", "periods": periods,
                 "deadline": if phase == "Verifying" { json!("2026-11-21T12:10:00Z") } else { Value::Null },
             });
             unready.update.as_mut().unwrap().spec.transaction =

@@ -14,8 +14,8 @@ use crate::context::PlanContext;
 use crate::due::backoff;
 use crate::due::eligibility;
 use crate::input::NodeInput;
-use crate::phases;
 use crate::plan::{NextStep, PlanAction};
+use crate::steps;
 
 /// Time after the request at which a finished package download expires and is repeated, because the
 /// host may have cleaned its cache.
@@ -53,14 +53,13 @@ pub(crate) struct DownloadBudget {
 }
 
 impl DownloadBudget {
-    /// Creates the download budget for one pass of the planner. If `starts` is false, the budget
-    /// allows no new download.
-    pub(crate) fn new(ctx: &PlanContext<'_, '_>, starts: bool) -> Self {
+    /// Creates the download budget for one pass of the planner.
+    pub(crate) fn new(ctx: &PlanContext<'_, '_>) -> Self {
         let nodes = ctx.input.nodes.iter();
         let limit = usize::try_from(ctx.spec.rollout.download.max_concurrent).unwrap_or(usize::MAX);
         Self {
             running: nodes.filter(|node| is_downloading(node)).count(),
-            limit: if starts { limit } else { 0 },
+            limit,
         }
     }
 
@@ -100,7 +99,7 @@ impl DownloadBudget {
             ),
             Outcome::Done if installs_nothing(request, node, status, ctx) => (
                 Reason::BlockedOnHost,
-                message.unwrap_or(phases::SKIPPED_MESSAGE),
+                message.unwrap_or(steps::SKIPPED_MESSAGE),
             ),
             Outcome::Done => return None,
         };
@@ -218,7 +217,7 @@ fn fail_download(
     let previous = node.spec().and_then(|spec| spec.retry.as_ref());
     let failure = UpdateFailure {
         reason,
-        message: phases::truncate_message(message),
+        message: steps::truncate_message(message),
         at: Time(ctx.now),
     };
     let mut retry = backoff::next_backoff(&failure, previous, &ctx.spec.timeouts, ctx.now);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use updates_api::api::{Phase, Reason, Version};
+use updates_api::api::{Reason, Version};
 use updates_api::{NodePolicy, UpdateStage};
 
 use crate::context::PlanContext;
@@ -52,7 +52,7 @@ pub(crate) struct CanaryGate<'i> {
 impl<'i> CanaryGate<'i> {
     pub(crate) fn new(ctx: &PlanContext<'_, 'i>) -> Self {
         let mut gate = Self {
-            proven: &ctx.canary.proven,
+            proven: &ctx.diagnosis.proven,
             first: HashMap::new(),
             started: HashSet::new(),
             has_unknown_start: false,
@@ -71,19 +71,22 @@ impl<'i> CanaryGate<'i> {
 
             // A broken node can stay broken, so the node hands over its role as the canary after a
             // release, or if the versions are not at fault.
-            let mut suspects = ctx.canary.suspects.iter();
-            let is_released =
-                suspects.any(|suspect| suspect.released && suspect.transaction == t.id);
+            let has_failed = t.is_broken()
+                || t.failure
+                    .as_ref()
+                    .is_some_and(|failure| failure.reason.is_harmful());
+            let is_released = has_failed
+                && !versions::of_transaction(t).any(|version| ctx.rules.is_suspect(&version));
             let has_withdrawn = t.failure.as_ref().is_some_and(|failure| {
                 matches!(
                     failure.reason,
                     Reason::HostProblem | Reason::PackageManagerLocked
-                ) || !t.host_modified && !t.rebooted
+                ) || !t.host_modified() && !t.rebooted()
             });
             if !is_released && !has_withdrawn {
                 gate.start(versions::of_transaction(t));
             }
-            if t.failure.is_none() && t.phase != Phase::Broken {
+            if t.failure.is_none() && !t.is_broken() {
                 gate.enqueue(node, versions::of_transaction(t));
             }
         }

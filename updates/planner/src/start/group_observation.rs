@@ -21,8 +21,8 @@ use crate::due::group_rules::overtaking::newest_tested;
 use crate::due::group_rules::{find_group_status, soak_time, soaked_at};
 use crate::due::permission::Permission;
 use crate::due::selection;
-use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
+use crate::input::{NodeInput, versions};
 use crate::node_status::{Hold, hold_reasons, is_agent_silent};
 
 /// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
@@ -59,7 +59,7 @@ pub(crate) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
 
     let all: Vec<_> = observed.iter().collect();
     RolloutStatuses {
-        canary: ctx.canary.clone(),
+        canary: updates_api::api::CanaryStatus::default(),
         groups: if has_order {
             observed
                 .iter()
@@ -198,12 +198,13 @@ fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -
     }
 
     // A node no longer lists a version that the node installed without completing the update.
-    let suspect_versions = ctx
-        .canary
-        .active_suspects()
-        .flat_map(|suspect| &suspect.versions);
-    let deferred = ctx.canary.awaiting_reboot.iter().flat_map(|d| &d.versions);
-    for version in suspect_versions.chain(deferred) {
+    let deferred = ctx
+        .input
+        .nodes
+        .iter()
+        .flat_map(versions::awaiting_reboot)
+        .filter(|version| !ctx.diagnosis.proven.contains(version));
+    for version in ctx.diagnosis.suspect_versions().chain(deferred) {
         match version {
             Version::Package(name) => combined.packages.entry(name).or_default().lacks = true,
             Version::Patch(name) => combined.patches.entry(*name).or_default().lacks = true,
@@ -363,8 +364,9 @@ impl<'a> GroupObservation<'a> {
         let listed = ListedUpdate {
             lacks: true,
             installed: transaction.failure.is_none()
+                && !transaction.is_broken()
                 && matches!(
-                    transaction.phase,
+                    transaction.phase(),
                     Phase::Verifying | Phase::Confirming | Phase::Recovering | Phase::Finalizing
                 ),
             upstream_state: None,
@@ -612,7 +614,7 @@ fn find_problem(
     now: Timestamp,
 ) -> Option<(&'static str, bool)> {
     match node.transaction() {
-        Some(t) if t.phase == Phase::Broken => {
+        Some(t) if t.is_broken() => {
             return Some(("the node has not recovered from its update", true));
         }
         Some(_) if !harmed => return None,

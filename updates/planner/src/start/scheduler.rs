@@ -7,28 +7,28 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses, Suspect, UpdateFailure,
+    NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateFailure, UpdateTransaction,
     Version,
 };
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{NodeRequest, WaitReason, WindowGate, window_gate};
 
 use self::group_budget::GroupBudget;
-use crate::canary::experiment;
 use crate::context::{FreeSlots, PlanContext};
 use crate::due::backoff;
 use crate::due::eligibility::{self, Eligibility};
 use crate::due::permission::Choice;
+use crate::due::trial::{self, DueTrial};
 use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
 use crate::input::versions;
 use crate::node_status::{hold_end, hold_reasons, is_agent_silent};
-use crate::phases;
 use crate::plan::{NextStep, PlanAction};
 use crate::start::download::{self, DownloadBudget};
 use crate::start::estimate;
 use crate::start::gate::CanaryGate;
 use crate::start::group_observation;
+use crate::steps::{TransactionBuilder, start_clock};
 
 /// Time after an update attempt during which a rollout still counts as in progress. The time covers
 /// a download, or an alert that a reboot caused, so that the taints stay between two updates.
@@ -49,7 +49,7 @@ enum NodeTask<'a> {
     /// An upgrade Plan, which runs if no update can start on the node.
     Plan(&'a DuePlan),
     /// A trial of suspect versions, which runs if no update can start on the node.
-    Trial(&'a Suspect),
+    Trial(&'a DueTrial),
 }
 
 /// A node on which an update, a Plan or a request is due.
@@ -85,6 +85,16 @@ impl<'a, 'i> UpdateCandidate<'a, 'i> {
             Some(NodeTask::Plan(plan)) => Some(plan),
             _ => None,
         }
+    }
+
+    fn transaction(&self, ctx: &PlanContext<'_, '_>) -> UpdateTransaction {
+        let transaction = if let Some(task) = self.task {
+            task_transaction(self.node, task, ctx)
+        } else {
+            let (packages, patches) = eligibility::next_versions(self.node, self.status, ctx.rules);
+            builder(self.node, ctx).update(packages, patches)
+        };
+        start_clock(self.node, transaction, ctx)
     }
 
     /// Returns the versions that the node would start.
@@ -159,7 +169,6 @@ fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp)
 pub(crate) fn schedule_updates<'a>(
     ctx: &PlanContext<'a, '_>,
     in_progress: &BTreeMap<&'a str, NextStep>,
-    starts: bool,
     slots: &mut FreeSlots,
 ) -> ScheduleResult<'a> {
     let nodes = ctx.input.nodes;
@@ -182,16 +191,20 @@ pub(crate) fn schedule_updates<'a>(
     let fit_window = ctx.spec.rollout.fit_window;
     let fleet = fit_window.then(|| estimate::of_fleet(nodes));
 
+    let trials: Vec<_> = nodes.iter().map(|node| idle_trial(node, ctx)).collect();
+
     let mut next = Vec::with_capacity(nodes.len());
     let mut candidates = Vec::new();
     let mut queued = Vec::new();
-    for (at, (node, eligibility)) in nodes.iter().zip(eligibilities).enumerate() {
+    for (at, ((node, eligibility), trial)) in
+        nodes.iter().zip(eligibilities).zip(&trials).enumerate()
+    {
         if let Some(done) = in_progress.get(node.name()) {
             next.push(done.clone());
             continue;
         }
 
-        let (status, task) = match due_work(node, eligibility, ctx) {
+        let (status, task) = match due_work(node, eligibility, trial.as_ref(), ctx) {
             Ok(work) => work,
             Err(reason) => {
                 if reason.as_ref().map(|wait| &wait.reason) == Some(&Reason::ClusterUnhealthy) {
@@ -233,7 +246,7 @@ pub(crate) fn schedule_updates<'a>(
     let canaries = order_candidates(&mut candidates, held_wave, ctx);
     candidates.sort_unstable_by_key(|c| (c.order_hold.is_some(), c.priority_key()));
 
-    let mut downloads = DownloadBudget::new(ctx, starts);
+    let mut downloads = DownloadBudget::new(ctx);
     for candidate in &mut candidates {
         candidate.download_step = if candidate.may_download {
             downloads.next_step(candidate.node, candidate.status, candidate.requested, ctx)
@@ -256,7 +269,7 @@ pub(crate) fn schedule_updates<'a>(
     // Nodes that still download remain candidates, so that the VIP holder waits for other servers.
     candidates.retain(|candidate| candidate.hold.is_none());
     let mut budget = StartBudget::new(ctx, in_progress, canaries);
-    for (at, scheduled) in budget.schedule_starts(&candidates, starts, ctx, slots) {
+    for (at, scheduled) in budget.schedule_starts(&candidates, ctx, slots) {
         if let Some(slot) = next.get_mut(at) {
             *slot = scheduled;
         }
@@ -285,7 +298,7 @@ fn nodes_awaiting_drain<'a>(
         let finished = node.status().and_then(NodeUpdateStatus::last_attempt_at);
         let retry = node.spec().and_then(|spec| spec.retry.as_ref());
         let mut attempts = finished.into_iter().chain(retry.map(|r| r.failure.at.0));
-        node.transaction().is_some_and(|t| t.phase != Phase::Broken)
+        node.transaction().is_some_and(|t| !t.is_broken())
             || attempts.any(|at| ctx.now.duration_since(at).abs() < ROLLOUT_IDLE_TIMEOUT)
     };
     let is_in_progress = next.iter().any(is_start) || ctx.input.nodes.iter().any(is_active);
@@ -302,12 +315,37 @@ fn nodes_awaiting_drain<'a>(
 /// Returns true if `task`, or else the due update of a node, requires a drain.
 fn will_drain(node: &NodeInput<'_>, task: Option<NodeTask<'_>>, ctx: &PlanContext<'_, '_>) -> bool {
     match task {
-        Some(NodeTask::Request(request)) => request.drains(),
-        Some(NodeTask::Plan(plan)) => plan.run.drain.is_some(),
-        Some(NodeTask::Trial(_)) => false,
+        Some(task) => task_transaction(node, task, ctx).will_drain(),
         None => node.status().is_some_and(|status| {
             eligibility::will_drain(status, ctx.rules.node_scope(node), ctx.rules)
         }),
+    }
+}
+
+fn idle_trial(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Option<DueTrial> {
+    if node.transaction().is_some() || eligibility::delays_trial(node, ctx.now) {
+        return None;
+    }
+    trial::due_trial(node, ctx.diagnosis, ctx.input, ctx.rules)
+}
+
+fn builder<'a>(node: &'a NodeInput<'a>, ctx: &PlanContext<'_, '_>) -> TransactionBuilder<'a> {
+    TransactionBuilder {
+        node,
+        reboot: ctx.rules.node_scope(node).group.reboot,
+        now: ctx.now,
+    }
+}
+
+fn task_transaction(
+    node: &NodeInput<'_>,
+    task: NodeTask<'_>,
+    ctx: &PlanContext<'_, '_>,
+) -> UpdateTransaction {
+    match task {
+        NodeTask::Request(request) => builder(node, ctx).request(request),
+        NodeTask::Plan(plan) => builder(node, ctx).plan(&plan.run),
+        NodeTask::Trial(trial) => builder(node, ctx).trial(trial.clone()),
     }
 }
 
@@ -386,8 +424,7 @@ fn order_candidates<'a: 'i, 'i>(
 fn is_harmed(spec: &NodeUpdateSpec, is_due: bool) -> bool {
     let is_harmful = |failure: &UpdateFailure| failure.reason.is_harmful();
     let transaction = spec.transaction.as_ref();
-    transaction
-        .is_some_and(|t| t.phase == Phase::Broken || t.failure.as_ref().is_some_and(is_harmful))
+    transaction.is_some_and(|t| t.is_broken() || t.failure.as_ref().is_some_and(is_harmful))
         || is_due && spec.retry.as_ref().is_some_and(|r| is_harmful(&r.failure))
 }
 
@@ -416,7 +453,8 @@ fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]
 fn due_work<'a: 'i, 'i>(
     node: &NodeInput<'a>,
     eligibility: Option<Eligibility>,
-    ctx: &PlanContext<'_, 'i>,
+    trial: Option<&'i DueTrial>,
+    ctx: &PlanContext<'_, '_>,
 ) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'i>>), Option<WaitReason>> {
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
     let request = node
@@ -449,8 +487,6 @@ fn due_work<'a: 'i, 'i>(
     let plan = node
         .plan
         .filter(|plan| !ctx.rules.is_suspect(&Version::of_plan(&plan.run)));
-    let trial =
-        experiment::due_trial(node, ctx).filter(|_| !eligibility::delays_trial(node, ctx.now));
     let task = trial.map(NodeTask::Trial).or(plan.map(NodeTask::Plan));
     if let (Some(idle_reason), None, None) = (&idle_reason, task, request) {
         return match node.plan {
@@ -652,14 +688,9 @@ impl<'i> StartBudget<'i> {
     fn schedule_starts<'a>(
         &mut self,
         candidates: &[UpdateCandidate<'a, 'i>],
-        starts: bool,
         ctx: &PlanContext<'a, 'i>,
         slots: &mut FreeSlots,
     ) -> Vec<(usize, NextStep)> {
-        if !starts {
-            self.free = 0;
-        }
-
         // If the server that holds the VIP is next in the queue, another server starts instead, so
         // that the VIP moves only once.
         let substitute = candidates
@@ -719,30 +750,9 @@ impl<'i> StartBudget<'i> {
         for (index, candidate) in candidates.iter().enumerate() {
             let start = started.contains(&index).then(|| slots.acquire()).flatten();
             let next_step = if let Some(slot) = start {
-                let UpdateCandidate {
-                    node, status, task, ..
-                } = candidate;
-                let scope = ctx.rules.node_scope(node);
-                let transaction = match task {
-                    Some(NodeTask::Request(request)) => {
-                        eligibility::request_transaction(node, status, request, scope, ctx.now)
-                    }
-                    Some(NodeTask::Plan(plan)) => {
-                        eligibility::plan_transaction(node, status, &plan.run, ctx.now)
-                    }
-                    Some(NodeTask::Trial(suspect)) => {
-                        experiment::trial_transaction(node, status, suspect, ctx)
-                    }
-                    None => eligibility::due_transaction(node, status, scope, ctx.rules, ctx.now),
-                };
                 NextStep::Act(PlanAction::Start {
                     slot,
-                    transaction: Box::new(phases::enter_phase(
-                        node,
-                        transaction,
-                        Phase::Checking,
-                        ctx,
-                    )),
+                    transaction: Box::new(candidate.transaction(ctx)),
                 })
             } else if let Some(step) = &candidate.download_step {
                 step.clone()

@@ -8,6 +8,7 @@ mod outages;
 mod pending_taints;
 mod recovery;
 mod requested_fixes;
+mod transactions;
 
 use std::collections::BTreeMap;
 
@@ -15,10 +16,13 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use updates_api::Verdict;
 use updates_api::api::Baseline;
-use updates_api::api::{NodeUpdate, RolloutStatuses, UpdateManagerSpec};
+use updates_api::api::{
+    Change, NodeUpdate, Period, PeriodResult, RolloutStatuses, UpdateManagerSpec, UpdateTransaction,
+};
 use updates_api::upgrade_plan::{DuePlan, PlanRun};
 use updates_api::{DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
 
+use self::transactions::Drain;
 use super::describe_action;
 use crate::report::simulation::finish_download;
 use crate::{
@@ -104,35 +108,37 @@ fn package(name: &str) -> String {
 }
 
 impl Host {
-    /// Gives the test node an update slot and a transaction in `phase` that installs `packages`.
-    fn in_phase(mut self, phase: &str, packages: &[&str], more: &Value) -> Self {
-        let mut transaction = json!({
-            "id": "0123456789abcdef", "reboot": "when-needed", "startedAt": "2026-11-21T11:00:00Z", "phase": phase, "since": "2026-11-21T11:00:00Z",
-            "bootId": "6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab", "packages": packages.iter().map(|p| package(p)).collect::<Vec<_>>(),
-        });
-        transaction
-            .as_object_mut()
-            .unwrap()
-            .extend(more.as_object().unwrap().clone());
-        transaction["work"] = json!(match &transaction["request"] {
-            _ if !transaction["plan"].is_null() => "Plan",
-            request if !request["command"].is_null() => "Command",
-            request if !request["rollback"].is_null() => "Rollback",
-            _ if transaction["packages"] == json!([]) && transaction["patches"].is_null() =>
-                "Reboot",
-            _ => "Install",
-        });
-        self.update.spec.transaction = serde_json::from_value(transaction).unwrap();
-        Self {
-            locked: true,
-            ..self
+    fn input(&self) -> NodeInput<'_> {
+        NodeInput {
+            node: node_status::StatusInput {
+                name: self.name,
+                labels: &self.labels,
+                update: Some(&self.update),
+            },
+            uid: "u",
+            ready: self.ready,
+            unready_since: self.unready_since,
+            other_maintenance: self.other_maintenance.as_ref(),
+            server: self.server,
+            cordon: self.cordon,
+            run_requested: self.run_requested,
+            drain_observation: self.drain_observation.as_ref(),
+            baseline: self.baseline.as_ref(),
+            health: self.health.as_ref(),
+            job: self.job.as_ref(),
+            request: self.request.as_ref(),
+            plan: self.plan.as_ref(),
+            watched_since: Some(now() - SignedDuration::from_mins(self.watched)),
+            quiet_since: self
+                .quiet
+                .map(|minutes| now() - SignedDuration::from_mins(minutes)),
         }
     }
 
     /// Sets the outcome that the update agent of the test node reports for the current phase.
     fn reports(mut self, outcome: &str, more: &Value) -> Self {
-        let phase = self.update.spec.transaction.as_ref().unwrap().phase;
-        let mut progress = json!({ "transaction": "0123456789abcdef", "phase": phase, "outcome": outcome, "at": "2001-01-01T00:00:00Z" });
+        let t = self.transaction();
+        let mut progress = json!({ "transaction": t.id, "phase": t.phase(), "since": t.since, "outcome": outcome, "at": "2001-01-01T00:00:00Z" });
         progress
             .as_object_mut()
             .unwrap()
@@ -211,6 +217,21 @@ fn resulting_backoff(host: Host) -> Option<updates_api::api::UpdateBackoff> {
     )
 }
 
+/// Returns the transaction that the planner writes next for `host`.
+fn next_transaction(host: Host) -> UpdateTransaction {
+    let spec = UpdateManagerSpec::default();
+    with_plan(
+        &AlertState::Quiet,
+        &OperationState::Idle,
+        &spec,
+        &[host],
+        |plan| match plan.nodes.into_iter().next().unwrap().1 {
+            NextStep::Act(PlanAction::SetTransaction(transaction)) => *transaction,
+            other => panic!("{other:?}"),
+        },
+    )
+}
+
 /// Runs the planner once, and passes the plan to `read`.
 fn with_stored_plan<T>(
     (alerts, operation): (&AlertState, &OperationState),
@@ -219,31 +240,7 @@ fn with_stored_plan<T>(
     hosts: &[Host],
     read: impl FnOnce(UpdatePlan<'_>) -> T,
 ) -> T {
-    let nodes = hosts.iter().map(|h| NodeInput {
-        node: node_status::StatusInput {
-            name: h.name,
-            labels: &h.labels,
-            update: Some(&h.update),
-        },
-        uid: "u",
-        ready: h.ready,
-        unready_since: h.unready_since,
-        other_maintenance: h.other_maintenance.as_ref(),
-        server: h.server,
-        cordon: h.cordon,
-        run_requested: h.run_requested,
-        drain_observation: h.drain_observation.as_ref(),
-        baseline: h.baseline.as_ref(),
-        health: h.health.as_ref(),
-        job: h.job.as_ref(),
-        request: h.request.as_ref(),
-        plan: h.plan.as_ref(),
-        watched_since: Some(now() - SignedDuration::from_mins(h.watched)),
-        quiet_since: h
-            .quiet
-            .map(|minutes| now() - SignedDuration::from_mins(minutes)),
-    });
-    let nodes: Vec<_> = nodes.collect();
+    let nodes: Vec<_> = hosts.iter().map(Host::input).collect();
     let locks: Vec<_> = hosts
         .iter()
         .filter(|h| h.locked)
@@ -283,8 +280,8 @@ fn describe_plan(decision: UpdatePlan<'_>) -> String {
         .iter()
         .map(|(name, n)| format!("{name} {}", next(n)))
         .collect();
-    if let Some(ban) = decision.ban {
-        let bans: Vec<_> = ban.bans.iter().map(ToString::to_string).collect();
+    for ban in decision.standings.canary.bans {
+        let bans: Vec<_> = ban.versions.iter().map(ToString::to_string).collect();
         lines.push(format!("learns: bans {bans:?}"));
     }
     lines.join("; ")
@@ -294,13 +291,13 @@ fn describe_plan(decision: UpdatePlan<'_>) -> String {
 fn an_alert_that_fires_during_the_download_leaves_the_node_untouched() {
     let spec = json!({ "alerts": { "blocking": { "prometheusUrl": "http://prometheus:9090" } } });
     let firing = AlertState::Firing(vec!["Smoke".into()]);
-    let decide = |phase: &str, touched: bool| {
+    let decide = |phase: &str| {
         let h1 = host("h1", &lacks(&["a"]))
-            .in_phase(phase, &["a"], &json!({ "hostModified": touched }))
+            .in_phase(phase, &["a"], &json!({}))
             .reports("Done", &json!({}));
         decided_during(&firing, &spec, &[h1])
     };
-    let all = [decide("Downloading", false), decide("Installing", true)];
+    let all = [decide("Downloading"), decide("Installing")];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 goes to Finalizing Some(ClusterUnhealthy)
     h1 goes to Verifying None
@@ -311,11 +308,7 @@ fn an_alert_that_fires_during_the_download_leaves_the_node_untouched() {
 fn suspend_aborts_only_with_abort_on_suspend_and_only_before_the_host_is_modified() {
     let decide = |suspend: bool, abort: bool, phase: &str| {
         let h1 = host("h1", &lacks(&["a"]))
-            .in_phase(
-                phase,
-                &["a"],
-                &json!({ "hostModified": phase == "Installing" }),
-            )
+            .in_phase(phase, &["a"], &json!({}))
             .reports("Done", &json!({}));
         let spec = json!({ "suspend": suspend, "suspension": { "abort": abort } });
         decided(&spec, &[h1])
@@ -342,7 +335,7 @@ fn an_installation_hangs_only_if_it_has_started_on_a_ready_node() {
             json!({})
         };
         let h1 = host("h1", &lacks(&["a"]))
-            .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+            .in_phase("Installing", &["a"], &json!({}))
             .reports("Running", &more);
         decided(&json!({}), &[Host { ready, quiet, ..h1 }])
     };
@@ -364,11 +357,12 @@ fn an_installation_hangs_only_if_it_has_started_on_a_ready_node() {
     h1 goes to Broken Some(HostProblem)
     "#);
     // The failure remains after an administrator has repaired the node.
-    let failure = json!({ "hostModified": true, "failure": { "reason": "NodeNotReady", "message": "lost", "at": "2026-11-21T11:30:00Z" } });
+    let failure = json!({ "failure": { "reason": "NodeNotReady", "message": "lost", "at": "2026-11-21T11:30:00Z" } });
     let recovered = |ready| Host {
         ready,
         ..host("h1", &lacks(&["a"]))
-            .in_phase("Broken", &["a"], &failure)
+            .in_phase("Verifying", &["a"], &failure)
+            .with_period(Change::Repair)
             .reports("Done", &json!({}))
     };
     insta::assert_snapshot!([true, false].map(|ready| decided(&json!({}), &[recovered(ready)])).join("\n"), @r"
@@ -412,9 +406,8 @@ fn a_lost_slot_is_reacquired_only_if_a_slot_is_free() {
             .reports("Done", &json!({ "drainFirst": true }))
     };
     let touched = |name| {
-        let installed = json!({ "hostModified": true, "drainFirst": true });
         host(name, &json!({ "reboot": { "needed": "yes" } }))
-            .in_phase("Installing", &["a"], &installed)
+            .in_phase_with(Drain::BeforeInstallation, "Installing", &["a"], &json!({}))
             .reports("Done", &json!({}))
     };
     let lost = |h: Host| Host { locked: false, ..h };
@@ -463,7 +456,7 @@ fn at_most_one_server_is_down() {
     let installing = |name| {
         server(
             host(name, &lacks(&["a"]))
-                .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+                .in_phase("Installing", &["a"], &json!({}))
                 .reports("Done", &json!({})),
         )
     };
@@ -619,7 +612,7 @@ fn refused_live_patches_count_as_skipped() {
         let h1 = host("h1", &json!({})).in_phase(
             "Installing",
             &["a"],
-            &json!({ "patches": ["1-2-r3"], "hostModified": true }),
+            &json!({ "patches": ["1-2-r3"] }),
         );
         decided(
             &json!({}),
@@ -664,7 +657,7 @@ fn skipped_packages_do_not_delay_a_reboot() {
 fn drained(minutes: i64, late: bool, pods: &[&str], observed_ago: i64) -> Host {
     let ago = |minutes| now() - SignedDuration::from_mins(minutes);
     let deadline = now() + SignedDuration::from_mins(if late { -1 } else { 10 });
-    let more = json!({ "since": ago(minutes), "deadline": deadline, "drainFirst": true, "waitingFor": pods.first() });
+    let more = json!({ "since": ago(minutes), "deadline": deadline, "waitingFor": pods.first() });
     let blockers = pods.iter().map(|pod| PodBlocker::Budget((*pod).to_owned()));
     Host {
         cordon: NodeCordon::Ours,
@@ -674,7 +667,12 @@ fn drained(minutes: i64, late: bool, pods: &[&str], observed_ago: i64) -> Host {
             left: pods.len(),
             ready: pods.len(),
         }),
-        ..host("h1", &lacks(&["linux-image"])).in_phase("Draining", &["linux-image"], &more)
+        ..host("h1", &lacks(&["linux-image"])).in_phase_with(
+            Drain::BeforeInstallation,
+            "Draining",
+            &["linux-image"],
+            &more,
+        )
     }
 }
 
@@ -709,9 +707,9 @@ fn runs_the_pre_drain_and_post_update_jobs() {
     let decide = |phase, late, job: Option<(i64, JobState)>| {
         let ago = |minutes| now() - SignedDuration::from_mins(minutes);
         let deadline = now() + SignedDuration::from_mins(if late { -1 } else { 1 });
-        let more = json!({ "since": ago(2), "deadline": deadline, "drainFirst": true });
+        let more = json!({ "since": ago(if late { 5 } else { 2 }), "deadline": deadline });
         let host = host("h1", &lacks(&["linux-image"]));
-        let host = host.in_phase(phase, &["linux-image"], &more);
+        let host = host.in_phase_with(Drain::BeforeInstallation, phase, &["linux-image"], &more);
         let job = job.map(|(minutes, state)| JobObservation {
             at: ago(minutes),
             state,
@@ -728,23 +726,23 @@ fn runs_the_pre_drain_and_post_update_jobs() {
         decide("PreparingDrain", false, Some((1, JobState::Done))),
         decide("PreparingDrain", false, Some((1, failed()))),
         decide("PreparingDrain", true, Some((1, JobState::Running))),
-        decide("Finalizing", false, Some((3, JobState::Done))),
-        decide("Finalizing", false, Some((1, JobState::Done))),
+        decide("Recovering", false, Some((3, JobState::Done))),
+        decide("Recovering", false, Some((1, JobState::Done))),
         // A post-update Job that fails or times out does not block the node.
-        decide("Finalizing", false, Some((1, failed()))),
-        decide("Finalizing", true, Some((1, JobState::Running))),
+        decide("Recovering", false, Some((1, failed()))),
+        decide("Recovering", true, Some((1, JobState::Running))),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 RunJob(CronJobName("pause"))
     h1 RunJob(CronJobName("pause"))
     h1 RunJob(CronJobName("pause"))
     h1 goes to Draining None
-    h1 goes to Finalizing Some(Deferred)
-    h1 goes to Finalizing Some(Deferred)
+    h1 goes to Recovering Some(Deferred)
+    h1 goes to Recovering Some(Deferred)
     h1 RunJob(CronJobName("go-on"))
-    h1 ends None
-    h1 ends None
-    h1 ends None
+    h1 goes to Finalizing None
+    h1 goes to Finalizing None
+    h1 goes to Finalizing None
     "#);
 }
 
@@ -810,8 +808,7 @@ fn a_plan_advances_with_the_state_of_its_jobs() {
         plan.as_object_mut()
             .unwrap()
             .extend(run.as_object().unwrap().clone());
-        let touched = phase == "Installing";
-        let more = json!({ "plan": plan, "hostModified": touched });
+        let more = json!({ "plan": plan });
         let host = host("h1", &lacks(&[])).in_phase(phase, &[], &more);
         let observation = DrainObservation {
             at: now(),
@@ -885,7 +882,7 @@ fn a_request_precedes_updates_and_drains_only_for_a_reboot() {
     let (command, reboot) = (json!({ "command": "clean" }), json!({ "reboot": true }));
     let both = json!({ "command": "clean", "reboot": true });
     let decide_in_phase = |phase: &str, more: &Value, outcome: &str| {
-        let request = json!({ "request": request(more), "drainFirst": more["reboot"] == true });
+        let request = json!({ "request": request(more) });
         let host = host("h1", &lacks(&[])).in_phase(phase, &[], &request);
         let observation = DrainObservation {
             at: now(),
@@ -977,11 +974,8 @@ fn continues_after_a_drain_timeout_only_with_force_reboot() {
 fn an_update_fails_if_any_package_is_missing_at_its_end() {
     let decide = |missing: &[&str], rebooted: bool| {
         let h1 = host("h1", &lacks(missing))
-            .in_phase(
-                "Finalizing",
-                &["a", "b"],
-                &json!({ "hostModified": true, "rebooted": rebooted }),
-            )
+            .in_phase("Finalizing", &["a", "b"], &json!({}))
+            .booted(rebooted)
             .reports("Done", &json!({}));
         decided(&json!({}), &[h1])
     };

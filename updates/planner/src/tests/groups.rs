@@ -330,7 +330,8 @@ fn an_update_is_proven_only_if_installed_and_the_group_stays_healthy() {
     let mut installed = current();
     let transaction = json!({
         "id": "0123456789abcdef", "packages": ["bash-5-1.noarch"], "reboot": "never",
-        "startedAt": now(), "phase": "Finalizing", "since": now(), "hostModified": true,
+        "startedAt": now(), "phase": "Finalizing", "since": now(),
+        "periods": [{ "node": "h1", "transaction": "0123456789abcdef", "since": now(), "change": "Install", "result": "Passed" }],
     });
     installed.update.as_mut().unwrap().spec.transaction =
         serde_json::from_value(transaction).unwrap();

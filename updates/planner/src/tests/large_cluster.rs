@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
-use updates_api::api::{NodeUpdate, RolloutStatuses, UpdateManagerSpec, Version};
+use updates_api::api::{
+    Change, NodeUpdate, Period, PeriodResult, RolloutStatuses, UpdateManagerSpec, Version,
+};
 use updates_api::{NodeCordon, UpdateStage};
 
 use super::describe_action;
@@ -110,7 +112,12 @@ impl Cluster {
             update.spec.stage = UpdateStage::Stable;
         }
         let proven = (0..3).map(|n| Version::Package(package(n).parse().unwrap()));
-        self.standings.canary.proven.extend(proven);
+        let id = "0123456789abcdef".parse().unwrap();
+        self.standings.canary.evidence.push(Period {
+            versions: proven.collect(),
+            result: PeriodResult::Passed,
+            ..Period::new("canary", &id, Change::Install, now())
+        });
     }
 
     /// Returns the next step of each node, and the duration of the planner pass.

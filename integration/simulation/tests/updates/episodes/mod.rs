@@ -178,6 +178,7 @@ fn the_generator_uses_the_whole_language() {
         "known-failure",
         "measure-state",
         "run until",
+        "unban",
     ];
     let is_rejected = |word: &str| {
         let line = word

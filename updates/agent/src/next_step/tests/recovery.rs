@@ -1,6 +1,6 @@
 //! Tests of trial boots, rollbacks and the orders for the host guard.
 
-use updates_api::api::{HostLimits, NodeUpdate, NodeUpdateSpec, Rollback, Rollbacks};
+use updates_api::api::{DrainMode, HostLimits, NodeUpdate, NodeUpdateSpec, Rollbacks};
 use updates_api::{NodePolicy, UpdateStage};
 
 use super::*;
@@ -22,15 +22,17 @@ fn started_task(scenario: &Scenario) -> Option<TaskKind> {
 
 #[test]
 fn the_trial_timer_runs_until_the_checks_have_passed() {
-    for (phase, stops) in [
-        (Phase::Rebooting, false),
-        (Phase::Verifying, false),
-        (Phase::Broken, false),
-        (Phase::Confirming, true),
-        (Phase::RollingBack, true),
-        (Phase::Recovering, true),
+    for (transaction, stops) in [
+        (transaction(Phase::Rebooting), false),
+        (transaction(Phase::Verifying), false),
+        (broken_transaction(), false),
+        (transaction(Phase::Confirming), true),
+        (transaction(Phase::RollingBack), true),
+        (transaction(Phase::Recovering), true),
     ] {
-        let mut scenario = Scenario::of(phase);
+        let phase = transaction.describe_state();
+        let mut scenario = Scenario::of(transaction.phase());
+        scenario.transaction = transaction;
         scenario.trial = Some(TrialState::Running);
         assert_eq!(
             scenario.next(2).action == Some(HostAction::StopTrialTimer),
@@ -46,7 +48,7 @@ fn a_kernel_becomes_the_default_only_after_the_workloads_have_recovered() {
     scenario.trial = Some(TrialState::Disarmed);
     assert_eq!(started_task(&scenario), None);
 
-    scenario.transaction.phase = Phase::Finalizing;
+    scenario.transaction.step = Step::Finalizing;
     assert_eq!(started_task(&scenario), Some(TaskKind::SettleBoot));
     assert_eq!(
         scenario
@@ -94,7 +96,7 @@ fn the_reboot_of_a_rollback_is_not_a_trial() {
         })
     );
 
-    scenario.transaction.rollback = Some(Rollback::default());
+    scenario.transaction.periods.push(period(Change::Rollback));
     assert_eq!(started_task(&scenario), reboot(BootTarget::Previous));
 }
 
@@ -105,7 +107,7 @@ fn a_rollback_runs_again_only_after_a_power_cut_or_a_new_request() {
     assert!(matches!(
         task,
         TaskKind::RollBack {
-            is_manual: false,
+            requested: None,
             ..
         }
     ));
@@ -137,25 +139,75 @@ fn a_reboot_waits_for_a_boot_check_with_the_current_settings() {
 
 #[test]
 fn the_guard_watches_an_unverified_installation() {
-    for (phase, drain_first, policy, may_reboot) in [
-        (Phase::Downloading, true, Rollbacks::Automatic, None),
-        (Phase::Installing, true, Rollbacks::Manual, None),
-        (Phase::Installing, true, Rollbacks::Automatic, Some(true)),
-        (Phase::Installing, false, Rollbacks::Automatic, Some(false)),
-        (Phase::Draining, false, Rollbacks::Automatic, Some(false)),
-        (Phase::Isolating, true, Rollbacks::Automatic, None),
-        (Phase::Confirming, true, Rollbacks::Automatic, None),
-        (Phase::Recovering, true, Rollbacks::Automatic, None),
-        (Phase::Broken, true, Rollbacks::Automatic, None),
-        (Phase::Finalizing, true, Rollbacks::Automatic, None),
+    let draining = |mode| UpdateTransaction {
+        step: Step::Draining { mode },
+        ..transaction(Phase::Installing)
+    };
+
+    for (transaction, is_drained, policy, may_reboot) in [
+        (
+            transaction(Phase::Downloading),
+            true,
+            Rollbacks::Automatic,
+            None,
+        ),
+        (
+            transaction(Phase::Installing),
+            true,
+            Rollbacks::Manual,
+            None,
+        ),
+        (
+            transaction(Phase::Installing),
+            true,
+            Rollbacks::Automatic,
+            Some(true),
+        ),
+        (
+            transaction(Phase::Installing),
+            false,
+            Rollbacks::Automatic,
+            Some(false),
+        ),
+        (
+            draining(DrainMode::Planned),
+            false,
+            Rollbacks::Automatic,
+            Some(false),
+        ),
+        (
+            draining(DrainMode::Isolation),
+            true,
+            Rollbacks::Automatic,
+            None,
+        ),
+        (
+            transaction(Phase::Confirming),
+            true,
+            Rollbacks::Automatic,
+            None,
+        ),
+        (
+            transaction(Phase::Recovering),
+            true,
+            Rollbacks::Automatic,
+            None,
+        ),
+        (broken_transaction(), true, Rollbacks::Automatic, None),
+        (
+            transaction(Phase::Finalizing),
+            true,
+            Rollbacks::Automatic,
+            None,
+        ),
     ] {
         let mut spec = NodeUpdateSpec::new(UpdateStage::Fast, NodePolicy::Auto, "");
+        let phase = transaction.describe_state();
         spec.host.rollback = policy;
         spec.transaction = Some(UpdateTransaction {
-            drain_first,
-            host_modified: phase != Phase::Downloading,
+            remaining_pods: is_drained.then(Vec::new),
             limits: Some(LIMITS),
-            ..transaction(phase)
+            ..transaction
         });
 
         let orders = GuardOrders::of_node(&NodeUpdate::new("a1", spec), None);
@@ -176,14 +228,13 @@ fn after_the_decision_to_roll_back_the_guard_only_resumes_the_rollback() {
     ] {
         let mut spec = NodeUpdateSpec::new(UpdateStage::Fast, NodePolicy::Auto, "");
         spec.transaction = Some(UpdateTransaction {
-            host_modified: true,
+            periods: vec![period(Change::Install), period(Change::Rollback)],
             limits: Some(LIMITS),
-            rollback: Some(Rollback::default()),
             ..transaction(phase)
         });
 
         let orders = GuardOrders::of_node(&NodeUpdate::new("a1", spec), None);
-        assert!(orders.iter().all(|orders| orders.update.is_some()));
+        assert!(orders.iter().all(|orders| !orders.updates.is_empty()));
         assert_eq!(
             orders.map(|orders| orders.is_unverified),
             is_unverified,

@@ -1,4 +1,4 @@
-//! The versions that a canary has completed, and the versions that are suspect after a failure.
+//! The evidence that concerns all nodes, and the suspects and bans that follow from it.
 
 mod suspect;
 
@@ -7,25 +7,24 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::suspect::{Attempt, AttemptResult, NextTrial, Suspect};
+pub use self::suspect::{Ban, Suspect, describe_versions};
+use super::transaction::period::{Change, Period};
 use super::version::Version;
-use crate::{BootId, TransactionId};
 
 /// Results of the updates that other nodes depend on. Only the controller writes these results.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CanaryStatus {
-    /// Versions that one node has completed and that other nodes still lack. Any other version runs
-    /// on only one node at a time.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    #[schemars(with = "Vec<Version>")]
-    pub proven: BTreeSet<Version>,
-    /// Failed updates whose versions are withheld until they are released or banned.
+    /// Periods in which a node failed, or first passed with a version that other nodes still lack. The
+    /// list starts with the oldest period, and outlasts the nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub evidence: Vec<Period>,
+    /// Versions that are withheld until they are released or banned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suspects: Vec<Suspect>,
-    /// Updates that a canary has installed, but whose reboot was deferred.
+    /// Automatic bans, oldest first. The bans of an administrator are in the spec.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub awaiting_reboot: Vec<DeferredReboot>,
+    pub bans: Vec<Ban>,
     /// Requested commands and reboots that did not succeed on a node, and start on no other node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<Version>")]
@@ -37,45 +36,59 @@ impl CanaryStatus {
         *self == Self::default()
     }
 
-    /// Returns the suspects that are not released.
-    pub fn active_suspects(&self) -> impl Iterator<Item = &Suspect> {
-        self.suspects.iter().filter(|suspect| !suspect.released)
-    }
-
-    /// Returns the value of [`crate::names::RELEASE_ANNOTATION`] that releases the suspects that
-    /// contain any of `versions`. The value keeps the releases of the `previous` value, which the
+    /// Returns the value of [`crate::names::RELEASE_ANNOTATION`] that releases the suspects and the bans
+    /// that contain any of `versions`. The value keeps the releases of the `previous` value, which the
     /// controller may not have stored yet. The value names each failure, so the value never releases
     /// a later failure.
     pub fn release_annotation(&self, versions: &BTreeSet<Version>, previous: &str) -> String {
-        let released = self.suspects.iter().filter(|suspect| {
-            suspect.is_named_in(previous) || !suspect.versions.is_disjoint(versions)
-        });
-        released.map(Suspect::key).collect::<Vec<_>>().join(",")
+        let suspects = self
+            .suspects
+            .iter()
+            .map(|suspect| (suspect.key(), &suspect.versions));
+        let bans = self.bans.iter().map(|ban| (ban.key(), &ban.versions));
+
+        let keys: Vec<_> = suspects
+            .chain(bans)
+            .filter(|(key, withheld)| {
+                contains_key(previous, key) || !withheld.is_disjoint(versions)
+            })
+            .map(|(key, _)| key)
+            .collect();
+        keys.join(",")
     }
 
-    /// Releases the suspects that a value of [`crate::names::RELEASE_ANNOTATION`] names.
+    /// Releases the suspects and the bans that a value of [`crate::names::RELEASE_ANNOTATION`] names.
     pub fn apply_release(&mut self, annotation: &str) {
-        for suspect in &mut self.suspects {
-            suspect.released |= suspect.is_named_in(annotation);
+        let suspects = self
+            .suspects
+            .extract_if(.., |suspect| contains_key(annotation, &suspect.key()))
+            .map(|s| (s.node, s.transaction, s.failure.at, s.versions));
+        let bans = self
+            .bans
+            .extract_if(.., |ban| contains_key(annotation, &ban.key()))
+            .map(|ban| (ban.node, ban.transaction, ban.at, ban.versions));
+
+        for (node, transaction, at, mut versions) in suspects.chain(bans) {
+            // The ban of a kernel package has also withheld the boot of that kernel.
+            if versions.iter().any(Version::is_kernel) {
+                let failed = self
+                    .evidence
+                    .iter()
+                    .filter(|period| period.transaction == transaction);
+                let releases = failed
+                    .flat_map(|period| &period.versions)
+                    .filter(|v| matches!(v, Version::Kernel(_)));
+                versions.extend(releases.cloned());
+            }
+
+            self.evidence.push(Period {
+                versions,
+                ..Period::new(&node, &transaction, Change::Release, at.0)
+            });
         }
     }
 }
 
-/// Versions that a canary has installed, and that are complete only after its next reboot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct DeferredReboot {
-    /// Name of the canary node.
-    pub node: String,
-    /// ID of the update attempt that installed the versions.
-    pub transaction: TransactionId,
-    /// Installed versions that no node has completed yet.
-    #[schemars(with = "Vec<Version>")]
-    pub versions: BTreeSet<Version>,
-    /// Boot ID of the host after the installation.
-    pub boot_id: BootId,
-    /// Kernel release that must run after the reboot. Unset if the host has no new kernel.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 64))]
-    pub kernel: Option<String>,
+fn contains_key(annotation: &str, key: &str) -> bool {
+    annotation.split(',').any(|known| known == key)
 }

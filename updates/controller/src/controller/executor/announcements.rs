@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use config::{pluralize, shorten_list};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{Finding, Notified, Overview, Phase, Reason, UpdateManagerSpec, UpdateRun};
+use updates_api::api::{Finding, Notified, Overview, Reason, UpdateManagerSpec, UpdateRun};
 use updates_api::{WindowGate, window_gate};
 use updates_planner::node_status::whole_seconds;
 
@@ -62,17 +62,19 @@ pub(super) fn due(
     });
 
     let manager = cluster.manager.as_deref();
-    let notes = manager
+    let bans = manager
         .iter()
-        .flat_map(|manager| manager.ban_notes.values());
-    let last_ban = notes.filter_map(|note| whole_seconds(note.at)).max();
+        .flat_map(|manager| &manager.status.standings.canary.bans);
+    let last_ban = bans.map(|ban| ban.at.clone()).max();
     let is_banned_after = |at: &Time| last_ban.as_ref().is_some_and(|ban| ban > at);
 
     // An attempt hides the findings of its node, which return if the attempt fails.
-    let is_busy = (cluster.updates.keys()).any(|node| {
-        cluster
-            .phase_of(node)
-            .is_some_and(|phase| phase != Phase::Broken)
+    let is_busy = cluster.updates.values().any(|update| {
+        update
+            .spec
+            .transaction
+            .as_ref()
+            .is_some_and(|t| !t.is_broken())
     });
     let mut keys: BTreeSet<_> = overview.findings.iter().flat_map(keys_of).collect();
     let has_new_finding = keys.iter().any(|key| !before.findings.contains(key));

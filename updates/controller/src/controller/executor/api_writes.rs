@@ -296,7 +296,7 @@ mod tests {
         api.on(move |objects, request| {
             if request.method == "PATCH" && std::mem::take(&mut first) {
                 objects.change(UPDATE, |u| {
-                    u["spec"]["transaction"]["phase"] = json!("Broken");
+                    u["spec"]["transaction"]["phase"] = json!("Finalizing");
                 });
             }
             None
@@ -307,10 +307,10 @@ mod tests {
                 .unwrap(),
             WriteResult::Stale
         );
-        assert_eq!(phase(&api), "Broken");
+        assert_eq!(phase(&api), "Finalizing");
         api.fail("PATCH", UPDATE, 403);
         assert!(
-            write_spec(&api.client(), decided(&busy("Broken")), &draining)
+            write_spec(&api.client(), decided(&busy("Finalizing")), &draining)
                 .await
                 .is_err(),
             "a rejected write returns an error"

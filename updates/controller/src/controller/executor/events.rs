@@ -2,9 +2,10 @@
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    NodeUpdateSpec, Phase, Reason, RollbackOutcome, Suspect, UpdateFailure, UpdateTransaction,
+    Ban, NodeUpdateSpec, Phase, Reason, RollbackOutcome, Suspect, UpdateFailure, UpdateTransaction,
+    Work,
 };
-use updates_planner::{Ban, JobState};
+use updates_planner::JobState;
 
 /// An event in the update of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,9 +71,9 @@ fn describe_work(transaction: &UpdateTransaction) -> String {
 
 /// Returns the event for the start of an update.
 pub(super) fn update_started(node: &str, transaction: &UpdateTransaction) -> UpdateEvent {
-    let noun = match transaction.retrial {
-        Some(_) => "trial of suspect versions",
-        None => "update",
+    let noun = match transaction.work {
+        Work::Trial => "trial of suspect versions",
+        _ => "update",
     };
     let text = format!("{noun} started ({})", describe_work(transaction));
     UpdateEvent::normal(node, "UpdateStarted", text)
@@ -95,7 +96,7 @@ pub(super) fn update_failed(
         reason, message, ..
     } = failure;
 
-    let has_changed = after.host_modified || after.rebooted;
+    let has_changed = after.host_modified() || after.rebooted();
     let (event_reason, outcome) = if has_changed && *reason != Reason::Deferred {
         ("UpdateFailed", "failed")
     } else {
@@ -118,7 +119,7 @@ pub(super) fn rollback_changed(
 ) -> Option<UpdateEvent> {
     use RollbackOutcome::{Failed, Impossible, Ineffective, Pending, Restored, Succeeded};
 
-    let rollback = after.rollback.as_ref()?;
+    let rollback = after.rollback()?;
     let (reason, text) = match (before.rollback_outcome(), rollback.outcome) {
         (Some(old), new) if old == new => return None,
         (Some(Pending), Restored) => return None,
@@ -143,7 +144,7 @@ pub(super) fn health_unknown(
     before: &UpdateTransaction,
     after: &UpdateTransaction,
 ) -> Option<UpdateEvent> {
-    if after.phase == Phase::Broken && before.phase != Phase::Broken {
+    if after.is_broken() && !before.is_broken() {
         let failure = after
             .failure
             .as_ref()
@@ -207,14 +208,17 @@ pub(super) fn drain_incomplete(
     before: &UpdateTransaction,
     after: &UpdateTransaction,
 ) -> Option<UpdateEvent> {
-    let pods = after
-        .remaining_pods
-        .as_ref()
-        .filter(|_| before.remaining_pods.is_none())?;
-    let cause = match after.rollback {
-        Some(_) => "the node needs a rollback",
-        None if before.isolating => "the node fails its checks",
-        None => "drain.forceReboot is set",
+    if before.has_remaining_pods() || !after.has_remaining_pods() {
+        return None;
+    }
+
+    let pods = after.remaining_pods.as_ref()?.join("; ");
+    let cause = if after.has_rollback() {
+        "the node needs a rollback"
+    } else if before.is_isolating() {
+        "the node fails its checks"
+    } else {
+        "drain.forceReboot is set"
     };
     let text = format!("continuing after an incomplete drain, because {cause}: {pods}");
     Some(UpdateEvent::warning(node, "DrainIncomplete", text))
@@ -239,9 +243,7 @@ pub(super) fn post_update_job_failed(
     job: &JobState,
 ) -> Option<UpdateEvent> {
     match job {
-        JobState::Failed(error)
-            if matches!(transaction.phase, Phase::Recovering | Phase::Finalizing) =>
-        {
+        JobState::Failed(error) if transaction.phase() == Phase::Recovering => {
             let text = format!(
                 "the node is schedulable again, but hooks.postUpdateJob did not succeed: {error}"
             );
@@ -267,7 +269,7 @@ pub(super) fn update_succeeded(
         // The failure has already been reported.
         return None;
     }
-    let rebooted = if transaction.rebooted {
+    let rebooted = if transaction.rebooted() {
         ", host rebooted"
     } else {
         ""
@@ -285,9 +287,9 @@ pub(super) fn update_succeeded(
 }
 
 /// Returns the event for the versions that an experiment has banned.
-pub(super) fn versions_banned(ban: &Ban) -> UpdateEvent {
+pub(in super::super) fn versions_banned(ban: &Ban) -> UpdateEvent {
     const MAX_LISTED_BANS: usize = 10;
-    let bans: Vec<_> = ban.bans.iter().map(ToString::to_string).collect();
+    let bans: Vec<_> = ban.versions.iter().map(ToString::to_string).collect();
 
     UpdateEvent {
         node: ban.node.clone(),
@@ -326,27 +328,39 @@ mod tests {
         serde_json::from_value(value).unwrap()
     }
 
+    fn period(change: &str, result: &str) -> serde_json::Value {
+        json!({ "node": "h1", "transaction": "0123456789abcdef", "since": "2026-11-21T12:00:00Z", "change": change, "result": result })
+    }
+
     #[test]
     fn reports_the_start_and_the_result_of_a_rollback_once() {
         let failure = json!({ "reason": "HealthCheckFailed", "message": "dns", "at": "2026-11-21T12:05:00Z" });
-        let with = |outcome: &str| {
+        let with = |phase: &str, result: &str| {
+            let periods = [
+                period("Install", "NetworkFailed"),
+                period("Rollback", result),
+            ];
             transaction(
-                &json!({ "hostModified": true, "failure": failure, "rollback": { "outcome": outcome } }),
+                &json!({ "phase": phase, "updates": [], "failure": failure, "periods": periods }),
             )
         };
+        let pending = with("RollingBack", "Pending");
+        let [impossible, restored, succeeded, ineffective] =
+            ["ChangeRefused", "Pending", "NodePassed", "NetworkFailed"]
+                .map(|result| with("Verifying", result));
 
-        let first = rollback_changed("h1", &transaction(&json!({})), &with("Pending")).unwrap();
+        let first = rollback_changed("h1", &transaction(&json!({})), &pending).unwrap();
         assert_eq!(first.reason, "UpdateFailed");
         assert!(first.note.ends_with("dns; rolling back"), "{}", first.note);
 
         for (before, after, reason) in [
-            ("Impossible", "Pending", Some("RollbackStarted")),
-            ("Pending", "Pending", None),
-            ("Pending", "Restored", None),
-            ("Restored", "Succeeded", Some("RolledBack")),
-            ("Restored", "Ineffective", Some("RollbackFailed")),
+            (&impossible, &pending, Some("RollbackStarted")),
+            (&pending, &pending, None),
+            (&pending, &restored, None),
+            (&restored, &succeeded, Some("RolledBack")),
+            (&restored, &ineffective, Some("RollbackFailed")),
         ] {
-            let event = rollback_changed("h1", &with(before), &with(after));
+            let event = rollback_changed("h1", before, after);
             assert_eq!(event.map(|event| event.reason), reason);
         }
     }
@@ -359,10 +373,12 @@ mod tests {
         let deferred = transaction(&json!({ "failure": failure("PodDisruptionBudget") }));
         let aborted = transaction(&json!({ "failure": failure("ManuallySuspended") }));
         let broken = transaction(
-            &json!({ "failure": failure("HealthCheckFailed"), "hostModified": true, "packages": [], "patches": [] }),
+            &json!({ "failure": failure("HealthCheckFailed"), "periods": [period("Install", "NodeFailed")], "packages": [], "patches": [] }),
         );
-        let forced = transaction(&json!({ "remainingPods": "n/web is kept" }));
-        let rebooted = transaction(&json!({ "rebooted": true, "patches": [] }));
+        let forced = transaction(&json!({ "remainingPods": ["n/web is kept"] }));
+        let mut rebooted =
+            transaction(&json!({ "periods": [period("Install", "Passed")], "patches": [] }));
+        rebooted.periods[0].booted = true;
         let all = [
             Some(update_started("h1", &plain)),
             update_failed("h1", &plain, &deferred),

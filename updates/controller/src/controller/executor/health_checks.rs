@@ -97,7 +97,7 @@ async fn observe_node(
     spec: &UpdateManagerSpec,
     transaction: &UpdateTransaction,
 ) -> NodeCheck {
-    let scope = if transaction.phase == updates_api::api::Phase::Recovering {
+    let scope = if transaction.phase() == updates_api::api::Phase::Recovering {
         Scope::Workloads
     } else {
         Scope::Node
@@ -204,7 +204,7 @@ mod tests {
         // The number of passed checks stays the same, because h1 no longer passes. The new scope
         // discards the cached verdict of h1.
         let mut recovering = transaction.clone();
-        recovering.phase = updates_api::api::Phase::Recovering;
+        recovering.step = updates_api::api::Step::Recovering;
         api.fail("GET", "/api/v1/nodes/h1", 500);
         let nodes = vec![("h1", &recovering), ("h2", &transaction)];
         assert!(

@@ -30,8 +30,8 @@ pub(super) async fn run_job(
     template: &CronJobName,
     at: Timestamp,
 ) -> kube::Result<JobObservation> {
-    let mut name = job_name(&transaction.id, transaction.phase);
-    if transaction.isolating || transaction.rollback.is_some() || transaction.failure.is_some() {
+    let mut name = job_name(&transaction.id, transaction.phase());
+    if transaction.is_isolating() || transaction.has_rollback() || transaction.failure.is_some() {
         // A failed update runs the hooks again, possibly more than once.
         name = format!("{name}-{}", transaction.since.0.as_second());
     }
@@ -66,7 +66,7 @@ pub(super) async fn run_job(
 /// Returns a deterministic Job name for a phase of an update, so that a later pass finds the
 /// existing Job.
 fn job_name(transaction: &TransactionId, phase: Phase) -> String {
-    let hook = if matches!(phase, Phase::Recovering | Phase::Finalizing) {
+    let hook = if phase == Phase::Recovering {
         "release"
     } else {
         "drain"

@@ -7,7 +7,6 @@
 mod alerts;
 pub(super) mod announcements;
 mod api_writes;
-mod ban;
 mod etcd;
 mod events;
 mod health_checks;
@@ -33,8 +32,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{Clock, Error, Result};
 use tokio::time::Instant;
 use updates_api::api::{
-    DownloadRequest, DrainSettings, NodeUpdateSpec, Phase, Reason, RolloutStatuses, UpdateBackoff,
-    UpdateFailure, UpdateManagerSpec, UpdateTransaction,
+    DownloadRequest, DrainSettings, NodeUpdateSpec, Period, Phase, Reason, RolloutStatuses,
+    UpdateBackoff, UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
 use updates_api::names::UPDATE_CORDON_REASON;
 use updates_api::upgrade_plan::{
@@ -44,14 +43,14 @@ use updates_api::{DrainObservation, FailedDrain, NodeRequest, TransactionId, Upd
 use updates_health::drain_check::{self, NodeDrain};
 use updates_health::recovery::{EarlierDrains, RecoveryCheck};
 use updates_planner::{
-    AlertState, Ban, EtcdState, JobObservation, NextStep, OperationState, PlanAction, PlanInput,
+    AlertState, EtcdState, JobObservation, NextStep, OperationState, PlanAction, PlanInput,
     UpdatePlan, assess_nodes, node_status, plan_updates,
 };
 use updates_runtime::ClusterClients;
 
 use self::api_writes::WriteResult;
 pub(super) use self::etcd::etcd_state;
-pub(super) use self::events::{UpdateEvent, suspect_found};
+pub(super) use self::events::{UpdateEvent, suspect_found, versions_banned};
 use self::health_checks::HealthChecks;
 use self::metadata_changes::MetadataChanges;
 use self::notifier::{Notifier, WebhookStatus};
@@ -113,7 +112,6 @@ pub(super) struct NodeDecisions {
     /// The notices about k3s releases and the end of support. The reconcile pass adds the notices.
     pub(super) notices: Vec<updates_api::Notice>,
     unlock: Vec<u32>,
-    ban: Option<Ban>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
     taints: Vec<(String, bool)>,
     /// The nodes whose maintenance conditions must change, with the new conditions.
@@ -134,7 +132,6 @@ impl NodeDecisions {
         let UpdatePlan {
             nodes,
             unlock,
-            ban,
             standings,
             outages,
             awaiting_drain,
@@ -142,7 +139,10 @@ impl NodeDecisions {
         } = decision;
 
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
-            let phase = cluster.phase_of(name);
+            // Between two trials, the node stays in maintenance.
+            let phase = transaction_of(cluster, name)
+                .filter(|t| !t.is_ending())
+                .map(UpdateTransaction::phase);
             let pending = awaiting_drain.contains(name.as_str());
             let desired = MaintenanceConditions::of(phase, node.cordon, pending);
             (desired != node.maintenance && supports_conditions(&node.version))
@@ -167,7 +167,6 @@ impl NodeDecisions {
             outages,
             notices: Vec::new(),
             unlock,
-            ban,
             conditions,
             taints: cluster.nodes.iter().filter_map(taint).collect(),
         }
@@ -185,10 +184,9 @@ impl NodeDecisions {
             .collect()
     }
 
-    /// Returns true if the planner's decisions require no action on any node, update slot or ban.
+    /// Returns true if the planner's decisions require no action on any node or update slot.
     pub(super) fn is_idle(&self) -> bool {
         self.unlock.is_empty()
-            && self.ban.is_none()
             && self.taints.is_empty()
             && self.conditions.is_empty()
             && !self
@@ -197,15 +195,13 @@ impl NodeDecisions {
                 .any(|next| matches!(next, NextStep::Act(_)))
     }
 
-    /// Returns true if the planner would repeat one of these decisions while a watch lags. Bans are
-    /// written without a check of the state on which the planner decided. A finished upgrade Plan
-    /// is due again until the watch of the Nodes reports the Plan's label.
+    /// Returns true if the planner would repeat one of these decisions while a watch lags. A finished
+    /// upgrade Plan is due again until the watch of the Nodes reports the Plan's label.
     pub(super) fn needs_watch_sync(&self, cluster: &ObservedCluster) -> bool {
-        self.ban.is_some()
-            || self.nodes.iter().any(|(name, next)| {
-                matches!(next, NextStep::Act(PlanAction::Finish { .. }))
-                    && transaction_of(cluster, name).is_some_and(|t| t.plan.is_some())
-            })
+        self.nodes.iter().any(|(name, next)| {
+            matches!(next, NextStep::Act(PlanAction::Finish { .. }))
+                && transaction_of(cluster, name).is_some_and(|t| t.plan.is_some())
+        })
     }
 }
 
@@ -339,7 +335,7 @@ pub(super) fn ready_rebooting_nodes(cluster: &ObservedCluster) -> Vec<(&str, &Up
     let ready = cluster.nodes.iter().filter(|(_, node)| node.ready);
     ready
         .filter_map(|(name, _)| Some((name.as_str(), transaction_of(cluster, name)?)))
-        .filter(|(_, transaction)| transaction.phase.reboots())
+        .filter(|(_, transaction)| transaction.phase() == Phase::Rebooting)
         .collect()
 }
 
@@ -348,13 +344,13 @@ pub(super) fn ready_rebooting_nodes(cluster: &ObservedCluster) -> Vec<(&str, &Up
 fn is_undrained(cluster: &ObservedCluster, name: &str) -> bool {
     transaction_of(cluster, name).is_some_and(|t| {
         matches!(
-            t.phase,
+            t.phase(),
             Phase::Checking
                 | Phase::Downloading
                 | Phase::ReleasingVip
                 | Phase::PreparingDrain
                 | Phase::Draining
-        ) || (t.phase == Phase::Installing && !t.drain_first)
+        ) || (t.phase() == Phase::Installing && t.remaining_pods.is_none())
     })
 }
 
@@ -387,7 +383,7 @@ impl Executor {
     ) -> NodeDecisions {
         self.forget_earlier_phases(cluster);
         self.drains.retain(|name, (id, _)| {
-            transaction_of(cluster, name).is_some_and(|t| t.id == *id && t.phase.evicts())
+            transaction_of(cluster, name).is_some_and(|t| t.id == *id && t.step.evicts())
         });
         self.stalls.observe_nodes(cluster, Instant::now());
 
@@ -474,7 +470,7 @@ impl Executor {
                 name.clone(),
                 (
                     transaction.id.clone(),
-                    transaction.phase,
+                    transaction.phase(),
                     transaction.since.0,
                 ),
             ))
@@ -552,17 +548,6 @@ impl Executor {
         let clock = &self.clients.clock.clone();
         let mut executed = ExecutionResult::default();
 
-        if let Some(ban) = &decided.ban
-            && executed
-                .keep_failure(ban::write_bans(client, ban, now).await)
-                .is_some()
-        {
-            executed.update_events.push(events::versions_banned(ban));
-            return executed;
-        }
-
-        // Even if the ban could not be written, updates in progress on other nodes
-        // continue. The planner starts no new update in that case.
         let mut slots = slots.to_vec();
         for number in &decided.unlock {
             let released = executed.keep_failure(api_writes::release_slot(client, *number).await);
@@ -781,14 +766,11 @@ fn depends_on_alerts(cluster: &ObservedCluster, name: &str) -> bool {
     )
 }
 
-/// Returns true if a node is a server whose update is starting, or is in progress in any phase
-/// except `Finalizing`.
+/// Returns true if a node is a server whose update is starting, or is in progress and has not
+/// reached its last step.
 fn is_updating_server(cluster: &ObservedCluster, name: &str, next: &NextStep) -> bool {
     cluster.nodes.get(name).is_some_and(|n| n.server)
-        && (starts_update(next)
-            || cluster
-                .phase_of(name)
-                .is_some_and(|phase| phase != Phase::Finalizing))
+        && (starts_update(next) || transaction_of(cluster, name).is_some_and(|t| !t.is_ending()))
 }
 
 /// Returns the update slot that a node's next step must acquire, if any.
@@ -853,7 +835,7 @@ impl NodeTransition<'_> {
                 });
             }
         }
-        spec.transaction = transaction;
+        spec.set_transaction(transaction);
         spec
     }
 
@@ -932,6 +914,17 @@ impl NodeTransition<'_> {
         let result = api_writes::write_spec(client, self.node, &after).await?;
         Ok((result == WriteResult::Written)
             .then(|| events::update_started(self.node.node, transaction).with_refusal(refused)))
+    }
+
+    async fn record_period(
+        &self,
+        client: &kube::Client,
+        period: &Period,
+    ) -> Result<Option<UpdateEvent>> {
+        let mut after = self.node.spec.clone();
+        after.add_evidence([period.clone()]);
+        api_writes::write_spec(client, self.node, &after).await?;
+        Ok(None)
     }
 
     /// Writes a package download request for the update agent to the node's `NodeUpdate`. `None`
@@ -1054,6 +1047,7 @@ impl NodeTransition<'_> {
             (PlanAction::Start { transaction, .. }, _) => {
                 self.start_update(client, transaction).await
             }
+            (PlanAction::RecordPeriod(period), _) => self.record_period(client, period).await,
             (PlanAction::SetDownload(request), _) => {
                 self.set_download(client, request.as_ref()).await
             }
@@ -1168,11 +1162,11 @@ impl NodeTransition<'_> {
     ) -> Result<Option<UpdateEvent>> {
         let node = self.node.node;
         let mut after = after.clone();
-        if after.phase != before.phase {
+        if after.phase() != before.phase() {
             phase_entry::enter(client, node, &mut after).await;
         }
 
-        let is_draining = after.phase == Phase::PreparingDrain || after.phase.evicts();
+        let is_draining = matches!(after.phase(), Phase::PreparingDrain | Phase::Draining);
         if is_draining && after.overwritten_metadata.is_empty() {
             let metadata = &self.spec.hooks.node_metadata.during;
             after.overwritten_metadata = metadata_changes::find_overwritten(client, node, metadata)
@@ -1186,7 +1180,7 @@ impl NodeTransition<'_> {
         }
 
         let mut refused = None;
-        if matches!(after.phase, Phase::Recovering | Phase::Finalizing) {
+        if after.phase() == Phase::Recovering || after.is_ending() {
             let before = MetadataChanges::restore(&std::mem::take(&mut after.overwritten_metadata));
             refused = api_writes::patch_node_metadata(client, self.node, &before).await?;
         }
@@ -1196,8 +1190,8 @@ impl NodeTransition<'_> {
         tracing::info!(
             node,
             transaction = %after.id,
-            from = %before.phase,
-            to = %after.phase,
+            from = %before.phase(),
+            to = %after.phase(),
             result = ?write,
             "changing update phase"
         );
@@ -1298,8 +1292,7 @@ impl NodeTransition<'_> {
                 .insert(node_label(&run.name), Some(run.hash.clone()));
         }
 
-        let finished = [transaction.request.as_ref(), transaction.rollback_request()];
-        if self.request.is_some() && finished.contains(&self.request) {
+        if self.request.is_some() && transaction.request.as_ref() == self.request {
             let removal = (names::REQUEST_ANNOTATION.to_owned(), None);
             metadata.annotations.extend([removal]);
         }

@@ -1,19 +1,18 @@
 //! The work of the controller at the start of a phase.
 
 use kube::Client;
-use updates_api::api::{Phase, UpdateTransaction};
+use updates_api::api::{Step, UpdateTransaction};
 use updates_health::shutdown;
 
 /// Completes a transaction that enters a new phase, and cleans up after its reboot.
 pub(super) async fn enter(client: &Client, node: &str, transaction: &mut UpdateTransaction) {
-    if transaction.phase.reboots() {
-        transaction.keeps_pods = !admits_replacements(client, node).await;
+    if let Step::Rebooting { keeps_pods } = &mut transaction.step {
+        *keeps_pods = !admits_replacements(client, node).await;
     }
 
-    let may_have_rebooted = transaction.rebooted || transaction.rollback.is_some();
+    let may_have_rebooted = transaction.rebooted() || transaction.has_rollback();
     // The checks need the pods of all `DaemonSets`, which delay the replacement of a failed pod.
-    let needs_cleanup = transaction.phase.verifies()
-        || matches!(transaction.phase, Phase::PreparingTrial | Phase::Finalizing);
+    let needs_cleanup = matches!(transaction.step, Step::Verifying | Step::Finalizing);
     if may_have_rebooted && needs_cleanup {
         remove_leftovers(client, node, transaction).await;
     }
@@ -59,7 +58,7 @@ mod tests {
         }))
         .unwrap();
         enter(&api.client(), "h1", &mut transaction).await;
-        transaction.keeps_pods
+        transaction.step == Step::Rebooting { keeps_pods: true }
     }
 
     #[tokio::test]

@@ -26,7 +26,7 @@ pub(super) async fn run_plan_job(
     plan: Option<&ObservedPlan>,
     at: Timestamp,
 ) -> kube::Result<JobObservation> {
-    let stage = if transaction.phase == Phase::Downloading {
+    let stage = if transaction.phase() == Phase::Downloading {
         PlanStage::Prepare
     } else {
         PlanStage::Upgrade

@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use kube::Client;
 use system::Result;
-use updates_api::api::{NodeUpdateSpec, Phase, UpdateManagerSpec};
+use updates_api::api::{NodeUpdateSpec, UpdateManagerSpec};
 use updates_api::{Disrupted, TransactionId};
 use updates_health::recovery::RecoveryCheck;
 
@@ -29,7 +29,7 @@ pub(in super::super) struct Recoveries(BTreeMap<String, Timestamp>);
 /// Returns the update that may still evict pods from a node.
 fn active_update(spec: &NodeUpdateSpec) -> Option<&TransactionId> {
     let transaction = spec.transaction.as_ref()?;
-    (transaction.phase != Phase::Broken).then_some(&transaction.id)
+    (!transaction.is_broken()).then_some(&transaction.id)
 }
 
 /// Returns the interval between the checks of a node, or `None` if the node needs no check.

@@ -95,7 +95,7 @@ mod tests {
         let node = json!({ "metadata": { "name": "h1" }, "spec": {}, "status": { "conditions": [{ "type": "Ready", "status": ready }] } });
         let node = NodeView::of(&serde_json::from_value::<PartialNode>(node).unwrap());
         let progress = at
-            .map_or(Value::Null, |at| json!({ "transaction": "0123456789abcdef", "phase": "Installing", "outcome": "Running", "at": at }));
+            .map_or(Value::Null, |at| json!({ "transaction": "0123456789abcdef", "phase": "Installing", "since": "2026-11-21T12:00:00Z", "outcome": "Running", "at": at }));
         let time = "2026-11-21T12:00:00Z";
         let update: NodeUpdate = serde_json::from_value(json!({
             "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "NodeUpdate", "metadata": { "name": "h1" },

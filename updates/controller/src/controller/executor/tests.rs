@@ -2,6 +2,7 @@ use std::cell::Cell;
 
 use k3s_fake_api::{FakeApi, status};
 use serde_json::{Value, json};
+use updates_api::api::{Change, Step};
 use updates_api::{NodeCordon, names};
 use updates_planner::{EtcdVoter, JobState};
 use updates_runtime::slot_leases::{self, LABEL};
@@ -21,6 +22,16 @@ fn transaction(phase: &str) -> UpdateTransaction {
     let at = now();
     let object = json!({ "id": "0123456789abcdef", "packages": ["bash-5-1.noarch"], "reboot": "never", "startedAt": at, "since": at, "phase": phase });
     serde_json::from_value(object).unwrap()
+}
+
+/// Returns a transaction that has a period for each of `changes`.
+fn transaction_after(changes: &[Change], phase: &str) -> UpdateTransaction {
+    let mut t = transaction(phase);
+    t.periods = changes
+        .iter()
+        .map(|change| Period::new("h1", &t.id, *change, now()))
+        .collect();
+    t
 }
 
 fn update_path(node: &str) -> String {
@@ -113,7 +124,6 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
         outages: None,
         notices: vec![],
         unlock: vec![],
-        ban: None,
         taints: vec![],
         conditions: vec![],
     }
@@ -136,68 +146,6 @@ fn start(slot: u32) -> PlanAction {
 
 fn phase(api: &FakeApi, node: &str) -> Value {
     api.get(&update_path(node)).unwrap()["spec"]["transaction"]["phase"].clone()
-}
-
-#[tokio::test]
-async fn a_rejected_ban_does_not_block_other_nodes() {
-    let (api, cluster) = cluster(
-        &[
-            ("h1", Some(transaction("Installing"))),
-            ("h2", Some(transaction("Finalizing"))),
-        ],
-        &json!({}),
-    );
-    api.change(&node_path("h2"), |node| {
-        node["spec"]["unschedulable"] = json!(true);
-        node["metadata"]["annotations"] = json!({ k3s::CORDON: UPDATE_CORDON_REASON });
-    });
-    let is_rejected = |request: &k3s_fake_api::ApiRequest| {
-        request.method == "PATCH" && request.path.ends_with("/updatemanagers/default")
-    };
-    api.on(move |_, request| {
-        is_rejected(request).then(|| status(422, "Too long: must have at most 262144 bytes"))
-    });
-    let mut decisions = decisions([("h2".to_owned(), PlanAction::Uncordon)]);
-    let bans = vec!["bash-5-1.noarch".parse().unwrap()];
-    decisions.ban = Some(Ban {
-        bans,
-        node: "h1".into(),
-        message: "it crashed".into(),
-    });
-    let result = new_executor(&api)
-        .execute_decisions(&cluster, &[], &decisions, now(), || ())
-        .await;
-    assert!(
-        result.failed.unwrap().message.contains("262144"),
-        "the error names the limit"
-    );
-    assert!(result.update_events.is_empty());
-    assert_eq!(
-        api.get(&node_path("h2")).unwrap()["spec"]["unschedulable"],
-        Value::Null
-    );
-}
-
-#[tokio::test]
-async fn a_ban_is_written_before_any_other_action() {
-    let (api, cluster) = cluster(
-        &[("h1", Some(transaction("Installing"))), ("h2", None)],
-        &json!({}),
-    );
-    let mut decisions = decisions([("h2".to_owned(), start(0))]);
-    let bans = vec!["bash-5-1.noarch".parse().unwrap()];
-    decisions.ban = Some(Ban {
-        bans,
-        node: "h1".into(),
-        message: "it crashed".into(),
-    });
-    let result = new_executor(&api)
-        .execute_decisions(&cluster, &[], &decisions, now(), || ())
-        .await;
-    assert!(result.failed.is_none(), "{:?}", result.failed);
-    assert!(result.update_events[0].is_warning);
-    insta::assert_snapshot!(result.update_events[0].note, @"banned bash-5-1.noarch on all nodes (it crashed). Newer versions are installed as usual");
-    assert_eq!(phase(&api, "h2"), Value::Null);
 }
 
 #[tokio::test]
@@ -519,26 +467,30 @@ async fn prometheus_is_queried_only_before_and_after_the_node_is_changed() {
     let no_alerts =
         json!({ "status": "success", "data": { "resultType": "vector", "result": [] } })
             .to_string();
-    for (phase, expected_queries) in [
-        ("Checking", 1),
-        ("Downloading", 1),
-        ("ReleasingVip", 0),
-        ("PreparingDrain", 0),
-        ("Draining", 0),
-        ("Installing", 0),
-        ("Rebooting", 0),
-        ("Verifying", 0),
-        ("Recovering", 1),
-        ("Broken", 0),
-        ("Finalizing", 0),
+    for (transaction, expected_queries) in [
+        (transaction("Checking"), 1),
+        (transaction("Downloading"), 1),
+        (transaction("ReleasingVip"), 0),
+        (transaction("PreparingDrain"), 0),
+        (transaction("Draining"), 0),
+        (transaction("Installing"), 0),
+        (transaction("Rebooting"), 0),
+        (transaction("Verifying"), 0),
+        (transaction("Recovering"), 1),
+        (
+            transaction_after(&[Change::Install, Change::Repair], "Verifying"),
+            0,
+        ),
+        (transaction("Finalizing"), 0),
     ] {
+        let phase = transaction.describe_state();
         let (url, requests) = http_client::tests::serve_responses(vec![
             (200, no_alerts.clone()),
             (200, no_alerts.clone()),
         ])
         .await;
         let (api, cluster) = cluster(
-            &[("h1", Some(transaction(phase)))],
+            &[("h1", Some(transaction))],
             &json!({ "alerts": { "blocking": { "prometheusUrl": url } } }),
         );
         let slots = [UpdateSlot {
@@ -580,7 +532,7 @@ async fn node_labels_are_restored_after_an_update() {
     cluster.updates.insert("h1".into(), Arc::new(update));
     cluster.manager = None;
     let mut finalizing = cluster.updates["h1"].spec.transaction.clone().unwrap();
-    finalizing.phase = Phase::Finalizing;
+    finalizing.step = Step::Finalizing;
     let finalize = PlanAction::SetTransaction(Box::new(finalizing));
     let finished = decisions([("h1".to_owned(), finalize)]);
     let result = new_executor(&api)
@@ -657,7 +609,10 @@ async fn act(
 
 #[tokio::test]
 async fn a_second_trial_takes_over_the_record_of_the_drain() {
-    let first = transaction("PreparingTrial");
+    let first = UpdateTransaction {
+        next: vec![Step::Recovering, Step::Finalizing],
+        ..transaction("Finalizing")
+    };
     let (api, mut cluster) = cluster(&[("h1", Some(first.clone()))], &json!({}));
     api.change(&update_path("h1"), |update| {
         let resources = json!({ "transaction": first.id, "at": now(), "faults": [] });
@@ -762,13 +717,18 @@ fn put_rejected_pod(api: &FakeApi, namespace: &str) -> String {
 
 #[tokio::test]
 async fn a_rejected_update_agent_is_evicted_when_its_node_is_back_from_a_reboot() {
-    for (phase, is_ready, is_evicted) in [
-        ("Rebooting", true, true),
-        ("RollbackRebooting", true, true),
-        ("Rebooting", false, false),
-        ("Installing", true, false),
+    for (transaction, is_ready, is_evicted) in [
+        (transaction("Rebooting"), true, true),
+        (
+            transaction_after(&[Change::Install, Change::Rollback], "Rebooting"),
+            true,
+            true,
+        ),
+        (transaction("Rebooting"), false, false),
+        (transaction("Installing"), true, false),
     ] {
-        let (api, mut cluster) = cluster(&[("h1", Some(transaction(phase)))], &json!({}));
+        let phase = transaction.describe_state();
+        let (api, mut cluster) = cluster(&[("h1", Some(transaction))], &json!({}));
         Arc::make_mut(cluster.nodes.get_mut("h1").unwrap()).ready = is_ready;
         let eviction = put_rejected_pod(&api, names::NAMESPACE);
 
@@ -782,9 +742,10 @@ async fn a_rejected_update_agent_is_evicted_when_its_node_is_back_from_a_reboot(
 
 #[tokio::test]
 async fn a_rejected_pod_of_a_daemon_set_is_evicted_before_the_node_checks() {
-    let rebooted = |phase| UpdateTransaction {
-        rebooted: true,
-        ..transaction(phase)
+    let rebooted = |phase| {
+        let mut t = transaction_after(&[Change::Install], phase);
+        t.periods[0].booted = true;
+        t
     };
     let (api, mut cluster) = cluster(&[("h1", Some(rebooted("Rebooting")))], &json!({}));
     let eviction = put_rejected_pod(&api, "monitoring");

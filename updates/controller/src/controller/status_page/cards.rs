@@ -69,7 +69,7 @@ fn nodes_card(cluster: &ObservedCluster) -> CardState {
 
     let is_planned = down
         .iter()
-        .all(|node| cluster.phase_of(node).is_some_and(Phase::reboots));
+        .all(|node| cluster.phase_of(node) == Some(Phase::Rebooting));
     let names = shorten_list(&down, MAX_NAMES, ", ");
     if is_planned {
         (Severity::Ok, headline, format!("Rebooting: {names}."))

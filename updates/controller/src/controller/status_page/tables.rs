@@ -105,8 +105,7 @@ fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<S
         .status
         .as_ref()
         .and_then(|status| status.progress.as_ref());
-    let progress =
-        progress.filter(|p| p.transaction == transaction.id && p.phase == transaction.phase);
+    let progress = progress.filter(|p| p.is_current(transaction));
 
     let failure = transaction
         .failure
@@ -124,7 +123,7 @@ fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<S
 
     Some(vec![
         node.into(),
-        transaction.phase.to_string(),
+        transaction.describe_state().to_owned(),
         duration_text(now.duration_since(transaction.since.0)),
         describe_work(&UpdateRun::of_transaction(transaction, now)),
         message

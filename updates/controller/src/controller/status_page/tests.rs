@@ -87,8 +87,12 @@ fn degraded_cluster() -> ObservedCluster {
     let mut cluster = cluster_with(&json!({}), &status);
     let failure = json!({ "reason": "InstallFailed", "message": "<b>no</b> room", "at": EARLIER });
     let broken = json!({ "transaction": {
-        "id": "0123456789abcdef", "reboot": "never", "packages": ["aa=2", "bb=2"], "rebooted": true,
-        "startedAt": EARLIER, "since": EARLIER, "phase": "Broken",
+        "id": "0123456789abcdef", "reboot": "never", "packages": ["aa=2", "bb=2"],
+        "startedAt": EARLIER, "since": EARLIER, "phase": "Verifying",
+        "periods": [
+            { "node": "lost-server", "transaction": "0123456789abcdef", "since": EARLIER, "change": "Install", "booted": true },
+            { "node": "lost-server", "transaction": "0123456789abcdef", "since": EARLIER, "change": "Repair" },
+        ],
     }});
     add_node(
         &mut cluster,

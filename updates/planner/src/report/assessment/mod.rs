@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, Suspect,
-    UpdateListing, UpdateManagerSpec,
+    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Reason, UpdateListing,
+    UpdateManagerSpec,
 };
 use updates_api::{FixReport, MissingFix, PackageName, PatchStatus, UpdateImpact};
 
 use self::outlook::Openings;
-use crate::canary::results::with_failures;
+use crate::diagnosis::diagnose;
 use crate::due::eligibility::wants_reboot;
 use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::Permission;
@@ -47,9 +47,12 @@ fn map_nodes<T>(
     convert: impl Fn(Assessor<'_>) -> T,
 ) -> Vec<T> {
     let default = UpdateManagerSpec::default();
-    let canary = with_failures(input, now);
-    let rules = UpdateFilter::new(input.spec.unwrap_or(&default), input, &canary, now);
-    let needs_person = canary.active_suspects().any(Suspect::needs_person);
+    let diagnosis = diagnose(input, &BTreeSet::new(), now);
+    let rules = UpdateFilter::new(input.spec.unwrap_or(&default), input, &diagnosis, now);
+    let needs_person = diagnosis
+        .experiments
+        .iter()
+        .any(|experiment| experiment.node.is_none());
 
     let openings = Openings::default();
     let mut all = input.nodes.iter();
@@ -80,12 +83,16 @@ fn map_nodes<T>(
 /// Returns the status of the installation, reboot or Plan that a node runs next, if there is any.
 fn work_status(node: &NodeInput<'_>, next: &NextStep, needs_person: bool) -> Option<PatchStatus> {
     let reason = match (node.transaction(), next) {
-        (Some(t), _) if t.phase == Phase::Broken => Reason::Broken,
+        (Some(t), _) if t.is_broken() => Reason::Broken,
         (
             None,
             NextStep::Act(PlanAction::SetDownload(Some(_)) | PlanAction::FailDownload { .. }),
         ) => Reason::Queued,
-        (None, NextStep::UpToDate | NextStep::Act(PlanAction::SetDownload(None))) => return None,
+        (
+            None,
+            NextStep::UpToDate
+            | NextStep::Act(PlanAction::SetDownload(None) | PlanAction::RecordPeriod(_)),
+        ) => return None,
         (Some(_), _) | (None, NextStep::Act(_)) => Reason::Updating,
         (None, NextStep::Wait(wait)) if wait.reason == Reason::Suspect => {
             return Some(suspect_status(needs_person));

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{CanaryStatus, Finding, Overview, Reason, UpdateManagerSpec};
-use updates_api::{BanNote, FIX_OVERDUE_AGE};
+use updates_api::FIX_OVERDUE_AGE;
+use updates_api::api::{Ban, CanaryStatus, Finding, Overview, Reason, UpdateManagerSpec, Version};
 
 use crate::node_status::{Cause, NodeAssessment, Outlook, whole_seconds};
 
@@ -26,10 +26,8 @@ pub struct OverviewInput<'a> {
     pub spec: Result<&'a UpdateManagerSpec, &'a str>,
     /// Assessment of each node, by node name.
     pub nodes: &'a BTreeMap<String, NodeAssessment>,
-    /// The suspects of the cluster.
+    /// The suspects and the automatic bans of the cluster.
     pub canary: &'a CanaryStatus,
-    /// Notes on the automatic bans, by version.
-    pub ban_notes: &'a BTreeMap<String, BanNote>,
     /// Further causes that concern the cluster.
     pub causes: Vec<Cause>,
     /// The findings of the previous overview, which have the start of each cause.
@@ -128,10 +126,11 @@ fn cluster_causes<'a>(input: &OverviewInput<'a>) -> Vec<(Cause, Vec<&'a str>)> {
     let invalid = invalid.map(|error| Cause::new(Reason::InvalidSpec, error).needs_action(true));
     let suspects = input
         .canary
-        .active_suspects()
+        .suspects
+        .iter()
         .take(MAX_FINDINGS)
         .map(|suspect| Cause {
-            remedy: Some(format!("{}.", suspect.describe_next_step())),
+            remedy: Some(format!("{}.", suspect.next_step)),
             ..Cause::new(Reason::Suspect, &suspect.describe_failure())
                 .needs_action(suspect.needs_person())
         });
@@ -184,11 +183,17 @@ fn bans<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
         fixes.extend(banned);
     }
 
-    let packages = spec.banned_packages.iter().map(ToString::to_string);
-    let mut versions: Vec<_> = packages
-        .chain(spec.banned_patches.iter().map(ToString::to_string))
-        .collect();
-    versions.sort_by_key(|version| Reverse(input.ban_notes.get(version).map(|note| note.at)));
+    let ban_of = |version: &Version| {
+        input
+            .canary
+            .bans
+            .iter()
+            .find(|ban| ban.versions.contains(version))
+    };
+    let mut versions = Vec::from_iter(spec.banned_versions(&input.canary.bans));
+    versions.sort_by_cached_key(|version| Reverse(ban_of(version).map(|ban| ban.at.0)));
+    let newest_ban = versions.first().and_then(ban_of);
+    let versions: Vec<_> = versions.iter().map(ToString::to_string).collect();
 
     let Some(newest) = versions.first() else {
         let fixes = config::shorten_list(&Vec::from_iter(fixes), MAX_NAMES, ", ");
@@ -203,7 +208,12 @@ fn bans<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
     };
 
     let mut message = config::shorten_list(&versions, MAX_NAMES, ", ");
-    if let Some(BanNote { node, reason, .. }) = input.ban_notes.get(newest) {
+    if let Some(Ban {
+        node,
+        message: reason,
+        ..
+    }) = newest_ban
+    {
         let subject = if versions.len() == 1 { "It" } else { newest };
         message = format!("{message}. {subject} was tested on {node}: {reason}");
     }

@@ -88,7 +88,6 @@ fn overview_with(
         spec: Ok(&spec),
         nodes: &names.zip(assessments).collect(),
         canary: &CanaryStatus::default(),
-        ban_notes: &BTreeMap::new(),
         causes: Vec::new(),
         before,
     };

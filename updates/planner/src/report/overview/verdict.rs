@@ -64,7 +64,7 @@ fn missing(input: &OverviewInput<'_>, lacking: usize) -> String {
 
     let withheld = match input.spec {
         Ok(spec) if spec.excluded_packages.is_empty() => "banned",
-        Ok(spec) if spec.banned_packages.is_empty() => "excluded",
+        Ok(spec) if spec.banned_packages.is_empty() && input.canary.bans.is_empty() => "excluded",
         _ => "banned or excluded",
     };
     let be = |count: usize| if count == 1 { "is" } else { "are" };

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::Serialize;
 use updates_api::api::NodeUpdate;
+use updates_api::api::PlannedReboot;
 use updates_api::{BootId, NodeCordon, PackageName, PatchName, UpdateStage, WaitReason};
 
 /// Current state of a node, as input for the simulation.
@@ -54,18 +55,6 @@ pub struct PlannedUpdate {
     /// Boot ID of the host before a reboot-only update. `None` if the update installs anything.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub boot_id: Option<BootId>,
-}
-
-/// A prediction of whether an upcoming update reboots the host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum PlannedReboot {
-    /// The predicted update does not reboot the host.
-    No,
-    /// The predicted update reboots the host only if the installation requires a reboot.
-    IfNeeded,
-    /// The predicted update reboots the host in any case.
-    Yes,
 }
 
 /// Forecast of the upcoming updates.

@@ -316,8 +316,12 @@ fn a_node_is_blocked_by_the_excluded_dependency_of_an_ordinary_update() {
 fn a_stop_also_holds_the_unproven_older_builds() {
     let (spec, releases) = (UpdateManagerSpec::default(), weekly("app"));
     let mut cluster = Cluster::new(&spec, &["stable"], &releases, ALL);
-    let canary = json!({ "proven": ["app=1"], "suspects": [{
+    let canary = json!({ "evidence": [{
+        "versions": ["app=1"], "node": "fast", "transaction": "1111111111111111",
+        "since": day(1), "change": "Install", "result": "Passed",
+    }, {
         "versions": ["app=22"], "node": "fast", "transaction": "0123456789abcdef",
+        "since": day(22), "change": "Install", "result": "NodeFailed",
         "failure": { "reason": "InstallFailed", "message": "", "at": day(22) },
     }]});
     cluster.simulation.standings.canary = serde_json::from_value(canary).unwrap();
@@ -389,10 +393,10 @@ fn an_overdue_build_respects_untested_packages_approvals_bans_and_stops() {
     }
 
     let stopped = daily_fixes(weekly_groups(), |cluster| {
-        let canary = json!({ "suspects": [{
-            "versions": ["image-22=22"], "candidates": ["image-22=22"],
+        let canary = json!({ "evidence": [{
+            "versions": ["image-22=22"],
             "node": "fast", "transaction": "0123456789abcdef",
-            "attempts": [{ "node": "fast", "transaction": "0123456789abcdef", "at": day(22), "result": "NotRolledBack" }],
+            "since": day(22), "change": "Install", "result": "NodeFailed",
             "failure": { "reason": "InstallFailed", "message": "", "at": day(22) },
         }]});
         cluster.simulation.standings.canary = serde_json::from_value(canary).unwrap();

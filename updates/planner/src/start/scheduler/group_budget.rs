@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use updates_api::api::{Phase, Reason};
+use updates_api::api::Reason;
 
 use crate::context::PlanContext;
 use crate::input::NodeInput;
@@ -58,7 +58,7 @@ impl<'i> GroupBudget<'i> {
             // the node is set aside.
             let updates = node
                 .transaction()
-                .filter(|t| t.plan.is_none() && t.request.is_none() && t.phase != Phase::Broken);
+                .filter(|t| t.plan.is_none() && t.request.is_none() && !t.is_broken());
             if updates.is_some() {
                 budget.waves.insert(ctx.rules.node_scope(node).group.wave);
             }

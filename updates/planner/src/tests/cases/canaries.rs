@@ -1,9 +1,10 @@
 //! Canaries, the order of the stages, and suspects after a failure.
 
 use updates_api::UpdateStage;
-use updates_api::api::{Reason, Version};
+use updates_api::api::{Phase, Reason, RebootNeed, Version};
 
 use super::*;
+use crate::input::versions::awaiting_reboot;
 
 const NEW_BOOT: &str = "00000000-0000-0000-0000-000000000002";
 
@@ -24,24 +25,78 @@ impl Cluster {
         }
     }
 
-    /// Finishes the downloads and runs one pass. Returns the steps without slots and versions.
+    fn plan(&self, hosts: &[Host]) -> (Vec<NextStep>, RolloutStatuses) {
+        let state = (&AlertState::Quiet, &OperationState::Idle);
+        with_stored_plan(state, &self.stored, &self.spec, hosts, |plan| {
+            let steps = plan.nodes.into_iter().map(|(_, next)| next).collect();
+            (steps, plan.standings)
+        })
+    }
+
+    /// Runs the transaction of the first host to its end, and returns the evidence of that host. Every
+    /// further step succeeds, and a reboot starts the kernel in `status.kernel`.
+    fn finish(&mut self, hosts: &[Host]) -> Vec<Period> {
+        let mut hosts = hosts.to_vec();
+        hosts[0].drain_observation = Some(DrainObservation {
+            at: now(),
+            blockers: Vec::new(),
+            left: 0,
+            ready: 0,
+        });
+
+        for _ in 0..20 {
+            let (mut steps, stored) = self.plan(&hosts);
+            self.stored = stored;
+
+            let host = &mut hosts[0];
+            match steps.remove(0) {
+                NextStep::Act(PlanAction::SetTransaction(t)) => {
+                    let status = host.update.status.as_mut().unwrap();
+                    if t.phase() == Phase::Rebooting {
+                        (status.boot_id, status.reboot) =
+                            (NEW_BOOT.parse().ok(), RebootNeed::default());
+                    }
+                    *host.transaction() = *t;
+                    *host = host.clone().reports("Done", &json!({}));
+                }
+                NextStep::Act(PlanAction::Cordon) => host.cordon = NodeCordon::Ours,
+                NextStep::Act(PlanAction::Uncordon) => host.cordon = NodeCordon::No,
+                NextStep::Act(PlanAction::Finish { retry }) => {
+                    return host.update.spec.after_update(retry).evidence;
+                }
+                _ => {}
+            }
+        }
+        panic!("{:?}", self.plan(&hosts).0)
+    }
+
+    /// Stores that another node has completed the package `name`.
+    fn prove(&mut self, name: &str) {
+        let mut canary = host("canary", &json!({})).in_phase("Finalizing", &[name], &json!({}));
+        self.stored
+            .canary
+            .evidence
+            .append(&mut canary.transaction().periods);
+    }
+
+    /// Records unplanned boots, finishes the downloads and runs one pass. Returns the steps without slots
+    /// and versions.
     fn pass(&mut self, hosts: &[Host]) -> String {
-        let plan = |hosts: &[Host]| {
-            let state = (&AlertState::Quiet, &OperationState::Idle);
-            with_stored_plan(state, &self.stored, &self.spec, hosts, |plan| {
-                let steps: Vec<_> = plan.nodes.into_iter().map(|(_, next)| next).collect();
-                (steps, plan.standings)
-            })
-        };
         let mut hosts = hosts.to_vec();
         for at in (0..hosts.len()).cycle().take(2 * hosts.len()) {
-            if let NextStep::Act(PlanAction::SetDownload(request)) = plan(&hosts).0.remove(at) {
-                hosts[at].update.spec.download = request;
-                finish_download(&mut hosts[at].update);
+            match self.plan(&hosts).0.remove(at) {
+                NextStep::Act(PlanAction::SetDownload(request)) => {
+                    hosts[at].update.spec.download = request;
+                    finish_download(&mut hosts[at].update);
+                }
+                NextStep::Act(PlanAction::RecordPeriod(period)) => {
+                    hosts[at].update.spec.add_evidence([*period])
+                }
+                _ => {}
             }
         }
 
-        let (steps, standings) = plan(&hosts);
+        let (steps, standings) = self.plan(&hosts);
         self.stored = serde_json::from_value(json!(standings)).unwrap();
         let steps = steps.iter().map(|step| match step {
             NextStep::Act(PlanAction::Start { .. }) => "starts".into(),
@@ -64,7 +119,7 @@ impl Cluster {
     }
 
     fn suspects(&self) -> Vec<String> {
-        let suspects = self.stored.canary.active_suspects();
+        let suspects = self.stored.canary.suspects.iter();
         suspects
             .flat_map(|suspect| &suspect.versions)
             .map(Version::to_string)
@@ -98,23 +153,32 @@ fn failure(reason: &str) -> Value {
     json!({ "reason": reason, "message": "network/dns: timed out", "at": now() })
 }
 
-/// Returns the node h1 at the end of an update.
-fn ending(status: &Value, packages: &[&str], mut transaction: Value) -> Host {
-    transaction["hostModified"] = json!(true);
+/// Returns the node h1 at the end of an update without a reboot.
+fn ending(status: &Value, packages: &[&str], transaction: &Value) -> Host {
     host("h1", status)
-        .in_phase("Finalizing", packages, &transaction)
+        .in_phase("Finalizing", packages, transaction)
+        .booted(false)
         .reports("Done", &json!({}))
 }
 
 fn failed(packages: &[&str], reason: &str) -> Host {
-    ending(&json!({}), packages, json!({ "failure": failure(reason) }))
+    ending(&json!({}), packages, &json!({ "failure": failure(reason) }))
+}
+
+fn failed_on(name: &'static str, packages: &[&str], reason: &str) -> Host {
+    let mut host = Host {
+        name,
+        ..failed(packages, reason)
+    };
+    host.transaction().periods[0].node = name.into();
+    host
 }
 
 #[test]
 fn one_node_completes_a_version_first() {
     let mut cluster = Cluster::new();
     let mut pass = |h1| cluster.pass(&[h1, idle("h2"), idle("h3")]);
-    let done = ending(&json!({}), &["a"], json!({}));
+    let done = ending(&json!({}), &["a"], &json!({}));
 
     assert_eq!(
         pass(idle("h1")),
@@ -199,11 +263,7 @@ fn a_canary_that_cannot_start_holds_up_no_other_node() {
 fn a_failure_without_a_rollback_withholds_its_versions_until_a_release() {
     for reason in ["NodeNotReady", "HealthCheckFailed"] {
         let mut cluster = Cluster::new();
-        cluster
-            .stored
-            .canary
-            .proven
-            .insert(package("a").parse().unwrap());
+        cluster.prove("a");
         let untouched = idle("h3").in_phase("Downloading", &["a"], &json!({}));
         assert_eq!(
             cluster.pass(&[
@@ -239,7 +299,8 @@ fn a_release_applies_to_a_failure_in_progress_but_to_no_later_failure() {
         assert!(cluster.pass(&hosts).ends_with("starts"));
     }
 
-    hosts[0].update.spec.transaction.as_mut().unwrap().id = "1111111111111111".parse().unwrap();
+    let later = json!({ "id": "1111111111111111", "failure": failure("HealthCheckFailed") });
+    hosts[0] = ending(&json!({}), &["a"], &later);
     cluster.pass(&hosts);
     cluster.stored.canary.apply_release(&annotation);
     assert!(cluster.pass(&hosts).ends_with("Suspect"));
@@ -282,12 +343,11 @@ fn a_ban_resolves_only_the_banned_version() {
 
 #[test]
 fn only_attempted_versions_are_proven_or_suspect() {
-    let skips = |host: Host| host.reports("Done", &json!({ "skippedPackages": [package("a")] }));
+    let skips =
+        |host: Host, outcome| host.reports(outcome, &json!({ "skippedPackages": [package("a")] }));
     let mut cluster = Cluster::new();
-    cluster.pass(&[
-        skips(ending(&json!({}), &["a", "b"], json!({}))),
-        idle("h2"),
-    ]);
+    let h1 = host("h1", &json!({})).in_phase("Installing", &["a", "b"], &json!({}));
+    cluster.finish(&[skips(h1, "Done"), idle("h2")]);
     assert_eq!(
         cluster.pass(&[idle("h2"), idle("h3")]),
         "starts, WaitingForCanary"
@@ -298,8 +358,9 @@ fn only_attempted_versions_are_proven_or_suspect() {
         package("b"),
         "k3s-certificates=2027.03.01".into(),
     ];
-    let transaction = json!({ "packages": packages, "failure": failure("InstallFailed") });
-    cluster.pass(&[skips(ending(&lacks(&["c"]), &[], transaction))]);
+    let h1 =
+        host("h1", &lacks(&["c"])).in_phase("Installing", &[], &json!({ "packages": packages }));
+    cluster.finish(&[skips(h1, "Failed")]);
     assert_eq!(cluster.suspects(), [package("b")]);
 }
 
@@ -307,7 +368,7 @@ fn only_attempted_versions_are_proven_or_suspect() {
 fn a_problem_of_the_host_neither_stops_nor_proves_a_version() {
     let mut cluster = Cluster::new();
     let full = idle("h1")
-        .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+        .in_phase("Installing", &["a"], &json!({}))
         .reports("Failed", &json!({ "cause": "HostProblem" }));
     assert_eq!(cluster.pass(&[full]), "goes to Verifying Some(HostProblem)");
 
@@ -325,10 +386,11 @@ fn invented_versions_do_not_displace_a_suspect() {
         let name = if n == 80 { "a".into() } else { format!("p{n}") };
         let transaction =
             json!({ "id": format!("{n:016}"), "failure": failure("HealthCheckFailed") });
-        cluster.pass(&[ending(&json!({}), &[&name], transaction), idle("h2")]);
+        cluster.pass(&[ending(&json!({}), &[&name], &transaction), idle("h2")]);
     }
-    assert_eq!(cluster.suspects().len(), 64);
+    assert_eq!(cluster.stored.canary.evidence.len(), 64);
     assert_eq!(cluster.pass(&[idle("h2")]), "Suspect");
+    assert_eq!(cluster.suspects().len(), 64);
 }
 
 #[test]
@@ -336,22 +398,21 @@ fn a_deferred_reboot_decides_the_result() {
     let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
     let after = |h1: Host| {
         let mut cluster = Cluster::new();
-        cluster.pass(&[ending(
-            &pending,
-            &["a"],
-            json!({ "failure": failure("DrainFailed") }),
-        )]);
+        let deferred = json!({ "failure": failure("DrainFailed") });
+        let mut h1 = h1.with_evidence(&cluster.finish(&[ending(&pending, &["a"], &deferred)]));
+        if h1.update.spec.transaction.is_some() {
+            let evidence = cluster.finish(&[h1, idle("h2")]);
+            h1 = host("h1", &json!({ "bootId": NEW_BOOT })).with_evidence(&evidence);
+        }
         let hosts = [idle("h2"), idle("h3"), h1];
         cluster.pass(&hosts);
         cluster.pass(&hosts).rsplit_once(", ").unwrap().0.to_owned()
     };
     let booted = |kernel| json!({ "bootId": NEW_BOOT, "kernel": kernel });
-    let reboot = |failure: Value| {
-        ending(
-            &booted("6.2"),
-            &[],
-            json!({ "id": "1111111111111111", "rebooted": true, "deadline": now(), "failure": failure }),
-        )
+    let reboot = |kernel: &str| {
+        let mut status = pending.clone();
+        status["kernel"] = json!(kernel);
+        host("h1", &status).in_phase("Draining", &[], &json!({ "id": "1111111111111111" }))
     };
 
     assert_eq!(
@@ -362,8 +423,8 @@ fn a_deferred_reboot_decides_the_result() {
         after(suspended(host("h1", &pending))),
         "starts, WaitingForCanary"
     );
-    assert_eq!(after(reboot(Value::Null)), "starts, starts");
-    assert_eq!(after(reboot(failure("RebootFailed"))), "Suspect, Suspect");
+    assert_eq!(after(reboot("6.2")), "starts, starts");
+    assert_eq!(after(reboot("6.1")), "Suspect, Suspect");
 
     // An administrator reboots the host.
     assert_eq!(
@@ -375,47 +436,29 @@ fn a_deferred_reboot_decides_the_result() {
 
 #[test]
 fn a_rescue_with_the_old_kernel_fails_the_update() {
-    let next = |h1: Host| {
-        let spec = UpdateManagerSpec::default();
-        with_plan(
-            &AlertState::Quiet,
-            &OperationState::Idle,
-            &spec,
-            &[h1],
-            |mut plan| match plan.nodes.remove(0).1 {
-                NextStep::Act(PlanAction::SetTransaction(transaction)) => *transaction,
-                other => panic!("{other:?}"),
-            },
-        )
-    };
     let installed = host(
         "h1",
         &json!({ "reboot": { "needed": "yes", "kernel": "6.2" } }),
     )
-    .in_phase(
-        "Installing",
-        &["a"],
-        &json!({ "hostModified": true, "drainFirst": true }),
-    )
+    .in_phase_with(Drain::BeforeInstallation, "Installing", &["a"], &json!({}))
     .reports("Done", &json!({}));
-    let rebooting = next(Host {
+    let rebooting = Host {
         cordon: NodeCordon::Ours,
         ..installed
-    });
+    }
+    .advanced();
     let booted = |kernel: &str, phase: &str| {
-        let mut transaction = json!(rebooting);
-        transaction["phase"] = json!(phase);
-        host("h1", &json!({ "bootId": NEW_BOOT, "kernel": kernel })).in_phase(
-            phase,
-            &[],
-            &transaction,
-        )
+        let mut h1 = rebooting.clone().skip_to(phase);
+        h1.update.status = host("h1", &json!({ "bootId": NEW_BOOT, "kernel": kernel }))
+            .update
+            .status;
+        h1
     };
 
-    assert_eq!(next(booted("6.2", "Rebooting")).failure, None);
+    assert_eq!(next_transaction(booted("6.2", "Rebooting")).failure, None);
     for phase in ["Rebooting", "Verifying", "Recovering", "Finalizing"] {
         let mut h1 = booted("6.1", phase);
-        let transaction = next(h1.clone());
+        let transaction = next_transaction(h1.clone());
         assert_eq!(
             transaction.failure.as_ref().unwrap().reason,
             Reason::RebootFailed
@@ -468,11 +511,11 @@ fn plans_and_requests_have_a_canary_and_stop_at_the_first_failure() {
     ] {
         let mut cluster = Cluster::new();
         assert_eq!(cluster.pass(&hosts), "starts, WaitingForCanary");
-        cluster.pass(&[ending(&json!({}), &[], transaction.clone())]);
+        cluster.pass(&[ending(&json!({}), &[], &transaction)]);
         assert_eq!(cluster.pass(&hosts), "starts, starts");
 
         transaction["failure"] = failure(reason);
-        cluster.pass(&[ending(&json!({}), &[], transaction)]);
+        cluster.pass(&[ending(&json!({}), &[], &transaction)]);
         assert_eq!(cluster.pass(&hosts), stopped);
 
         for plan in hosts.iter_mut().filter_map(|host| host.plan.as_mut()) {
@@ -492,10 +535,10 @@ fn a_package_that_is_expected_in_the_listing_is_no_failure() {
     let renewal = "k3s-certificates=2027.03.01";
     let mut k3s = lacks(&["a"]);
     k3s["packages"]["available"][0]["name"] = json!(renewal);
-    let listed = || ending(&lacks(&["a"]), &["a", "b"], json!({ "deadline": now() }));
+    let listed = || ending(&lacks(&["a"]), &["a", "b"], &json!({ "deadline": now() }));
 
     for h1 in [
-        ending(&k3s, &[], json!({ "packages": [renewal] })),
+        ending(&k3s, &[], &json!({ "packages": [renewal] })),
         listed().reports("Done", &json!({ "skippedPackages": [package("a")] })),
         listed().reports("Running", &json!({})),
     ] {
@@ -511,7 +554,7 @@ fn a_late_failure_reaches_the_history() {
     let mut cluster = Cluster::new();
     for recorded in [&Value::Null, &Value::Null, &late] {
         let status = json!({ "history": history("0123456789abcdef", recorded) });
-        let step = cluster.pass(&[ending(&status, &["a"], json!({ "failure": late }))]);
+        let step = cluster.pass(&[ending(&status, &["a"], &json!({ "failure": late }))]);
         assert_eq!(step == "Updating", recorded.is_null());
     }
 }
@@ -519,7 +562,11 @@ fn a_late_failure_reaches_the_history() {
 #[test]
 fn an_earlier_reboot_blocker_holds_no_version() {
     let status = json!({ "reboot": { "needed": "yes", "blockedBy": "no initrd" } });
-    let transaction = json!({ "hostModified": true, "rebootWasBlocked": true });
+    let baseline = Baseline {
+        reboot_blocked: true,
+        ..Baseline::empty(now())
+    };
+    let transaction = json!({ "baseline": baseline });
     let h1 = host("h1", &status).in_phase("Installing", &["a"], &transaction);
     let mut cluster = Cluster::new();
     assert_eq!(
@@ -527,13 +574,13 @@ fn an_earlier_reboot_blocker_holds_no_version() {
         "goes to Verifying Some(RebootBlocked)"
     );
 
-    cluster.pass(&[ending(
+    let evidence = cluster.finish(&[ending(
         &status,
         &["a"],
-        json!({ "failure": failure("RebootBlocked") }),
+        &json!({ "failure": failure("RebootBlocked") }),
     )]);
     assert_eq!(
-        cluster.pass(&[host("h1", &status), idle("h2")]),
+        cluster.pass(&[host("h1", &status).with_evidence(&evidence), idle("h2")]),
         "RebootBlocked, starts"
     );
 }
@@ -543,7 +590,7 @@ fn a_canary_that_is_deferred_again_hands_over_and_respects_a_suspect() {
     let mut status = json!({ "reboot": { "needed": "yes" } });
     let deferral = failure("DrainFailed");
     let mut cluster = Cluster::new();
-    cluster.pass(&[ending(&status, &["a"], json!({ "failure": deferral }))]);
+    let evidence = cluster.finish(&[ending(&status, &["a"], &json!({ "failure": deferral }))]);
     for (id, step) in [
         ("0123456789abcdef", "WaitingForCanary"),
         ("1111111111111111", "starts"),
@@ -551,17 +598,14 @@ fn a_canary_that_is_deferred_again_hands_over_and_respects_a_suspect() {
         status["history"] = history(id, &deferral);
         assert!(
             cluster
-                .pass(&[host("h1", &status), idle("h2")])
+                .pass(&[host("h1", &status).with_evidence(&evidence), idle("h2")])
                 .ends_with(step)
         );
     }
 
-    let h2 = Host {
-        name: "h2",
-        ..failed(&["a"], "HealthCheckFailed")
-    };
+    let h2 = failed_on("h2", &["a"], "HealthCheckFailed");
     assert_eq!(
-        cluster.pass(&[host("h1", &status), h2]),
+        cluster.pass(&[host("h1", &status).with_evidence(&evidence), h2]),
         "Suspect, Updating"
     );
 }
@@ -574,18 +618,18 @@ fn a_failed_kernel_stops_automatic_reboots() {
             &json!({ "reboot": { "needed": "yes", "kernel": kernel } }),
         )
     };
-    for packages in [&[][..], &["a"]] {
+    for (drain, packages) in [(Drain::AsListed, &[][..]), (Drain::BeforeReboot, &["a"])] {
         let mut cluster = Cluster::new();
-        let transaction =
-            json!({ "rebooted": true, "kernel": "6.2", "failure": failure("RebootFailed") });
-        cluster.pass(&[
-            ending(&json!({ "bootId": NEW_BOOT }), packages, transaction),
-            pending("6.2"),
-        ]);
+        let h1 = Host {
+            name: "h1",
+            ..pending("6.2")
+        }
+        .in_phase_with(drain, "Draining", packages, &json!({}));
+        cluster.finish(&[h1, pending("6.2")]);
         assert_eq!(cluster.pass(&[pending("6.2")]), "Suspect");
         assert_eq!(cluster.pass(&[pending("6.3")]), "starts");
 
-        let h2 = pending("6.2").in_phase("Installing", &["b"], &json!({ "hostModified": true }));
+        let h2 = pending("6.2").in_phase("Installing", &["b"], &json!({}));
         assert_eq!(
             cluster.pass(&[h2.reports("Done", &json!({}))]),
             "goes to Verifying Some(Suspect)"
@@ -603,21 +647,27 @@ fn a_banned_kernel_prevents_automatic_reboots_until_a_newer_kernel_is_installed(
         let banned = package("kernel");
         cluster.spec.banned_packages.push(banned.parse().unwrap());
         if is_proven {
-            cluster.stored.canary.proven.insert(banned.parse().unwrap());
+            cluster.prove("kernel");
         }
 
         let aborted = json!({ "failure": failure("Banned") });
-        cluster.pass(&[ending(&pending("6.2"), &["a", "kernel"], aborted)]);
+        let evidence = cluster.finish(&[ending(&pending("6.2"), &["a", "kernel"], &aborted)]);
         assert_eq!(
-            cluster.pass(&[host("h1", &pending("6.2")), idle("h2")]),
+            cluster.pass(&[
+                host("h1", &pending("6.2")).with_evidence(&evidence),
+                idle("h2")
+            ]),
             "Banned, starts"
         );
 
         let id = "1111111111111111";
         let deferred = json!({ "id": id, "failure": failure("DrainFailed") });
-        let h1 = ending(&pending("6.3"), &["kernel-rt"], deferred);
-        cluster.pass(&[h1.reports("Done", &json!({ "transaction": id }))]);
-        assert_eq!(cluster.pass(&[host("h1", &pending("6.3"))]), "starts");
+        let h1 = ending(&pending("6.3"), &["kernel-rt"], &deferred);
+        let evidence = cluster.finish(&[h1.with_evidence(&evidence)]);
+        assert_eq!(
+            cluster.pass(&[host("h1", &pending("6.3")).with_evidence(&evidence)]),
+            "starts"
+        );
     }
 }
 
@@ -626,11 +676,11 @@ fn a_reboot_that_is_both_suspect_and_banned_waits_for_the_ban() {
     let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
     let mut cluster = Cluster::new();
     let deferred = json!({ "failure": failure("DrainFailed") });
-    cluster.pass(&[ending(&pending, &["a", "kernel"], deferred)]);
+    let evidence = cluster.finish(&[ending(&pending, &["a", "kernel"], &deferred)]);
 
-    let failed = json!({ "hostModified": true, "failure": failure("InstallFailed") });
+    let failed = json!({ "failure": failure("InstallFailed") });
     let h2 = host("h2", &lacks(&["a"])).in_phase("Verifying", &["a"], &failed);
-    let hosts = [host("h1", &pending), h2];
+    let hosts = [host("h1", &pending).with_evidence(&evidence), h2];
     assert!(cluster.pass(&hosts).starts_with("Suspect,"));
 
     let banned = package("kernel");
@@ -642,10 +692,7 @@ fn a_reboot_that_is_both_suspect_and_banned_waits_for_the_ban() {
 fn host_problems_on_several_nodes_blame_no_version() {
     let mut cluster = Cluster::new();
     for name in ["h1", "h2"] {
-        let full = Host {
-            name,
-            ..failed(&["a"], "HostProblem")
-        };
+        let full = failed_on(name, &["a"], "HostProblem");
         cluster.pass(&[full, idle("h3")]);
     }
     assert_eq!(cluster.pass(&[idle("h3")]), "starts");
@@ -657,7 +704,7 @@ fn a_release_applies_only_to_the_suspects_with_the_version() {
     for (id, packages) in [(1, ["a", "b"]), (2, ["c", "d"]), (3, ["e", "f"])] {
         let transaction =
             json!({ "id": format!("{id:016}"), "failure": failure("HealthCheckFailed") });
-        cluster.pass(&[ending(&json!({}), &packages, transaction)]);
+        cluster.pass(&[ending(&json!({}), &packages, &transaction)]);
     }
 
     // The second release must not replace a release that the controller has not stored yet.
@@ -673,7 +720,7 @@ fn a_release_applies_only_to_the_suspects_with_the_version() {
 fn a_locked_package_manager_blames_no_version_on_any_number_of_nodes() {
     let mut cluster = Cluster::new();
     let locked = idle("h1")
-        .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+        .in_phase("Installing", &["a"], &json!({}))
         .reports("Failed", &json!({ "cause": "Locked" }));
     assert_eq!(
         cluster.pass(&[locked]),
@@ -681,12 +728,9 @@ fn a_locked_package_manager_blames_no_version_on_any_number_of_nodes() {
     );
 
     for name in ["h1", "h2"] {
-        cluster.pass(&[Host {
-            name,
-            ..failed(&["a"], "PackageManagerLocked")
-        }]);
+        cluster.pass(&[failed_on(name, &["a"], "PackageManagerLocked")]);
     }
-    assert!(cluster.suspects().is_empty() && cluster.stored.canary.proven.is_empty());
+    assert!(cluster.suspects().is_empty() && cluster.stored.canary.evidence.is_empty());
 }
 
 #[test]
@@ -715,13 +759,20 @@ fn power_cut_before_a_trial_boot_stops_no_version() {
         let mut cluster = Cluster::new();
         let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
         let blocked = json!({ "failure": failure("PodDisruptionBudget") });
-        cluster.pass(&[ending(&pending, &["a"], blocked), idle("h2")]);
-        assert_eq!(cluster.stored.canary.awaiting_reboot.len(), 1);
+        let evidence = cluster.finish(&[ending(&pending, &["a"], &blocked), idle("h2")]);
+        assert_eq!(evidence[0].result, PeriodResult::AwaitsReboot);
 
         let restarted = host("h1", &json!({ "bootId": NEW_BOOT, "boot": boot }));
-        cluster.pass(&[restarted, idle("h2")]);
+        let mut hosts = [restarted.with_evidence(&evidence), idle("h2")];
+        let NextStep::Act(PlanAction::RecordPeriod(period)) = cluster.plan(&hosts).0.remove(0)
+        else {
+            panic!("the boot is not recorded")
+        };
+        hosts[0].update.spec.add_evidence([*period]);
+
+        cluster.pass(&hosts);
         assert_eq!(cluster.suspects().is_empty(), !is_suspect);
-        assert_eq!(cluster.stored.canary.awaiting_reboot.is_empty(), is_suspect);
+        assert_eq!(awaiting_reboot(&hosts[0].input()).is_empty(), is_suspect);
     }
 }
 
@@ -729,22 +780,26 @@ fn power_cut_before_a_trial_boot_stops_no_version() {
 fn a_trial_avoids_a_server_that_the_quorum_needs() {
     let mut status = lacks(&["a"]);
     status["rollbackForecast"] = json!({});
-    let transaction = json!({ "hostModified": true, "failure": failure("HealthCheckFailed") });
+    let transaction = json!({ "failure": failure("HealthCheckFailed") });
 
     for (servers, expected) in [
         (&["s2", "s3"][..], "a1"),
         (&["s2", "s3", "s4", "s5"][..], "s2"),
     ] {
         let mut hosts = vec![
-            server(host("s1", &json!({})).in_phase("Broken", &["a"], &transaction)),
+            server(
+                host("s1", &json!({}))
+                    .in_phase("Verifying", &["a"], &transaction)
+                    .with_period(Change::Repair),
+            ),
             in_stage(host("a1", &status), UpdateStage::Stable),
         ];
         hosts.extend(servers.iter().map(|&name| server(host(name, &status))));
 
         let mut cluster = Cluster::new();
         cluster.pass(&hosts);
-        let next = cluster.stored.canary.suspects[0].next_trial.as_ref();
-        assert_eq!(next.unwrap().node, expected);
+        let next = cluster.stored.canary.suspects[0].trial_node.as_ref();
+        assert_eq!(next.unwrap(), expected);
     }
 }
 
@@ -757,9 +812,9 @@ fn a_crashed_installation_without_a_record_holds_no_unrelated_kernel() {
         let mut status = lacks(&[crashed]);
         status["reboot"] = json!({ "needed": "yes", "kernel": "6.2" });
         let id = "1111111111111111";
-        let transaction = json!({ "id": id, "hostModified": true });
+        let transaction = json!({ "id": id });
         let h1 = host("h1", &status).in_phase("Installing", &["kernel-rt"], &transaction);
-        let step = cluster.pass(&[h1.reports("Done", &json!({ "transaction": id }))]);
+        let step = cluster.pass(&[h1.reports("Done", &json!({}))]);
 
         assert_eq!(cluster.suspects(), [package(crashed)]);
         assert_eq!(step.contains("Suspect"), is_held, "{crashed}: {step}");

@@ -1,14 +1,14 @@
 //! The steps before an installation or a reboot: the VIP, the hooks and reboot blockers.
 
-use updates_api::api::{Phase, UpdateTransaction};
+use updates_api::api::Phase;
 
 use super::*;
 
 /// Returns the test server `s1`, which is updating the package `a` and is in `phase`.
-fn updating_server(phase: &str, has_vip: bool, transaction: &Value) -> Host {
+fn updating_server(phase: &str, has_vip: bool, drain: Drain) -> Host {
     Host {
         server: true,
-        ..host("s1", &json!({ "hasVip": has_vip })).in_phase(phase, &["a"], transaction)
+        ..host("s1", &json!({ "hasVip": has_vip })).in_phase_with(drain, phase, &["a"], &json!({}))
     }
 }
 
@@ -55,23 +55,27 @@ fn blocked_host() -> Host {
 
 #[test]
 fn server_releases_the_vip_before_any_installation() {
-    let step = |phase: &str, has_vip, transaction: Value| {
-        let s1 = updating_server(phase, has_vip, &transaction).reports("Done", &json!({}));
+    let step = |phase: &str, has_vip, drain| {
+        let s1 = updating_server(phase, has_vip, drain).reports("Done", &json!({}));
         step_with_peer(&json!({}), drained(s1))
     };
-    let drain_first = || json!({ "drainFirst": true });
     let releases = "s1 goes to ReleasingVip None";
-    assert_eq!(step("Downloading", true, json!({})), releases);
-    assert_eq!(step("Downloading", true, drain_first()), releases);
-    assert_eq!(step("Draining", true, drain_first()), releases);
-    assert_eq!(step("ReleasingVip", true, json!({})), "s1 Updating");
+    assert_eq!(step("Downloading", true, Drain::AsListed), releases);
+    assert_eq!(
+        step("Downloading", true, Drain::BeforeInstallation),
+        releases
+    );
+    assert_eq!(step("Draining", true, Drain::BeforeInstallation), releases);
+    assert_eq!(step("ReleasingVip", true, Drain::AsListed), "s1 Updating");
     let installs = "s1 goes to Installing None";
-    assert_eq!(step("Downloading", false, json!({})), installs);
-    assert_eq!(step("ReleasingVip", false, json!({})), installs);
+    assert_eq!(step("Downloading", false, Drain::AsListed), installs);
+    assert_eq!(step("ReleasingVip", false, Drain::AsListed), installs);
     let drains = "s1 goes to Draining None";
-    assert_eq!(step("ReleasingVip", false, drain_first()), drains);
-    let modified = json!({ "hostModified": true });
-    assert_eq!(step("ReleasingVip", false, modified), drains);
+    assert_eq!(
+        step("ReleasingVip", false, Drain::BeforeInstallation),
+        drains
+    );
+    assert_eq!(step("ReleasingVip", false, Drain::BeforeReboot), drains);
 }
 
 #[test]
@@ -88,8 +92,10 @@ fn drained_server_releases_the_vip_before_a_reboot() {
 
 #[test]
 fn update_is_aborted_if_the_vip_does_not_move() {
-    let late = updating_server("ReleasingVip", true, &json!({ "deadline": now() }));
-    let failed = updating_server("ReleasingVip", true, &json!({})).reports("Failed", &json!({}));
+    let mut late = updating_server("ReleasingVip", true, Drain::AsListed);
+    late.transaction().deadline = serde_json::from_value(json!(now())).unwrap();
+    let failed =
+        updating_server("ReleasingVip", true, Drain::AsListed).reports("Failed", &json!({}));
     for s1 in [late, failed] {
         assert_eq!(
             step_with_peer(&json!({}), s1),
@@ -100,22 +106,21 @@ fn update_is_aborted_if_the_vip_does_not_move() {
 
 #[test]
 fn hooks_run_after_the_vip_has_moved_and_only_before_a_drain() {
-    let step = |drain_first: bool| {
-        let transaction = json!({ "drainFirst": drain_first });
-        step_with_peer(
-            &with_hook(),
-            updating_server("ReleasingVip", false, &transaction),
-        )
-    };
-    assert_eq!(step(true), "s1 goes to PreparingDrain None");
-    assert_eq!(step(false), "s1 goes to Installing None");
+    let step = |drain| step_with_peer(&with_hook(), updating_server("ReleasingVip", false, drain));
+    assert_eq!(
+        step(Drain::BeforeInstallation),
+        "s1 goes to PreparingDrain None"
+    );
+    assert_eq!(step(Drain::AsListed), "s1 goes to Installing None");
 }
 
 #[test]
 fn sole_server_keeps_the_vip_and_runs_the_hooks() {
     let step = |phase: &str, outcome: &str| {
-        let s1 = updating_server(phase, true, &json!({ "drainFirst": true }));
-        decided(&with_hook(), &[drained(s1.reports(outcome, &json!({})))])
+        let s1 =
+            updating_server(phase, true, Drain::BeforeInstallation).reports(outcome, &json!({}));
+        let s1 = if phase == "Draining" { drained(s1) } else { s1 };
+        decided(&with_hook(), &[s1])
     };
     assert_eq!(
         step("Downloading", "Done"),
@@ -132,7 +137,7 @@ fn sole_server_keeps_the_vip_and_runs_the_hooks() {
 
 #[test]
 fn witness_cannot_take_over_the_vip() {
-    let s1 = updating_server("Downloading", true, &json!({})).reports("Done", &json!({}));
+    let s1 = updating_server("Downloading", true, Drain::AsListed).reports("Done", &json!({}));
     assert_eq!(
         decided(&json!({}), &[s1, other_server(&["etcd"])]),
         "s1 goes to Installing None; s2 rests"
@@ -154,26 +159,25 @@ fn blocker_prevents_a_reboot_but_not_an_installation() {
 
 #[test]
 fn every_path_to_a_reboot_checks_the_blocker() {
-    let step = |phase: &str, packages: &[&str], transaction: Value| {
-        let h1 = blocked_host().in_phase(phase, packages, &transaction);
+    let step = |drain, phase: &str, packages: &[&str], transaction: Value| {
+        let h1 = blocked_host().in_phase_with(drain, phase, packages, &transaction);
         decided(&json!({}), &[drained(h1.reports("Done", &json!({})))])
     };
     let aborted = "h1 goes to Finalizing Some(RebootBlocked)";
-    assert_eq!(step("Checking", &[], json!({})), aborted);
-    assert_eq!(step("Draining", &[], json!({})), aborted);
+    assert_eq!(step(Drain::AsListed, "Checking", &[], json!({})), aborted);
+    assert_eq!(step(Drain::AsListed, "Draining", &[], json!({})), aborted);
     let failed = "h1 goes to Verifying Some(InstallFailed)";
-    for (phase, drain_first) in [
-        ("Installing", true),
-        ("Installing", false),
-        ("Draining", false),
+    for (phase, drain) in [
+        ("Installing", Drain::BeforeInstallation),
+        ("Installing", Drain::AsListed),
+        ("Draining", Drain::BeforeReboot),
     ] {
-        let transaction = json!({ "hostModified": true, "drainFirst": drain_first });
-        assert_eq!(step(phase, &["a"], transaction), failed);
+        assert_eq!(step(drain, phase, &["a"], json!({})), failed);
     }
     let request = json!({ "at": now(), "command": "clean", "reboot": true });
-    let transaction = json!({ "hostModified": true, "request": request });
+    let transaction = json!({ "request": request });
     assert_eq!(
-        step("Installing", &[], transaction),
+        step(Drain::AsListed, "Installing", &[], transaction),
         "h1 goes to Verifying Some(RebootBlocked)"
     );
 }
@@ -202,7 +206,8 @@ fn a_skipped_reboot_leaves_no_backoff() {
     let failure = json!({ "reason": "Deferred", "message": "m", "at": now() });
     for (needed, has_backoff) in [("no", false), ("yes", true)] {
         let h1 = host("h1", &json!({ "reboot": { "needed": needed } }));
-        let h1 = h1.in_phase("Finalizing", &[], &json!({ "failure": failure }));
+        let mut h1 = h1.in_phase("Finalizing", &[], &json!({ "failure": failure }));
+        h1.transaction().periods.clear();
         let backoff = resulting_backoff(h1.reports("Done", &json!({})));
         assert_eq!(backoff.is_some(), has_backoff, "{needed}");
     }
@@ -211,7 +216,7 @@ fn a_skipped_reboot_leaves_no_backoff() {
 #[test]
 fn update_that_blocked_a_reboot_reaches_no_other_node() {
     let failure = json!({ "reason": "InstallFailed", "message": "m", "at": now() });
-    let transaction = json!({ "hostModified": true, "failure": failure });
+    let transaction = json!({ "failure": failure });
     let h1 = blocked_host().in_phase("Finalizing", &["a"], &transaction);
     let h2 = host("h2", &lacks(&["a"]));
     assert_eq!(
@@ -222,8 +227,9 @@ fn update_that_blocked_a_reboot_reaches_no_other_node() {
 
 #[test]
 fn an_inhibitor_defers_a_reboot_before_the_drain_and_after_it() {
-    let inhibited = |phase: &str, packages: &[&str], transaction: &Value, outcome: &str| {
-        let h1 = host("h1", &json!({ "rebootInhibitor": "backup" })).in_phase(
+    let inhibited = |drain, phase: &str, packages: &[&str], transaction: &Value, outcome: &str| {
+        let h1 = host("h1", &json!({ "rebootInhibitor": "backup" })).in_phase_with(
+            drain,
             phase,
             packages,
             transaction,
@@ -237,29 +243,38 @@ fn an_inhibitor_defers_a_reboot_before_the_drain_and_after_it() {
 
     let deferred = "h1 goes to Finalizing Some(Deferred)";
     assert_eq!(
-        inhibited("Checking", &[], &json!({}), "Running"),
+        inhibited(Drain::AsListed, "Checking", &[], &json!({}), "Running"),
         "h1 Updating"
     );
-    assert_eq!(inhibited("Checking", &[], &json!({}), "Done"), deferred);
+    assert_eq!(
+        inhibited(Drain::AsListed, "Checking", &[], &json!({}), "Done"),
+        deferred
+    );
     assert_eq!(
         inhibited(
+            Drain::BeforeInstallation,
             "Downloading",
             &["a"],
-            &json!({ "drainFirst": true }),
+            &json!({}),
             "Done"
         ),
         deferred
     );
 
-    let modified = json!({ "hostModified": true });
     for (phase, outcome) in [("Draining", "Running"), ("Rebooting", "Failed")] {
         assert_eq!(
-            inhibited(phase, &["a"], &modified, outcome),
+            inhibited(Drain::BeforeReboot, phase, &["a"], &json!({}), outcome),
             "h1 goes to Verifying Some(Deferred)"
         );
     }
     assert_eq!(
-        inhibited("Draining", &["a"], &json!({ "reboot": "never" }), "Running"),
+        inhibited(
+            Drain::BeforeInstallation,
+            "Draining",
+            &["a"],
+            &json!({ "reboot": "never" }),
+            "Running"
+        ),
         "h1 Cordon"
     );
     assert!(!updates_api::api::Reason::Deferred.is_failure());
@@ -268,8 +283,12 @@ fn an_inhibitor_defers_a_reboot_before_the_drain_and_after_it() {
 #[test]
 fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
     let step = |blocker: Option<fn(String) -> PodBlocker>| {
-        let mut h1 =
-            host("h1", &json!({})).in_phase("Draining", &["a"], &json!({ "hostModified": true }));
+        let mut h1 = host("h1", &json!({})).in_phase_with(
+            Drain::BeforeReboot,
+            "Draining",
+            &["a"],
+            &json!({}),
+        );
         h1.drain_observation = blocker.map(|blocker| DrainObservation {
             at: now(),
             blockers: vec![blocker("n/db".into())],
@@ -296,7 +315,7 @@ fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
 fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
     for reason in ["Deferred", "Banned", "ManuallySuspended"] {
         let failure = json!({ "reason": reason, "message": "deferred", "at": now() });
-        let transaction = json!({ "hostModified": true, "deadline": now(), "failure": failure });
+        let transaction = json!({ "deadline": now(), "failure": failure });
         let mut h1 = host("h1", &json!({})).in_phase("Verifying", &["a"], &transaction);
         h1.health = Some(Verdict::Failed(
             updates_api::Fault::Network,
@@ -311,21 +330,6 @@ fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
     }
 }
 
-/// Returns the transaction that the planner writes next for `host`.
-fn next_transaction(host: Host) -> UpdateTransaction {
-    let spec = UpdateManagerSpec::default();
-    with_plan(
-        &AlertState::Quiet,
-        &OperationState::Idle,
-        &spec,
-        &[host],
-        |plan| match plan.nodes.into_iter().next().unwrap().1 {
-            NextStep::Act(PlanAction::SetTransaction(transaction)) => *transaction,
-            other => panic!("{other:?}"),
-        },
-    )
-}
-
 #[test]
 fn kernel_is_installed_before_the_drain_only_if_the_host_allows_it() {
     for (other, host_requires_drain, phase) in [
@@ -335,12 +339,15 @@ fn kernel_is_installed_before_the_drain_only_if_the_host_allows_it() {
     ] {
         let packages = ["kernel", other];
         let h1 = host("h1", &lacks(&packages))
-            .in_phase("Downloading", &packages, &json!({ "drainFirst": true }))
+            .in_phase("Downloading", &packages, &json!({}))
             .reports("Done", &json!({ "drainFirst": host_requires_drain }));
 
         let next = next_transaction(h1);
-        assert_eq!(next.phase, phase, "{other} {host_requires_drain}");
-        assert_eq!(next.drain_first, phase == Phase::Draining);
+        assert_eq!(next.phase(), phase, "{other} {host_requires_drain}");
+        assert_eq!(
+            next.has_step(Phase::Installing) && next.step.evicts(),
+            phase == Phase::Draining
+        );
     }
 }
 
@@ -349,7 +356,7 @@ fn inhibitor_lock_defers_a_kernel_before_its_installation() {
     let mut status = lacks(&["kernel"]);
     status["rebootInhibitor"] = json!("backup");
     let h1 = host("h1", &status)
-        .in_phase("Downloading", &["kernel"], &json!({ "drainFirst": true }))
+        .in_phase("Downloading", &["kernel"], &json!({}))
         .reports("Done", &json!({}));
     assert_eq!(
         decided(&json!({}), &[h1]),
@@ -361,10 +368,10 @@ fn inhibitor_lock_defers_a_kernel_before_its_installation() {
 fn installed_kernel_gets_its_trial_after_a_power_cut_during_the_drain() {
     let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
     let installed = host("h1", &pending)
-        .in_phase("Installing", &["kernel"], &json!({ "hostModified": true }))
+        .in_phase("Installing", &["kernel"], &json!({}))
         .reports("Done", &json!({}));
     let draining = next_transaction(installed);
-    assert_eq!(draining.phase, Phase::Draining);
+    assert_eq!(draining.phase(), Phase::Draining);
 
     let mut restarted = host(
         "h1",
@@ -373,15 +380,20 @@ fn installed_kernel_gets_its_trial_after_a_power_cut_during_the_drain() {
     restarted.update.spec.transaction = Some(draining);
     restarted.locked = true;
     let next = next_transaction(drained(restarted));
-    assert_eq!((next.phase, next.failure), (Phase::Rebooting, None));
+    assert_eq!((next.phase(), next.failure), (Phase::Rebooting, None));
     assert_eq!(next.kernel.as_deref(), Some("6.2"));
 }
 
 #[test]
 fn installed_kernel_gets_its_trial_after_a_blocked_drain() {
     let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
-    let late = json!({ "hostModified": true, "kernel": "6.2", "deadline": now() });
-    let mut blocked = drained(host("h1", &pending).in_phase("Draining", &["kernel"], &late));
+    let late = json!({ "kernel": "6.2", "deadline": now() });
+    let mut blocked = drained(host("h1", &pending).in_phase_with(
+        Drain::BeforeReboot,
+        "Draining",
+        &["kernel"],
+        &late,
+    ));
     blocked.drain_observation = Some(DrainObservation {
         at: now(),
         blockers: vec![PodBlocker::Budget("web".into())],
@@ -395,20 +407,20 @@ fn installed_kernel_gets_its_trial_after_a_blocked_drain() {
 
     let reboot_only = host("h1", &pending).in_phase("Draining", &[], &json!({}));
     let next = next_transaction(drained(reboot_only));
-    assert_eq!(next.phase, Phase::Rebooting);
+    assert_eq!(next.phase(), Phase::Rebooting);
     assert_eq!(next.kernel.as_deref(), Some("6.2"));
 }
 
 #[test]
 fn update_does_not_boot_a_kernel_that_was_banned_after_its_installation() {
-    let step = |phase: &str, banned: &str, transaction: &Value| {
+    let step = |phase: &str, banned: &str, (drain, transaction): &(Drain, Value)| {
         let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
-        let h1 = host("h1", &pending).in_phase(phase, &["a", "kernel"], transaction);
+        let h1 = host("h1", &pending).in_phase_with(*drain, phase, &["a", "kernel"], transaction);
         let spec = json!({ "bannedPackages": [package(banned)] });
         decided(&spec, &[drained(h1.reports("Done", &json!({})))])
     };
-    let installed = json!({ "hostModified": true, "kernel": "6.2" });
-    let drained_first = json!({ "hostModified": true, "drainFirst": true });
+    let installed = (Drain::BeforeReboot, json!({ "kernel": "6.2" }));
+    let drained_first = (Drain::BeforeInstallation, json!({}));
 
     let aborted = "h1 goes to Verifying Some(Banned)";
     assert_eq!(step("PreparingDrain", "kernel", &installed), aborted);
@@ -422,8 +434,13 @@ fn update_does_not_boot_a_kernel_that_was_banned_after_its_installation() {
 
 #[test]
 fn emergency_stop_aborts_the_drain_for_an_installed_kernel() {
-    let installed = json!({ "hostModified": true, "kernel": "6.2" });
-    let h1 = host("h1", &json!({})).in_phase("Draining", &["kernel"], &installed);
+    let installed = json!({ "kernel": "6.2" });
+    let h1 = host("h1", &json!({})).in_phase_with(
+        Drain::BeforeReboot,
+        "Draining",
+        &["kernel"],
+        &installed,
+    );
     let halted = json!({ "suspend": true, "suspension": { "abort": true } });
     assert_eq!(
         decided(&halted, &[drained(h1)]),

@@ -230,7 +230,7 @@ fn max_concurrent_limits_downloads_in_the_order_of_priority() {
 
 #[test]
 fn downloads_and_updates_do_not_wait_for_each_other() {
-    let installing = due("h1").in_phase("Installing", &["a"], &json!({ "hostModified": true }));
+    let installing = due("h1").in_phase("Installing", &["a"], &json!({}));
     assert_eq!(
         next_steps(&json!({}), &[installing, due("h2")]),
         "h1 Updating; h2 downloads a"
@@ -249,22 +249,29 @@ fn downloads_and_updates_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn no_download_starts_while_a_ban_is_pending() {
+fn a_ban_applies_to_downloads_before_it_is_stored() {
     let restored = |name, id: &str| {
-        let transaction = json!({
-            "id": id, "hostModified": true, "failedChecks": "Node", "rollback": { "outcome": "Succeeded" },
-            "failure": { "reason": "HealthCheckFailed", "message": "m", "at": now() },
-        });
-        due(name).in_phase("Finalizing", &["kernel"], &transaction)
+        let failure = json!({ "reason": "HealthCheckFailed", "message": "m", "at": now() });
+        let mut host = due(name).in_phase(
+            "Finalizing",
+            &["kernel"],
+            &json!({ "id": id, "failure": failure }),
+        );
+        host.transaction().periods[0].change = Change::InstallAlone;
+        host.with_result(PeriodResult::NodeFailed)
+            .with_period(Change::Rollback)
+            .with_result(PeriodResult::Passed)
     };
     let hosts = [
         restored("h0", "0000000000000000"),
         restored("h1", "1111111111111111"),
-        due("h2"),
+        host("h2", &lacks(&["a", "kernel"])),
     ];
+    let state = (&AlertState::Quiet, &OperationState::Idle);
+    let (stored, spec) = (RolloutStatuses::default(), UpdateManagerSpec::default());
     assert_eq!(
-        next_steps(&json!({}), &hosts),
-        r#"h0 Updating; h1 Updating; h2 Queued; learns: bans ["kernel-1-1.noarch"]"#
+        with_stored_plan(state, &stored, &spec, &hosts, describe_plan),
+        r#"h0 Updating; h1 Updating; h2 downloads a; learns: bans ["kernel-1-1.noarch"]"#
     );
 }
 
@@ -331,8 +338,7 @@ fn excluded_packages_are_neither_downloaded_nor_installed() {
 #[test]
 fn exclusion_aborts_an_update_only_before_the_host_is_modified() {
     let step = |phase: &str| {
-        let more = json!({ "hostModified": phase == "Installing" });
-        let h1 = due("h1").in_phase(phase, &["a"], &more);
+        let h1 = due("h1").in_phase_with(Drain::BeforeInstallation, phase, &["a"], &json!({}));
         next_steps(&json!({ "excludedPackages": ["a*"] }), &[h1])
     };
     for phase in ["Downloading", "ReleasingVip", "Draining"] {

@@ -1,12 +1,13 @@
 //! Decisions that depend on the baseline and on the verdict of the health checks.
 
 use updates_api::Fault;
+use updates_api::api::Work;
 
 use super::*;
 
 /// Returns the decision for an updated node, after the verdict has been published.
 fn decide(phase: &str, health: Option<Verdict>, more: &Value) -> String {
-    let mut fields = json!({ "hostModified": true, "waitingFor": "check" });
+    let mut fields = json!({ "waitingFor": "check" });
     fields
         .as_object_mut()
         .unwrap()
@@ -89,12 +90,12 @@ fn every_verdict_has_a_timeout() {
 fn a_repair_does_not_clear_the_failure() {
     for reason in ["HealthCheckFailed", "RebootFailed"] {
         let failure = json!({ "reason": reason, "message": "check", "at": "2026-11-21T11:30:00Z" });
+        let h1 = host("h1", &json!({}))
+            .in_phase("Verifying", &[], &json!({ "failure": failure }))
+            .with_period(Change::Repair)
+            .reports("Done", &json!({}));
         assert_eq!(
-            decide(
-                "Broken",
-                Some(Verdict::Passed),
-                &json!({ "failure": failure })
-            ),
+            decided(&json!({}), &[h1]),
             format!("h1 goes to Recovering Some({reason})")
         );
     }
@@ -103,7 +104,12 @@ fn a_repair_does_not_clear_the_failure() {
 #[test]
 fn an_aborted_drain_waits_for_the_evicted_pods() {
     let fields = json!({ "baseline": Baseline::empty(now()) });
-    let h1 = host("h1", &lacks(&["a"])).in_phase("Draining", &["a"], &fields);
+    let h1 = host("h1", &lacks(&["a"])).in_phase_with(
+        Drain::BeforeInstallation,
+        "Draining",
+        &["a"],
+        &fields,
+    );
     let h1 = Host {
         cordon: NodeCordon::Ours,
         ..h1
@@ -117,8 +123,7 @@ fn an_aborted_drain_waits_for_the_evicted_pods() {
 
 #[test]
 fn the_checks_continue_during_the_settle_time() {
-    let fields =
-        json!({ "hostModified": true, "waitingFor": "the end of healthChecks.settleTime" });
+    let fields = json!({ "waitingFor": "the end of healthChecks.settleTime" });
     let decide = |settle: &str, health| {
         let h1 = host("h1", &json!({})).in_phase("Recovering", &[], &fields);
         decided(
@@ -138,11 +143,15 @@ fn the_checks_continue_during_the_settle_time() {
 fn a_ready_node_with_a_silent_update_agent_is_checked() {
     for phase in ["Installing", "Rebooting"] {
         for (minutes, expected) in [(0, "h1 Updating"), (2, "h1 CheckHealth")] {
-            let fields = json!({ "hostModified": true });
             let h1 = Host {
                 health: None,
                 quiet: Some(minutes),
-                ..host("h1", &lacks(&["a"])).in_phase(phase, &["a"], &fields)
+                ..host("h1", &lacks(&["a"])).in_phase_with(
+                    Drain::BeforeReboot,
+                    phase,
+                    &["a"],
+                    &json!({}),
+                )
             };
             assert_eq!(decided(&json!({}), &[h1]), expected, "{phase}");
         }
@@ -151,14 +160,10 @@ fn a_ready_node_with_a_silent_update_agent_is_checked() {
 
 /// Returns a node that has installed a package that can be rolled back, and has failed a check
 /// for `minutes`.
-fn failing(fault: Fault, minutes: i64, more: &Value) -> Host {
+fn failing(fault: Fault, minutes: i64) -> Host {
     let since = now() - SignedDuration::from_mins(minutes);
     let deadline = since + SignedDuration::from_mins(20);
-    let mut fields = json!({ "hostModified": true, "since": since, "deadline": deadline, "waitingFor": "check" });
-    fields
-        .as_object_mut()
-        .unwrap()
-        .extend(more.as_object().unwrap().clone());
+    let fields = json!({ "since": since, "deadline": deadline, "waitingFor": "check" });
 
     let record = json!({ "transaction": "0123456789abcdef", "state": "Available" });
     let h1 = host("h1", &json!({ "rollbacks": [record] })).in_phase("Verifying", &["a"], &fields);
@@ -180,8 +185,11 @@ fn every_failed_check_drains_the_node_at_once() {
         (Fault::Driver, "None"),
         (Fault::Component, "None"),
     ] {
-        let decision = decided_with_peer(failing(fault, 0, &json!({})));
-        assert_eq!(decision, format!("h1 goes to Isolating {failure}"));
+        let decision = decided_with_peer(failing(fault, 0));
+        assert_eq!(
+            decision,
+            format!("h1 goes to Draining(Isolation) {failure}")
+        );
     }
 }
 
@@ -194,11 +202,9 @@ fn only_a_boot_or_a_driver_is_a_reason_for_patience() {
         (Fault::Component, true, 20),
     ] {
         let after = |minutes| {
-            let h1 = failing(
-                fault,
-                minutes,
-                &json!({ "rebooted": rebooted, "unproven": true }),
-            );
+            let h1 = failing(fault, minutes)
+                .booted(rebooted)
+                .with_result(PeriodResult::Unsteady);
             decided_with_peer(Host {
                 cordon: NodeCordon::Ours,
                 ..h1
@@ -215,13 +221,14 @@ fn only_a_boot_or_a_driver_is_a_reason_for_patience() {
 
 #[test]
 fn a_check_that_passes_after_minutes_needs_a_trial_unless_a_boot_explains_the_delay() {
-    let after_wait = |fault, fields: Value| {
+    let after_wait = |fault, booted, work| {
         let mut h1 = Host {
             cordon: NodeCordon::Ours,
-            ..failing(fault, 3, &fields)
+            ..failing(fault, 3).booted(booted)
         };
+        h1.transaction().work = work;
         if decided_with_peer(h1.clone()) == "h1 goes to Verifying None" {
-            h1.update.spec.transaction.as_mut().unwrap().unproven = true;
+            h1 = h1.advanced();
         }
         h1.update.status.as_mut().unwrap().boot_id =
             "00000000-0000-0000-0000-000000000002".parse().ok();
@@ -234,18 +241,11 @@ fn a_check_that_passes_after_minutes_needs_a_trial_unless_a_boot_explains_the_de
         "h1 goes to RollingBack Some(HealthCheckFailed)",
         "h1 goes to Recovering None",
     );
-    let retrial = json!({ "retrial": { "of": "1111111111111111", "kind": "Drained" } });
 
-    assert_eq!(after_wait(Fault::Driver, json!({})), failed);
-    assert_eq!(
-        after_wait(Fault::Network, json!({ "rebooted": true })),
-        failed
-    );
-    assert_eq!(
-        after_wait(Fault::Driver, json!({ "rebooted": true })),
-        passed
-    );
-    assert_eq!(after_wait(Fault::Driver, retrial), failed);
+    assert_eq!(after_wait(Fault::Driver, false, Work::Install), failed);
+    assert_eq!(after_wait(Fault::Network, true, Work::Install), failed);
+    assert_eq!(after_wait(Fault::Driver, true, Work::Install), passed);
+    assert_eq!(after_wait(Fault::Driver, false, Work::Trial), failed);
 }
 
 #[test]
@@ -253,26 +253,31 @@ fn the_time_without_a_controller_does_not_count() {
     let h1 = Host {
         cordon: NodeCordon::Ours,
         watched: 19,
-        ..failing(Fault::Driver, 600, &json!({ "unproven": true }))
+        ..failing(Fault::Driver, 600).with_result(PeriodResult::Unsteady)
     };
     assert_eq!(decided_with_peer(h1), "h1 CheckHealth");
 }
 
+/// Returns a cordoned node that still fails after the rollback of its packages.
+fn restored(fault: Fault) -> Host {
+    Host {
+        cordon: NodeCordon::Ours,
+        ..failing(fault, 0).with_period(Change::Rollback)
+    }
+}
+
 #[test]
 fn a_restored_node_that_still_fails_reboots_without_a_wait() {
-    let fields = json!({ "phase": "RollbackVerifying", "rollback": { "outcome": "Restored" } });
-    let h1 = Host {
-        cordon: NodeCordon::Ours,
-        ..failing(Fault::Driver, 0, &fields)
-    };
-    assert_eq!(decided_with_peer(h1), "h1 goes to RollbackDraining None");
+    assert_eq!(
+        decided_with_peer(restored(Fault::Driver)),
+        "h1 goes to Draining(Rollback) None"
+    );
 }
 
 #[test]
 fn a_rollback_overrides_a_pdb_only_for_pods_that_cannot_serve() {
-    let fields = json!({ "phase": "RollbackDraining", "rollback": { "outcome": "Restored" }, "waitingFor": "db" });
-    let refused = "h1 goes to RollbackVerifying Some(PodDisruptionBudget)";
-    let rebooted = "h1 goes to RollbackRebooting None";
+    let refused = "h1 goes to Verifying Some(PodDisruptionBudget)";
+    let rebooted = "h1 goes to Rebooting None";
 
     for (fault, minutes, ready_pods, is_ready, expected) in [
         (Fault::Network, 19, 0, false, "h1 Evict"),
@@ -281,8 +286,13 @@ fn a_rollback_overrides_a_pdb_only_for_pods_that_cannot_serve() {
         (Fault::Component, 20, 1, false, rebooted),
         (Fault::Component, 20, 1, true, refused),
     ] {
+        let mut draining = restored(fault).advanced();
+        let t = draining.transaction();
+        t.since.0 -= SignedDuration::from_mins(minutes);
+        t.deadline.as_mut().unwrap().0 = t.since.0 + SignedDuration::from_mins(20);
+        t.waiting_for = Some("db".into());
+
         let h1 = Host {
-            cordon: NodeCordon::Ours,
             ready: is_ready,
             drain_observation: Some(DrainObservation {
                 at: now(),
@@ -290,7 +300,7 @@ fn a_rollback_overrides_a_pdb_only_for_pods_that_cannot_serve() {
                 left: 1,
                 ready: ready_pods,
             }),
-            ..failing(fault, minutes, &fields)
+            ..draining
         };
         assert_eq!(decided_with_peer(h1), expected, "{fault:?} {ready_pods}");
     }

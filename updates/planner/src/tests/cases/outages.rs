@@ -22,8 +22,10 @@ fn down(name: &'static str, minutes: i64) -> Host {
 /// Returns a ready node that has been `Broken` for `minutes` after the installation of `b`.
 fn broken(name: &'static str, minutes: i64) -> Host {
     let failure = json!({ "reason": "HealthCheckFailed", "message": "m", "at": ago(minutes) });
-    let fields = json!({ "since": ago(minutes), "hostModified": true, "failure": failure });
-    host(name, &json!({})).in_phase("Broken", &["b"], &fields)
+    let fields = json!({ "since": ago(minutes), "failure": failure });
+    host(name, &json!({}))
+        .in_phase("Verifying", &["b"], &fields)
+        .with_period(Change::Repair)
 }
 
 /// Returns a ready node whose drain another tool started `minutes` ago.
@@ -102,7 +104,12 @@ fn one_unavailable_node_holds_up_the_others_only_for_a_while() {
 
 #[test]
 fn a_node_that_goes_down_during_its_update_is_not_set_aside() {
-    let rebooting = suspended(down("h", DAY)).in_phase("Rebooting", &["b"], &json!({}));
+    let rebooting = suspended(down("h", DAY)).in_phase_with(
+        Drain::BeforeReboot,
+        "Rebooting",
+        &["b"],
+        &json!({}),
+    );
     assert_eq!(first_step(&json!({}), &[due(), rebooting], 2), "Queued");
 }
 

@@ -17,8 +17,7 @@ fn with_record(mut status: Value, fields: &Value) -> Value {
 #[test]
 fn unknown_health_starts_no_rollback() {
     let status = with_record(json!({}), &json!({ "state": "Available" }));
-    let fields =
-        json!({ "hostModified": true, "deadline": now(), "baseline": Baseline::empty(now()) });
+    let fields = json!({ "deadline": now(), "baseline": Baseline::empty(now()) });
     let mut h1 = host("h1", &status)
         .in_phase("Verifying", &["a"], &fields)
         .reports("Done", &json!({}));
@@ -29,16 +28,28 @@ fn unknown_health_starts_no_rollback() {
 #[test]
 fn a_local_rollback_withholds_its_versions_until_a_release() {
     let restored = json!({ "state": "Restored", "trigger": "Local" });
-    let hosts = [host("h1", &with_record(lacks(&["a"]), &restored))];
-    let plan = |stored: &RolloutStatuses| {
+    let mut h1 = host("h1", &with_record(lacks(&["a"]), &restored)).in_phase(
+        "Finalizing",
+        &["a"],
+        &json!({}),
+    );
+    h1.update.spec.set_transaction(None);
+    h1.locked = false;
+    let plan = |h1: &Host, stored: &RolloutStatuses| {
         let state = (&AlertState::Quiet, &OperationState::Idle);
         let spec = UpdateManagerSpec::default();
-        with_stored_plan(state, stored, &spec, &hosts, |plan| {
+        with_stored_plan(state, stored, &spec, std::slice::from_ref(h1), |plan| {
             (plan.nodes[0].1.clone(), plan.standings)
         })
     };
 
-    let (next, mut stored) = plan(&RolloutStatuses::default());
+    let (next, stored) = plan(&h1, &RolloutStatuses::default());
+    let NextStep::Act(PlanAction::RecordPeriod(rollback)) = next else {
+        panic!("{next:?}")
+    };
+    h1.update.spec.add_evidence([*rollback]);
+
+    let (next, mut stored) = plan(&h1, &stored);
     assert!(matches!(next, NextStep::Wait(wait) if wait.reason == Reason::Suspect));
 
     let versions = [package("a").parse().unwrap()].into();
@@ -46,7 +57,7 @@ fn a_local_rollback_withholds_its_versions_until_a_release() {
     stored.canary.apply_release(&annotation);
     for _ in 0..2 {
         let next;
-        (next, stored) = plan(&stored);
+        (next, stored) = plan(&h1, &stored);
         assert!(matches!(
             next,
             NextStep::Act(PlanAction::SetDownload(Some(_)))
@@ -60,11 +71,7 @@ fn a_host_that_cannot_reboot_is_not_drained_for_a_kernel() {
         let mut status = lacks(&["kernel", other]);
         status["reboot"] = json!({ "needed": "no", "blockedBy": "fstab" });
         let h1 = host("h1", &status)
-            .in_phase(
-                "Downloading",
-                &["kernel", other],
-                &json!({ "drainFirst": true }),
-            )
+            .in_phase("Downloading", &["kernel", other], &json!({}))
             .reports("Done", &json!({ "drainFirst": true }));
         assert_eq!(
             decided(&json!({}), &[h1]),

@@ -1,0 +1,266 @@
+//! The evidence about a node: what changed, who changed it, and what the checks then showed.
+//!
+//! Periods hold no conclusions. Only the controller writes them.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::UpdateFailure;
+use crate::api::schema;
+use crate::api::version::Version;
+use crate::values::string_enum::choice;
+use crate::{BootId, PackageName, TransactionId};
+
+/// Maximum number of periods in the evidence of one node. That is half a year of weekly updates.
+pub const MAX_NODE_PERIODS: usize = 32;
+/// Number of updates that a node remembers even after a good boot.
+pub const MIN_KEPT_UPDATES: usize = 5;
+/// Maximum number of versions in the older evidence of one node. A point release has up to 500.
+const MAX_NODE_VERSIONS: usize = 2048;
+
+choice! {
+    /// The event that starts a period.
+    Change, "change", "Event that started the period." {
+        /// The controller installed the versions, or ran an upgrade Plan or a command.
+        #[default]
+        Install = "Install",
+        /// The controller installed versions that cannot be installed without each other.
+        InstallAlone = "InstallAlone",
+        /// The controller only rebooted the host, which activated the versions.
+        Reboot = "Reboot",
+        /// The host booted, but not at the controller's request.
+        UnplannedBoot = "UnplannedBoot",
+        /// The controller removed the versions.
+        Rollback = "Rollback",
+        /// The host returned from a trial boot to its previous kernel. The controller then removed the
+        /// versions.
+        Fallback = "Fallback",
+        /// The host guard removed the versions without the controller.
+        GuardRollback = "GuardRollback",
+        /// An administrator removed the versions.
+        ManualRollback = "ManualRollback",
+        /// The controller started to wait for a repair of the node.
+        Repair = "Repair",
+        /// An administrator released the versions with `smartup updates unban`.
+        Release = "Release",
+    }
+}
+
+impl Change {
+    /// Returns true if the change adds versions to a host.
+    pub fn installs(self) -> bool {
+        matches!(self, Self::Install | Self::InstallAlone)
+    }
+
+    /// Returns true if the change removes versions from a host.
+    pub fn rolls_back(self) -> bool {
+        matches!(
+            self,
+            Self::Rollback | Self::Fallback | Self::GuardRollback | Self::ManualRollback
+        )
+    }
+}
+
+choice! {
+    /// What the checks have shown in a period.
+    PeriodResult, "result", "Result of the checks in the period." {
+        /// The checks have no result.
+        #[default]
+        Pending = "Pending",
+        /// The node checks passed. The applications were not checked.
+        NodePassed = "NodePassed",
+        /// The node checks and the applications passed.
+        Passed = "Passed",
+        /// The node checks passed, but the host still needed a reboot to activate the versions.
+        AwaitsReboot = "AwaitsReboot",
+        /// No check failed, but some check had no result, or an alert was firing.
+        Incomplete = "Incomplete",
+        /// A check failed for longer than a start explains, but not until its timeout.
+        Unsteady = "Unsteady",
+        /// A network probe failed.
+        NetworkFailed = "NetworkFailed",
+        /// The node lost a CSI driver, an extended resource or a critical service.
+        DriverFailed = "DriverFailed",
+        /// Another node check failed, the host did not boot, or the package database was damaged.
+        NodeFailed = "NodeFailed",
+        /// The node checks passed, but one of them failed after the uncordon.
+        FailedInService = "FailedInService",
+        /// Only an application on the node failed.
+        ApplicationFailed = "ApplicationFailed",
+        /// The rollback started, but did not finish.
+        ChangeFailed = "ChangeFailed",
+        /// The host could not start the change.
+        ChangeRefused = "ChangeRefused",
+    }
+}
+
+impl PeriodResult {
+    /// Returns true if the node checks have ended without a failure.
+    pub fn has_passed(self) -> bool {
+        matches!(
+            self,
+            Self::NodePassed | Self::Passed | Self::AwaitsReboot | Self::Incomplete
+        )
+    }
+
+    /// Returns true for a failure that a drained node shows.
+    pub fn failed_before_uncordon(self) -> bool {
+        matches!(
+            self,
+            Self::NetworkFailed | Self::DriverFailed | Self::NodeFailed
+        )
+    }
+
+    /// Returns true for a failure that only a node with applications shows.
+    pub fn failed_after_uncordon(self) -> bool {
+        matches!(self, Self::FailedInService | Self::ApplicationFailed)
+    }
+
+    /// Returns true if a check failed until its timeout.
+    pub fn has_failed(self) -> bool {
+        self.failed_before_uncordon() || self.failed_after_uncordon()
+    }
+}
+
+/// The time from one change of a node until the next change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Period {
+    /// Name of the node.
+    pub node: String,
+    /// ID of the update attempt. A change outside an update has an ID of its own.
+    pub transaction: TransactionId,
+    /// Start of the period, according to the controller's clock.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub since: Time,
+    /// Event that started the period.
+    pub change: Change,
+    /// Versions that the change installed, activated or removed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(with = "Vec<Version>")]
+    pub versions: BTreeSet<Version>,
+    /// True if the change includes a boot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub booted: bool,
+    /// Boot ID of the host at the last request of the controller. Another ID shows a boot since then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "BootId")]
+    pub boot_id: Option<BootId>,
+    /// Result of the checks after the change.
+    #[serde(default)]
+    pub result: PeriodResult,
+    /// Reason why the change failed or is incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<UpdateFailure>,
+}
+
+impl Period {
+    /// Returns a period without versions and without a result.
+    pub fn new(node: &str, transaction: &TransactionId, change: Change, since: Timestamp) -> Self {
+        Self {
+            node: node.to_owned(),
+            transaction: transaction.clone(),
+            since: Time(since),
+            change,
+            versions: BTreeSet::new(),
+            booted: false,
+            boot_id: None,
+            result: PeriodResult::Pending,
+            failure: None,
+        }
+    }
+
+    /// Returns the OS packages among the versions.
+    pub fn packages(&self) -> impl Iterator<Item = &PackageName> {
+        self.versions.iter().filter_map(|version| match version {
+            Version::Package(package) if !package.is_k3s_update() => Some(package),
+            _ => None,
+        })
+    }
+
+    /// Returns true if the node still waits for its repair in this period.
+    pub fn awaits_repair(&self) -> bool {
+        self.change == Change::Repair && !self.result.has_passed()
+    }
+
+    /// Returns true if `later` belongs to the same update attempt.
+    pub fn is_continued_by(&self, later: &Self) -> bool {
+        let has_release = self.change == Change::Release || later.change == Change::Release;
+        !has_release && self.node == later.node && self.transaction == later.transaction
+    }
+}
+
+/// An update whose packages a node still has, according to its evidence.
+#[derive(Debug)]
+pub struct InstalledUpdate<'a> {
+    /// The period that the installation started.
+    pub period: &'a Period,
+    /// The packages that no later rollback has removed.
+    pub packages: Vec<&'a PackageName>,
+    /// True if the host has booted with the update, and has passed its node checks in that boot.
+    pub has_good_boot: bool,
+}
+
+/// Returns the updates that remain after the `periods` of one node, newest first.
+pub(crate) fn installed_updates<'a>(
+    periods: impl DoubleEndedIterator<Item = &'a Period>,
+) -> Vec<InstalledUpdate<'a>> {
+    let mut updates = Vec::new();
+    let mut removed = BTreeSet::new();
+    let (mut has_passed, mut has_good_boot) = (false, false);
+
+    for period in periods.rev() {
+        has_passed |= period.result.has_passed() && period.change != Change::UnplannedBoot;
+        has_good_boot |= has_passed && period.booted;
+
+        if period.change.rolls_back() {
+            removed.extend(period.packages());
+        } else if period.change.installs() && period.result != PeriodResult::ChangeRefused {
+            let packages: Vec<_> = period.packages().filter(|p| !removed.contains(p)).collect();
+            if !packages.is_empty() {
+                updates.push(InstalledUpdate {
+                    period,
+                    packages,
+                    has_good_boot,
+                });
+            }
+        }
+    }
+
+    updates
+}
+
+/// Removes the periods of one node that precede both its last good boot and its last five updates. At the
+/// size limit, also removes the oldest of the other periods.
+pub(crate) fn limit_size(periods: &mut Vec<Period>) {
+    let updates = installed_updates(periods.iter());
+    let obsolete = updates
+        .iter()
+        .skip(MIN_KEPT_UPDATES)
+        .find(|update| update.has_good_boot);
+    if let Some(last) = obsolete.and_then(|update| {
+        periods
+            .iter()
+            .rposition(|p| p.transaction == update.period.transaction)
+    }) {
+        periods.drain(..=last);
+    }
+
+    let mut versions = 0;
+    let newest = periods
+        .iter()
+        .rev()
+        .take(MAX_NODE_PERIODS)
+        .take_while(|period| {
+            let has_room = versions < MAX_NODE_VERSIONS;
+            versions += period.versions.len();
+            has_room
+        });
+
+    let surplus = periods.len() - newest.count();
+    periods.drain(..surplus);
+}

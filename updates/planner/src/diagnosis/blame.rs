@@ -1,0 +1,293 @@
+//! Derives the status of each version from the evidence of all nodes. This module reads nothing else.
+//!
+//! 1. A version is *proven* after a node has passed all checks with that version.
+//! 2. A failure makes its versions *suspect*, until a later installation passes under the same
+//!    conditions, or until an administrator releases them.
+//! 3. Each suspect version belongs to the [`Case`] of its latest failure. A trial that fails with some of
+//!    the versions therefore splits a case in two.
+//! 4. [`ruling`] decides what follows from each case.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use updates_api::api::{Period, PeriodResult, Version};
+
+use super::reading::{self, Aftermath, Failure, Reading};
+
+/// Time within which crashes of two hosts can have a common cause, such as a power failure.
+const COMMON_CAUSE_WINDOW: SignedDuration = SignedDuration::from_mins(15);
+/// Time in which an administrator can repair a broken node before another node tries its versions.
+pub(crate) const REPAIR_TIME: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Delay after an inconclusive attempt, so that one outage does not spoil several trials.
+const INCONCLUSIVE_DELAY: SignedDuration = SignedDuration::from_hours(1);
+/// Number of inconclusive attempts after which an administrator must decide on the last candidates.
+const MAX_INCONCLUSIVE: usize = 3;
+/// Number of failures with one version after which an administrator must decide. A search among 4,096
+/// packages needs 15.
+const MAX_FAILURES: usize = 16;
+
+/// The consequence of a case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ruling {
+    /// The candidates are at fault.
+    Ban,
+    /// A trial follows this long after the failure, if possible on the same node.
+    Trial(SignedDuration),
+    /// A trial follows this long after the failure, on a node on which the versions have not failed.
+    TrialElsewhere(SignedDuration),
+    /// An administrator must ban or release the versions.
+    AskPerson,
+}
+
+/// Suspect versions that have the same latest failure.
+#[derive(Debug, Clone)]
+pub(crate) struct Case {
+    pub(crate) failure: Failure,
+    pub(crate) versions: BTreeSet<Version>,
+    /// The `versions` that can have caused the failure. Empty if a ban or another case explains it.
+    pub(crate) candidates: BTreeSet<Version>,
+    pub(crate) ruling: Ruling,
+    /// The nodes on which the versions have failed.
+    pub(crate) failed_nodes: BTreeSet<String>,
+    /// The result that a trial must be able to repeat. `None` if only installations have failed.
+    pub(crate) symptom: Option<PeriodResult>,
+    /// True if the versions have failed after a boot, so that a trial must boot too.
+    pub(crate) needs_boot: bool,
+}
+
+impl Case {
+    /// Returns the earliest time of the next trial, or `None` if no trial follows.
+    pub(crate) fn trial_time(&self) -> Option<Timestamp> {
+        match self.ruling {
+            Ruling::Trial(delay) | Ruling::TrialElsewhere(delay) => {
+                self.failure.cause.at.0.checked_add(delay).ok()
+            }
+            Ruling::Ban | Ruling::AskPerson => None,
+        }
+    }
+}
+
+/// The status of all versions. Any other version is untested, unless it is banned.
+#[derive(Debug, Default)]
+pub(super) struct Blame {
+    pub(super) proven: BTreeSet<Version>,
+    /// The cases, starting with the oldest failure.
+    pub(super) cases: Vec<Case>,
+    /// The versions that a host could not install in a trial of their own.
+    pub(super) inseparable: BTreeSet<Version>,
+}
+
+/// All failures, oldest first, and the latest failure of each version that has not passed since.
+#[derive(Default)]
+struct Failures {
+    all: Vec<Failure>,
+    latest: BTreeMap<Version, usize>,
+}
+
+/// Returns the status of each version in `evidence`, which starts with the oldest period.
+pub(super) fn assign(evidence: &[Period], is_banned: impl Fn(&Version) -> bool) -> Blame {
+    let mut blame = Blame::default();
+    let mut failures = Failures::default();
+
+    for (first, periods) in reading::attempts(evidence) {
+        match reading::read(periods) {
+            Reading::Failure(failure) => failures.add(*failure),
+            Reading::Pass { .. } if failures.has_missed_boot(first) => {
+                failures.add(reading::failure(first, periods, Aftermath::NotRolledBack));
+            }
+            Reading::Pass { versions, proves } => {
+                for version in versions {
+                    // After a rollback that did not help a workload, the next node is a canary again.
+                    let is_reinstalled = failures
+                        .latest_of(&version)
+                        .is_some_and(|f| f.aftermath == Aftermath::WorkloadBroken);
+                    if failures.retried_by(first, &version).is_some() {
+                        failures.latest.remove(&version);
+                    }
+                    if proves && !is_reinstalled {
+                        blame.proven.insert(version);
+                    }
+                }
+            }
+            Reading::Release => failures
+                .latest
+                .retain(|version, _| !first.versions.contains(version)),
+            Reading::Refusal => blame.inseparable.extend(first.versions.iter().cloned()),
+            Reading::Nothing => {}
+        }
+
+        for suspect in failures.latest.keys() {
+            blame.proven.remove(suspect);
+        }
+    }
+
+    blame.cases = (0..failures.all.len())
+        .filter_map(|index| failures.case(index, &is_banned))
+        .collect();
+    blame
+}
+
+impl Failures {
+    fn add(&mut self, failure: Failure) {
+        let index = self.all.len();
+        self.latest.extend(
+            failure
+                .versions
+                .iter()
+                .map(|version| (version.clone(), index)),
+        );
+        self.all.push(failure);
+    }
+
+    fn latest_of(&self, version: &Version) -> Option<&Failure> {
+        self.all.get(*self.latest.get(version)?)
+    }
+
+    /// Returns the failure of `version` of which `period` is a trial. A node that already had the version at
+    /// the time of the failure does not refute that failure.
+    fn retried_by(&self, period: &Period, version: &Version) -> Option<&Failure> {
+        self.latest_of(version).filter(|failure| {
+            failure.cause.at <= period.since
+                && (period.change.installs() || period.node == failure.period.node)
+        })
+    }
+
+    /// Returns true if a trial has left its versions installed without the boot that made them fail.
+    fn has_missed_boot(&self, trial: &Period) -> bool {
+        !trial.booted
+            && trial.change.installs()
+            && trial
+                .versions
+                .iter()
+                .filter_map(|version| self.retried_by(trial, version))
+                .any(|failure| {
+                    failure.period.booted && failure.aftermath != Aftermath::WorkloadBroken
+                })
+    }
+
+    /// Returns the case of a failure, or `None` if none of its versions is left.
+    fn case(&self, index: usize, is_banned: impl Fn(&Version) -> bool) -> Option<Case> {
+        let failure = self.all.get(index)?;
+
+        let has_banned_kernel = failure
+            .versions
+            .iter()
+            .any(|v| v.is_kernel() && is_banned(v));
+        let mut versions = failure.versions.clone();
+        versions.retain(|version| {
+            let is_banned =
+                is_banned(version) || has_banned_kernel && matches!(version, Version::Kernel(_));
+            self.latest.get(version) == Some(&index) && !is_banned
+        });
+        if versions.is_empty() {
+            return None;
+        }
+
+        let has_recovered = !matches!(
+            failure.aftermath,
+            Aftermath::NodeBroken | Aftermath::WorkloadBroken | Aftermath::NotRolledBack
+        );
+        let is_explained = failure
+            .candidates
+            .iter()
+            .any(|version| is_banned(version) || self.latest.get(version) > Some(&index));
+        let candidates = if has_recovered && is_explained {
+            BTreeSet::new()
+        } else {
+            &versions & &failure.candidates
+        };
+
+        let related: Vec<_> = self
+            .all
+            .iter()
+            .filter(|other| !other.versions.is_disjoint(&versions))
+            .collect();
+        let symptom = related
+            .iter()
+            .rfind(|other| other.aftermath != Aftermath::InstallFailed);
+        Some(Case {
+            ruling: ruling(failure, &candidates, &related, |version| {
+                self.latest.contains_key(version)
+            }),
+            failed_nodes: related
+                .iter()
+                .map(|other| other.period.node.clone())
+                .collect(),
+            symptom: symptom.map(|other| other.period.result),
+            needs_boot: related.iter().any(|other| other.period.booted),
+            failure: failure.clone(),
+            versions,
+            candidates,
+        })
+    }
+}
+
+/// Decides what follows from the `last` failure of `candidates`. `related` has all failures of these
+/// versions, including `last`. `is_unresolved` is true for a version that has not passed since it failed.
+fn ruling(
+    last: &Failure,
+    candidates: &BTreeSet<Version>,
+    related: &[&Failure],
+    is_unresolved: impl Fn(&Version) -> bool,
+) -> Ruling {
+    const NOW: SignedDuration = SignedDuration::ZERO;
+
+    // The failure has another explanation, and the remaining versions only have to pass.
+    if candidates.is_empty() {
+        return Ruling::Trial(NOW);
+    }
+
+    let alike = || {
+        related
+            .iter()
+            .filter(|other| other.aftermath == last.aftermath)
+    };
+    // A failure points to the candidates if all of its other candidates have passed since.
+    let pointing = || {
+        alike().filter(|other| {
+            !other.candidates.is_disjoint(candidates)
+                && !other.candidates.difference(candidates).any(&is_unresolved)
+        })
+    };
+    let elsewhere = || pointing().filter(|other| other.period.node != last.period.node);
+
+    let is_confirmed = match last.aftermath {
+        Aftermath::RollbackHelped => last.is_indivisible() && pointing().count() > 1,
+        // Bad memory is not a bad package.
+        Aftermath::InstallFailed => elsewhere().any(|other| {
+            last.cause.at.0.duration_since(other.cause.at.0).abs() > COMMON_CAUSE_WINDOW
+        }),
+        _ => false,
+    };
+    if is_confirmed && candidates.iter().any(|version| version.to_item().is_some()) {
+        return Ruling::Ban;
+    }
+    // A kernel that smartup has not installed has no package to ban.
+    if is_confirmed || related.len() >= MAX_FAILURES {
+        return Ruling::AskPerson;
+    }
+
+    match (last.aftermath, alike().count()) {
+        (Aftermath::Pending | Aftermath::RollbackHelped, _)
+        | (Aftermath::InstallFailed | Aftermath::WorkloadBroken, 1) => Ruling::Trial(NOW),
+
+        (Aftermath::InstallFailed, _) if elsewhere().next().is_some() => {
+            Ruling::Trial(COMMON_CAUSE_WINDOW)
+        }
+        (Aftermath::InstallFailed, _) => Ruling::TrialElsewhere(NOW),
+
+        (Aftermath::Inconclusive, 2..) if !last.is_indivisible() => Ruling::Trial(NOW),
+        (Aftermath::Inconclusive, count) if count < MAX_INCONCLUSIVE => {
+            Ruling::Trial(INCONCLUSIVE_DELAY)
+        }
+
+        (Aftermath::NodeBroken, 1) => Ruling::TrialElsewhere(REPAIR_TIME),
+        (
+            Aftermath::NodeBroken
+            | Aftermath::WorkloadBroken
+            | Aftermath::Inconclusive
+            | Aftermath::NotRolledBack,
+            _,
+        ) => Ruling::AskPerson,
+    }
+}

@@ -1,0 +1,275 @@
+//! Drops the suspect versions that no node can install, and chooses the node for the next trial.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use updates_api::api::{AvailableUpdate, Reason, Rollbacks, UpdateTransaction, Version, Work};
+use updates_api::{PackageName, PatchName};
+
+use super::blame::{Case, Ruling};
+use super::evidence;
+use super::reading::Aftermath;
+use crate::input::outage::needs_remaining_servers;
+use crate::input::{NodeInput, PlanInput, groups, listed_updates, versions};
+use crate::node_status::hold_reasons;
+
+/// A case that withholds versions from the nodes.
+#[derive(Debug)]
+pub(crate) struct Experiment {
+    pub(crate) case: Case,
+    /// The only node that may install the versions. `None` if an administrator must decide.
+    pub(crate) node: Option<String>,
+}
+
+impl Experiment {
+    /// Returns `None` if the case no longer matters. `outstanding` has the versions that any node lacks.
+    pub(super) fn of(
+        mut case: Case,
+        outstanding: &BTreeSet<Version>,
+        is_banned: impl Fn(&Version) -> bool,
+        input: &PlanInput<'_>,
+        now: Timestamp,
+    ) -> Option<Self> {
+        let own = input.node(&case.failure.period.node);
+        let blocked = own
+            .map(|node| case.blocked_by_bans(node, is_banned))
+            .unwrap_or_default();
+        case.versions.retain(|version| match version {
+            Version::Package(package) => !blocked.contains(package),
+            Version::Plan { .. } => !input
+                .nodes
+                .iter()
+                .filter_map(|node| node.plan)
+                .any(|plan| version.is_replaced_by(&plan.run)),
+            _ => true,
+        });
+        case.candidates = &case.candidates & &case.versions;
+
+        let running = input
+            .nodes
+            .iter()
+            .find(|node| node.transaction().is_some_and(|t| case.is_tried_by(t)));
+
+        // A repair has completed the installation, or the rollback has left the versions installed.
+        let has_no_fault =
+            case.failure.aftermath == Aftermath::InstallFailed || case.candidates.is_empty();
+        let is_installed = has_no_fault
+            && matches!(case.ruling, Ruling::Trial(_))
+            && running.is_none()
+            && !evidence::is_in_progress(&case.failure, input)
+            && own.is_some_and(|node| node.has_listing() && !case.can_be_tried_on(node));
+
+        let may_be_needed = evidence::is_fresh(&case.failure, input, now)
+            || !case.versions.is_disjoint(outstanding)
+            || !input.nodes.iter().all(NodeInput::has_listing)
+            || case.has_foreign_kernel()
+            || own.is_some_and(|node| case.installed_kernel(node).is_some());
+        if case.versions.is_empty() || is_installed || !may_be_needed {
+            return None;
+        }
+
+        let node = match (case.ruling, running) {
+            (Ruling::AskPerson | Ruling::Ban, _) => None,
+            (_, Some(node)) => Some(node.name()),
+            (Ruling::Trial(_), None) => same_or_other_node(&case, input, now),
+            (Ruling::TrialElsewhere(_), None) => other_node(&case, input, now),
+        };
+        Some(Self {
+            node: node.map(str::to_owned),
+            case,
+        })
+    }
+}
+
+impl Case {
+    /// Returns true if `t` is a trial of these versions that has not failed.
+    pub(crate) fn is_tried_by(&self, t: &UpdateTransaction) -> bool {
+        let mut tried =
+            versions::of_transaction(t).chain(t.kernel.as_deref().map(Version::of_kernel));
+        t.work == Work::Trial
+            && t.id != self.failure.period.transaction
+            && tried.any(|version| self.versions.contains(&version))
+    }
+
+    /// Returns the suspect packages that are available on `node`.
+    pub(crate) fn lacking_builds<'a>(
+        &self,
+        node: &NodeInput<'a>,
+    ) -> Vec<&'a AvailableUpdate<PackageName>> {
+        node.listed_packages()
+            .iter()
+            .filter(|build| {
+                self.versions
+                    .contains(&Version::Package(build.name.clone()))
+            })
+            .collect()
+    }
+
+    /// Returns the suspect live patches that are available on `node`.
+    pub(crate) fn lacking_patches(&self, node: &NodeInput<'_>) -> Vec<PatchName> {
+        listed_updates(node.status().and_then(|status| status.patches.as_ref()))
+            .iter()
+            .map(|patch| patch.name)
+            .filter(|patch| self.versions.contains(&Version::Patch(*patch)))
+            .collect()
+    }
+
+    /// Returns the release of a suspect kernel that the rollback has stopped on `node`, but not removed.
+    pub(crate) fn installed_kernel(&self, node: &NodeInput<'_>) -> Option<&str> {
+        let rollback = self
+            .failure
+            .rollback
+            .as_ref()
+            .filter(|period| period.node == node.name())?;
+
+        // The trial of an older kernel would replace the kernel that a later update has booted.
+        let has_newer_kernel = node.evidence().iter().any(|period| {
+            period.since > rollback.since
+                && period.change.installs()
+                && period.booted
+                && period.result.has_passed()
+                && period.versions.iter().any(Version::is_kernel)
+        });
+        if has_newer_kernel {
+            return None;
+        }
+
+        self.versions
+            .intersection(&rollback.versions)
+            .find_map(|version| match version {
+                Version::Kernel(release) => Some(release.as_str()),
+                _ => None,
+            })
+    }
+
+    /// Returns true for a kernel that smartup has not installed. No listing shows which hosts have it.
+    fn has_foreign_kernel(&self) -> bool {
+        self.versions
+            .iter()
+            .any(|version| matches!(version, Version::Kernel(_)))
+            && !self.failure.period.packages().any(PackageName::is_kernel)
+    }
+
+    fn can_be_tried_on(&self, node: &NodeInput<'_>) -> bool {
+        !self.lacking_builds(node).is_empty()
+            || !self.lacking_patches(node).is_empty()
+            || self.installed_kernel(node).is_some()
+    }
+
+    /// Returns the suspect packages that `node` cannot install, because they require a banned version.
+    fn blocked_by_bans(
+        &self,
+        node: &NodeInput<'_>,
+        is_banned: impl Fn(&Version) -> bool,
+    ) -> BTreeSet<PackageName> {
+        let is_banned =
+            |build: &AvailableUpdate<PackageName>| is_banned(&Version::Package(build.name.clone()));
+
+        let mut builds: Vec<_> = node
+            .listed_packages()
+            .iter()
+            .filter(|build| is_banned(build))
+            .collect();
+        builds.extend(self.lacking_builds(node));
+        groups::dependent_builds(&builds, is_banned)
+    }
+}
+
+fn same_or_other_node<'a>(
+    case: &'a Case,
+    input: &PlanInput<'a>,
+    now: Timestamp,
+) -> Option<&'a str> {
+    let own = case.failure.period.node.as_str();
+    if evidence::is_in_progress(&case.failure, input) {
+        return Some(own);
+    }
+
+    // A suspect package that no node lacks ends by itself, but a suspect kernel does not.
+    best_node(case, |_| true, input, now).or((!case.has_foreign_kernel()).then_some(own))
+}
+
+fn other_node<'a>(case: &Case, input: &PlanInput<'a>, now: Timestamp) -> Option<&'a str> {
+    // Pods on a broken node can still count as available in their PDBs.
+    let has_pods = input.node(&case.failure.period.node).is_some_and(|own| {
+        own.ready
+            && own
+                .transaction()
+                .is_some_and(UpdateTransaction::has_remaining_pods)
+    });
+
+    let is_allowed = |node: &NodeInput<'_>| {
+        let is_safe = case.failure.aftermath != Aftermath::NodeBroken
+            || !has_pods && can_roll_back(case, node, input);
+        is_safe && !case.failed_nodes.contains(node.name())
+    };
+    best_node(case, is_allowed, input, now)
+}
+
+fn best_node<'a>(
+    case: &Case,
+    is_allowed: impl Fn(&NodeInput<'_>) -> bool,
+    input: &PlanInput<'a>,
+    now: Timestamp,
+) -> Option<&'a str> {
+    let own = input.node(&case.failure.period.node);
+    let required = own.map(|own| case.lacking_builds(own)).unwrap_or_default();
+    let group_of = |node: &NodeInput<'_>| {
+        input
+            .spec
+            .map(|spec| spec.groups.position_of(node.node.labels))
+    };
+
+    // A node that lacks only some of the versions would release the other versions untested.
+    let is_able = |node: &NodeInput<'_>| {
+        let listed: BTreeSet<_> = node
+            .listed_packages()
+            .iter()
+            .map(|build| &build.name)
+            .collect();
+        required.iter().all(|build| listed.contains(&build.name))
+            && case.can_be_tried_on(node)
+            && own.is_none_or(|own| group_of(own) == group_of(node))
+    };
+
+    let are_servers_needed = needs_remaining_servers(input, now);
+    let mut nodes: Vec<_> = input.nodes.iter().collect();
+    nodes.sort_by_cached_key(|node| {
+        let retry = node.spec().and_then(|spec| spec.retry.as_ref());
+        let is_away = !node.ready
+            || node.is_broken()
+            || retry.is_some_and(|retry| retry.failure.reason == Reason::Broken)
+            || !hold_reasons(input.spec, &node.node, now).is_empty();
+        (
+            is_away,
+            node.server && are_servers_needed,
+            node.blocked_drain().map(|retry| retry.not_before.0),
+            node.name() != case.failure.period.node,
+            node.update_stage(),
+            node.server,
+        )
+    });
+
+    nodes
+        .into_iter()
+        .find(|node| is_able(node) && is_allowed(node))
+        .map(NodeInput::name)
+}
+
+/// Returns true if `node` expects to undo its installation of the suspect versions automatically.
+fn can_roll_back(case: &Case, node: &NodeInput<'_>, input: &PlanInput<'_>) -> bool {
+    let Some(forecast) = node
+        .status()
+        .and_then(|status| status.rollback_forecast.as_ref())
+    else {
+        return false;
+    };
+
+    node.rollback_policy(input.spec) == Rollbacks::Automatic
+        && forecast.unsupported.is_none()
+        && case.lacking_patches(node).is_empty()
+        && !case
+            .lacking_builds(node)
+            .iter()
+            .any(|build| build.name.is_k3s_update() || forecast.excludes(build.name.name()))
+}

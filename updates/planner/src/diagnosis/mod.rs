@@ -1,0 +1,146 @@
+//! Decides what is known about each version. See "Failures" in docs/concepts/updates.md.
+//!
+//! [`reading`] and [`blame`] have all rules of evidence, and read only periods. The other modules
+//! apply their result to the nodes that the cluster has now.
+
+mod blame;
+mod evidence;
+mod experiment;
+mod reading;
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::api::{Ban, Period, UpdateManagerSpec, Version};
+
+pub(crate) use self::blame::{Case, REPAIR_TIME, Ruling};
+pub(crate) use self::experiment::Experiment;
+pub(crate) use self::reading::Aftermath;
+use crate::input::{NodeInput, PlanInput};
+use crate::node_status::whole_seconds;
+
+/// The status of all versions, during one pass of the planner.
+#[derive(Debug, Default)]
+pub(crate) struct Diagnosis {
+    /// Versions that one node has completed. Any other version runs on only one node at a time.
+    pub(crate) proven: BTreeSet<Version>,
+    /// The suspect versions, starting with the oldest failure.
+    pub(crate) experiments: Vec<Experiment>,
+    /// Suspect versions that a host could not install in a trial of their own.
+    pub(crate) inseparable: BTreeSet<Version>,
+    /// The automatic bans, including those that are not stored yet.
+    pub(crate) bans: Vec<Ban>,
+    pub(crate) failed_requests: BTreeSet<Version>,
+    /// The periods to store.
+    pub(crate) evidence: Vec<Period>,
+}
+
+impl Diagnosis {
+    pub(crate) fn suspect_versions(&self) -> impl Iterator<Item = &Version> {
+        self.experiments
+            .iter()
+            .flat_map(|experiment| &experiment.case.versions)
+    }
+}
+
+/// Returns the status of all versions. The transactions of the nodes in `ending` end in this pass.
+pub(crate) fn diagnose(
+    input: &PlanInput<'_>,
+    ending: &BTreeSet<&str>,
+    now: Timestamp,
+) -> Diagnosis {
+    let default = UpdateManagerSpec::default();
+    let spec = input.spec.unwrap_or(&default);
+    let periods = evidence::collect(input, ending, now);
+
+    // A new ban explains the earlier failures that included its versions.
+    let mut bans = input.standings.canary.bans.clone();
+    let mut blame = blame::assign(&periods, banned_by(spec, &bans));
+    let confirmed = blame.cases.iter().filter(|case| case.ruling == Ruling::Ban);
+    bans.extend(confirmed.map(|case| new_ban(case, now)));
+    if bans.len() > input.standings.canary.bans.len() {
+        evidence::limit_bans(&mut bans, input);
+        blame = blame::assign(&periods, banned_by(spec, &bans));
+    }
+
+    let is_banned = banned_by(spec, &bans);
+    let versions = periods.iter().flat_map(|period| &period.versions);
+    let mut needed =
+        evidence::outstanding(versions.filter(|v| !is_banned(v)).collect(), input.nodes);
+    let experiments: Vec<_> = blame
+        .cases
+        .into_iter()
+        .filter_map(|case| Experiment::of(case, &needed, &is_banned, input, now))
+        .collect();
+    needed.extend(
+        experiments
+            .iter()
+            .flat_map(|experiment| experiment.case.versions.clone()),
+    );
+
+    Diagnosis {
+        proven: blame.proven,
+        experiments,
+        inseparable: blame.inseparable,
+        bans: bans.clone(),
+        failed_requests: failed_requests(input),
+        evidence: evidence::retain(&periods, &needed, input, now),
+    }
+}
+
+/// Returns a function that is true for each banned or excluded version.
+fn banned_by<'a>(spec: &'a UpdateManagerSpec, bans: &'a [Ban]) -> impl Fn(&Version) -> bool + 'a {
+    let packages = spec.blocked_packages(bans);
+    let others = spec.banned_versions(bans);
+    move |version| match version {
+        Version::Package(package) => packages.includes(package),
+        _ => others.contains(version),
+    }
+}
+
+fn new_ban(case: &Case, now: Timestamp) -> Ban {
+    let failure = &case.failure;
+    let evidence = match failure.aftermath {
+        Aftermath::InstallFailed => "the installation failed on two hosts",
+        _ => "the node failed twice with it, and worked again after each rollback",
+    };
+    // The history has the remaining lines and checks.
+    let symptom = failure
+        .cause
+        .message
+        .split(['\n', ';'])
+        .next()
+        .unwrap_or_default();
+
+    Ban {
+        versions: case
+            .candidates
+            .iter()
+            .filter(|version| version.to_item().is_some())
+            .cloned()
+            .collect(),
+        node: failure.period.node.clone(),
+        transaction: failure.period.transaction.clone(),
+        at: whole_seconds(now).unwrap_or(Time(now)),
+        message: format!("{evidence} ({symptom:.200})"),
+    }
+}
+
+/// Returns the requests that have failed or were deferred on a node, and that a node still has.
+fn failed_requests(input: &PlanInput<'_>) -> BTreeSet<Version> {
+    let stored = &input.standings.canary.failed_requests;
+    let mut requests = evidence::outstanding(stored.iter().collect(), input.nodes);
+
+    let failed = input
+        .nodes
+        .iter()
+        .filter_map(NodeInput::transaction)
+        .filter(|t| t.failure.is_some());
+    requests.extend(
+        failed
+            .filter_map(|t| t.initial_request())
+            .map(Version::of_request),
+    );
+    requests
+}

@@ -1,0 +1,241 @@
+//! Reads the periods of one update attempt, without regard to any other attempt.
+
+use std::collections::BTreeSet;
+
+use updates_api::api::{Change, Period, PeriodResult, Reason, UpdateFailure, Version};
+
+/// What one attempt shows about its versions.
+pub(super) enum Reading {
+    Failure(Box<Failure>),
+    /// The node passed its checks with the versions. The pass `proves` them if no check was left out.
+    Pass {
+        versions: BTreeSet<Version>,
+        proves: bool,
+    },
+    /// An administrator has released the versions.
+    Release,
+    /// The host cannot install the versions without other suspect versions.
+    Refusal,
+    /// The attempt says nothing about any version, for example because the disk was full.
+    Nothing,
+}
+
+/// What happened after a node failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Aftermath {
+    /// The rollback has no result yet.
+    Pending,
+    /// The node failed with the versions, and passed without them.
+    RollbackHelped,
+    /// The node works without the versions, but something else may have caused or ended the failure.
+    Inconclusive,
+    /// The host crashed or the package manager failed, but the node works.
+    InstallFailed,
+    /// The node has not recovered, or fails with and without the versions.
+    NodeBroken,
+    /// The probes pass, but a workload on the node fails with and without the versions.
+    WorkloadBroken,
+    /// No automatic rollback has tested the node without the versions.
+    NotRolledBack,
+}
+
+/// An attempt that counts against its versions.
+#[derive(Debug, Clone)]
+pub(crate) struct Failure {
+    /// The period in which the node failed.
+    pub(crate) period: Period,
+    /// The period of the last rollback.
+    pub(crate) rollback: Option<Period>,
+    pub(crate) cause: UpdateFailure,
+    pub(crate) aftermath: Aftermath,
+    /// The versions with which the node has not passed.
+    pub(crate) versions: BTreeSet<Version>,
+    /// The `versions` that can have caused the failure.
+    pub(crate) candidates: BTreeSet<Version>,
+}
+
+impl Failure {
+    /// Returns true if no trial can divide the versions further.
+    pub(super) fn is_indivisible(&self) -> bool {
+        match self.period.change {
+            Change::InstallAlone => self
+                .versions
+                .iter()
+                .all(|v| matches!(v, Version::Kernel(_)) || self.period.versions.contains(v)),
+            Change::Reboot => self.versions.iter().all(Version::is_kernel),
+            _ => false,
+        }
+    }
+}
+
+/// Splits evidence into attempts. Each attempt has its first period and all of its periods.
+pub(super) fn attempts(evidence: &[Period]) -> impl Iterator<Item = (&Period, &[Period])> {
+    evidence
+        .chunk_by(Period::is_continued_by)
+        .filter_map(|periods| Some((periods.first()?, periods)))
+}
+
+pub(super) fn read(periods: &[Period]) -> Reading {
+    let (Some(first), Some(last)) = (periods.first(), periods.last()) else {
+        return Reading::Nothing;
+    };
+    let is_request = |version: &&Version| matches!(version, Version::Request { .. });
+
+    if first.change == Change::Release {
+        return Reading::Release;
+    }
+    if first.result == PeriodResult::ChangeRefused {
+        return Reading::Refusal;
+    }
+    if has_failed(first, periods) {
+        return Reading::Failure(Box::new(failure(first, periods, aftermath(first, periods))));
+    }
+
+    let is_applied = first
+        .failure
+        .as_ref()
+        .is_none_or(|failure| failure.reason.leaves_update_installed());
+    if !is_applied || !last.result.has_passed() {
+        return Reading::Nothing;
+    }
+
+    // The node passed without the packages of a rollback.
+    let versions = first
+        .versions
+        .iter()
+        .filter(|v| !first.change.rolls_back() || is_request(v));
+    Reading::Pass {
+        versions: versions.cloned().collect(),
+        proves: first.failure.is_none() && last.result == PeriodResult::Passed,
+    }
+}
+
+/// Returns true if the attempt has failed in a way that its versions can have caused.
+fn has_failed(first: &Period, periods: &[Period]) -> bool {
+    let reason = first.failure.as_ref().map(|failure| &failure.reason);
+    if first.change.rolls_back() {
+        // An administrator has undone an update on the host.
+        return reason == Some(&Reason::RolledBack);
+    }
+
+    match reason {
+        // A host that refused to reboot has not tried the versions.
+        Some(Reason::RebootFailed) if first.booted => true,
+        Some(Reason::CommandFailed) => first
+            .versions
+            .iter()
+            .any(|v| matches!(v, Version::Plan { .. })),
+        Some(Reason::NodeNotReady) => true,
+        Some(reason) if reason.is_failure() && *reason != Reason::RebootFailed => {
+            reason.is_harmful()
+        }
+        _ => {
+            periods.last().is_some_and(Period::awaits_repair)
+                || periods.iter().any(|p| p.change.rolls_back())
+        }
+    }
+}
+
+fn aftermath(first: &Period, periods: &[Period]) -> Aftermath {
+    let reason = first.failure.as_ref().map(|failure| &failure.reason);
+    let is_broken = periods.last().is_some_and(Period::awaits_repair);
+
+    if first
+        .versions
+        .iter()
+        .any(|v| matches!(v, Version::Plan { .. }))
+    {
+        return Aftermath::NotRolledBack;
+    }
+    let Some(rollback) = periods.iter().rfind(|period| period.change.rolls_back()) else {
+        return match reason {
+            _ if is_broken => Aftermath::NodeBroken,
+            Some(Reason::Crashed | Reason::InstallFailed) if !first.result.has_failed() => {
+                Aftermath::InstallFailed
+            }
+            _ => Aftermath::NotRolledBack,
+        };
+    };
+
+    // A person or a restart can have cured the node. A host that has fallen back was not running before.
+    let had_help = periods
+        .iter()
+        .rev()
+        .take_while(|period| period.change != Change::Fallback)
+        .any(|period| {
+            matches!(
+                period.change,
+                Change::Repair | Change::UnplannedBoot | Change::GuardRollback
+            )
+        });
+
+    match rollback.result {
+        _ if rollback.change == Change::ManualRollback => Aftermath::NotRolledBack,
+        PeriodResult::ChangeFailed | PeriodResult::ChangeRefused => Aftermath::NotRolledBack,
+        _ if is_broken => Aftermath::NodeBroken,
+        PeriodResult::Pending if periods.last() == Some(rollback) => Aftermath::Pending,
+        _ if reason == Some(&Reason::Crashed) => Aftermath::InstallFailed,
+        _ if had_help => Aftermath::Inconclusive,
+        without => compare(first.result, without),
+    }
+}
+
+/// Compares the result `with` the versions to the result `without` them, after an undisturbed rollback.
+fn compare(with: PeriodResult, without: PeriodResult) -> Aftermath {
+    match without {
+        _ if !with.has_failed() => Aftermath::Inconclusive,
+        PeriodResult::ApplicationFailed => Aftermath::WorkloadBroken,
+        _ if without.has_failed() => Aftermath::NodeBroken,
+        _ if with.failed_before_uncordon() => Aftermath::RollbackHelped,
+        // Only the checks that have failed can show that the rollback has helped.
+        PeriodResult::Passed => Aftermath::RollbackHelped,
+        PeriodResult::NodePassed => Aftermath::Pending,
+        _ => Aftermath::Inconclusive,
+    }
+}
+
+/// Returns the failure of the attempt that starts with `first`.
+pub(super) fn failure(first: &Period, periods: &[Period], aftermath: Aftermath) -> Failure {
+    let rollbacks = || periods.iter().filter(|period| period.change.rolls_back());
+    let removed: BTreeSet<_> = rollbacks()
+        .flat_map(|period| period.versions.clone())
+        .collect();
+
+    let mut versions = match (aftermath, rollbacks().next()) {
+        // The node has passed with the versions that it has kept.
+        (Aftermath::RollbackHelped, _) if !removed.is_empty() => removed,
+        (Aftermath::NodeBroken, Some(newest)) => &first.versions | &newest.versions,
+        _ => &first.versions | &removed,
+    };
+    versions.retain(|version| !matches!(version, Version::Request { .. }));
+
+    // The last rollback has ended the failure. After a fallback, the previous kernel alone has done so.
+    let rollback = rollbacks().next_back();
+    let mut candidates = BTreeSet::new();
+    if let Some(rollback) = rollback
+        && matches!(
+            aftermath,
+            Aftermath::RollbackHelped | Aftermath::Inconclusive
+        )
+    {
+        candidates = &rollback.versions & &versions;
+        candidates.retain(|version| rollback.change != Change::Fallback || version.is_kernel());
+    }
+    if candidates.is_empty() {
+        candidates.clone_from(&versions);
+    }
+
+    let cause = first.failure.clone().unwrap_or_else(|| UpdateFailure {
+        reason: Reason::Broken,
+        message: "the health checks have no result".into(),
+        at: periods.last().unwrap_or(first).since.clone(),
+    });
+    Failure {
+        period: first.clone(),
+        rollback: rollback.cloned(),
+        cause,
+        aftermath,
+        versions,
+        candidates,
+    }
+}

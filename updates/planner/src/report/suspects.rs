@@ -1,0 +1,93 @@
+//! Describes the suspect versions, and what happens to them next.
+
+use updates_api::api::{CanaryStatus, Suspect, Version, describe_versions};
+
+use crate::diagnosis::{Aftermath, Case, Diagnosis, Experiment};
+
+/// Returns the value of `status.canary`. The cases of one search appear as one suspect.
+pub(crate) fn canary_status(diagnosis: &Diagnosis) -> CanaryStatus {
+    let mut suspects: Vec<Suspect> = Vec::new();
+
+    for Experiment { case, node } in diagnosis.experiments.iter().rev() {
+        let search = suspects.iter_mut().find(|later| {
+            node.is_some()
+                && later.trial_node == *node
+                && !later.versions.is_disjoint(&case.failure.versions)
+        });
+        match search {
+            Some(suspect) => suspect.versions.extend(case.versions.iter().cloned()),
+            None => suspects.push(Suspect {
+                node: case.failure.period.node.clone(),
+                transaction: case.failure.period.transaction.clone(),
+                versions: case.versions.clone(),
+                failure: case.failure.cause.clone(),
+                trial_node: node.clone(),
+                next_step: match node {
+                    Some(node) => describe_trial(case, node),
+                    None => describe_decision(case),
+                },
+            }),
+        }
+    }
+    suspects.reverse();
+
+    CanaryStatus {
+        evidence: diagnosis.evidence.clone(),
+        suspects,
+        bans: diagnosis.bans.clone(),
+        failed_requests: diagnosis.failed_requests.clone(),
+    }
+}
+
+fn describe_trial(case: &Case, node: &str) -> String {
+    let failed = &case.failure.period.node;
+
+    match (case.failure.aftermath, case.trial_time()) {
+        _ if case.candidates.is_empty() => {
+            format!("A trial on node {node} tests the remaining versions")
+        }
+        (Aftermath::NodeBroken, Some(at)) => format!(
+            "Repair node {failed}. Otherwise, node {node} runs a trial on or after {}",
+            at.strftime("%Y-%m-%d")
+        ),
+        (Aftermath::InstallFailed, _) if failed != node => {
+            format!("Check the host of node {failed}. A trial on node {node} decides")
+        }
+        (Aftermath::WorkloadBroken, _) => {
+            format!("The rollback did not help, so node {node} installs the versions again")
+        }
+        _ if case.candidates.len() == 1 => format!("A trial on node {node} decides"),
+        _ => format!(
+            "Trials on node {node} search for the bad package among {}",
+            describe_versions(&case.candidates)
+        ),
+    }
+}
+
+fn describe_decision(case: &Case) -> String {
+    let obstacle = match case.failure.aftermath {
+        Aftermath::NotRolledBack => "No automatic rollback has tested the cause",
+        Aftermath::WorkloadBroken => "Applications have failed twice with and without the update",
+        Aftermath::Inconclusive => "The trials were inconclusive",
+        _ => "No node can safely run a trial",
+    };
+
+    // One version releases the whole suspect.
+    let version = case
+        .versions
+        .first()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let alternative = match case.versions.first() {
+        Some(Version::Kernel(_)) => "To skip the kernel, remove it from the hosts".to_owned(),
+        Some(Version::Plan { .. }) => "Alternatively, change the Plan".to_owned(),
+        _ if case.versions.len() > 1 => {
+            "To skip a version that `smartup updates bans` lists, ban it first".to_owned()
+        }
+        _ => format!("To skip the version, run `smartup updates ban {version}`"),
+    };
+
+    format!(
+        "{obstacle}. To try again on one node, run `smartup updates unban {version}`. {alternative}"
+    )
+}

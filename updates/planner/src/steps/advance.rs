@@ -1,0 +1,243 @@
+//! Moves a transaction to its next step, or aborts the transaction.
+
+use updates_api::api::{Change, DrainMode, Period, Phase, Reason, Step, UpdateTransaction};
+use updates_api::{NodeCordon, WaitReason};
+
+use super::route::Route;
+use super::timing::start_clock;
+use super::{ActiveUpdate, BANNED_KERNEL_MESSAGE, store};
+use crate::due::permission::Permission;
+use crate::due::{backoff, eligibility, search};
+use crate::input::versions;
+use crate::plan::NextStep;
+
+impl ActiveUpdate<'_, '_> {
+    /// Replaces the remaining steps, and starts the first of them.
+    pub(super) fn follow(&self, mut t: UpdateTransaction, route: Route) -> NextStep {
+        t.next = route.steps();
+        self.next_step(t)
+    }
+
+    /// Starts the first remaining step that has something to do. If that step is not safe now, waits
+    /// until the deadline of the current step, and then aborts the transaction.
+    pub(super) fn next_step(&self, mut t: UpdateTransaction) -> NextStep {
+        loop {
+            t.step = if t.next.is_empty() {
+                Step::Finalizing
+            } else {
+                t.next.remove(0)
+            };
+            if self.is_needed(&t) {
+                break;
+            }
+        }
+
+        // A rollback boots the previous system.
+        if t.phase() == Phase::Rebooting
+            && !t.has_rollback()
+            && let Some(refusal) = self.refuse_reboot()
+        {
+            return refusal;
+        }
+        if let Some((reason, message)) = self.disruption_hold(&t) {
+            return if self.is_past_deadline() {
+                self.abort_update(reason, &message)
+            } else {
+                NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
+            };
+        }
+
+        self.record_start(&mut t);
+        self.restart_step(t)
+    }
+
+    pub(super) fn restart_step(&self, t: UpdateTransaction) -> NextStep {
+        store(start_clock(self.node, t, self.ctx))
+    }
+
+    /// Returns false if the current step of `t` has nothing to do.
+    fn is_needed(&self, t: &UpdateTransaction) -> bool {
+        let (spec, cordon) = (self.ctx.spec, self.node.cordon);
+        let is_drained = if t.is_isolating() {
+            cordon == NodeCordon::Ours
+        } else {
+            cordon != NodeCordon::No && t.remaining_pods.is_some()
+        };
+
+        match t.step {
+            Step::ReleasingVip => self.must_release_vip(),
+            // The hooks of an earlier drain stay in effect until the uncordon.
+            Step::PreparingDrain => {
+                let has_hook =
+                    spec.host.pre_drain_command.is_some() || spec.hooks.pre_drain_job.is_some();
+                has_hook && !is_drained && cordon != NodeCordon::Ours
+            }
+            Step::Draining { mode } => mode == DrainMode::Rollback || !is_drained,
+            Step::Confirming => self.is_timer_running(),
+            // The next drain must also wait for the pods that an aborted drain has evicted.
+            Step::Recovering => {
+                let has_hook =
+                    spec.host.post_update_command.is_some() || spec.hooks.post_update_job.is_some();
+                has_hook
+                    || self.transaction.step == Step::Verifying
+                    || !t.periods.is_empty()
+                    || t.baseline.is_some() && cordon != NodeCordon::No
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns the reason why the current step of `t` must not disrupt the node now.
+    fn disruption_hold(&self, t: &UpdateTransaction) -> Option<(Reason, String)> {
+        // Only a reboot can make a faulty node less available than it already is.
+        let is_faulty = t.is_isolating() || t.last_rollback().is_some();
+        if !t.phase().disrupts() || is_faulty && t.phase() != Phase::Rebooting {
+            return None;
+        }
+
+        if !self.is_locked() {
+            let message = "the node lost its update slot (a Lease that limits concurrent updates)";
+            return Some((Reason::ClusterUnhealthy, message.into()));
+        }
+        self.ctx.quorum_hold(self.node)
+    }
+
+    /// Adds the start of the current step to the periods of `t`.
+    fn record_start(&self, t: &mut UpdateTransaction) {
+        let change = match t.step {
+            Step::Installing
+                if search::is_indivisible(self.node, &t.packages, self.ctx.diagnosis) =>
+            {
+                Some(Change::InstallAlone)
+            }
+            Step::Installing => Some(Change::Install),
+            Step::RollingBack { .. } if t.periods.is_empty() => Some(Change::ManualRollback),
+            Step::Rebooting { .. } if t.periods.is_empty() => Some(Change::Reboot),
+            Step::Rebooting { .. } | Step::Finalizing => None,
+            _ => return,
+        };
+        if let Some(change) = change {
+            t.periods.push(Period {
+                versions: versions::attempted(self.node, t),
+                ..self.new_period(t, change)
+            });
+        }
+
+        let reboots = t.phase() == Phase::Rebooting;
+        if reboots && !t.has_rollback() {
+            self.record_activation(t);
+        }
+        if let Some(period) = t.periods.last_mut() {
+            period.booted |= reboots;
+            period.boot_id = self.boot_id().cloned().or(period.boot_id.take());
+        }
+    }
+
+    /// Returns the transaction with a failure.
+    pub(super) fn failed(&self, reason: Reason, message: &str) -> UpdateTransaction {
+        // The first failure is kept, because the first failure is the root cause. A deferred drain
+        // or reboot causes no harm, and must not hide the harm of the installation before it. A
+        // host that was cut off only appeared not to start the installation.
+        let is_superseded = |first: &Reason| {
+            backoff::is_blocker(first) && reason.is_harmful()
+                || *first == Reason::HostProblem && reason == Reason::RolledBack
+        };
+
+        let mut t = self.transaction.clone();
+        if t.failure.as_ref().is_none_or(|f| is_superseded(&f.reason)) {
+            t.failure = Some(self.new_failure(reason, message));
+            if let Some(period) = t
+                .periods
+                .first_mut()
+                .filter(|period| !period.change.rolls_back())
+            {
+                period.failure.clone_from(&t.failure);
+            }
+        }
+        t
+    }
+
+    /// Records a failure of the change, and continues with the checks.
+    pub(super) fn fail_and_verify(&self, reason: Reason, message: &str) -> NextStep {
+        self.follow(self.failed(reason, message), Route::default())
+    }
+
+    /// Returns the step that follows an obstacle.
+    pub(super) fn abort_update(&self, reason: Reason, message: &str) -> NextStep {
+        if self.transaction.is_isolating() {
+            return self.pass_obstacle(reason, message);
+        }
+        if self.transaction.step.drain_mode() == Some(DrainMode::Rollback) {
+            return self.postpone_reboot(reason, message);
+        }
+
+        self.skip_to_end(self.failed(reason, message))
+    }
+
+    /// Drops the remaining changes. A host that was already modified is verified first.
+    pub(super) fn skip_to_end(&self, mut t: UpdateTransaction) -> NextStep {
+        if t.host_modified() {
+            return self.follow(t, Route::default());
+        }
+
+        t.next = vec![Step::Recovering, Step::Finalizing];
+        self.next_step(t)
+    }
+
+    /// Makes the node `Broken`. The `postponed` steps resume as soon as they can run.
+    pub(super) fn await_repair(&self, mut t: UpdateTransaction, postponed: Route) -> NextStep {
+        t.periods.push(self.new_period(&t, Change::Repair));
+
+        t.next = postponed.steps();
+        if t.next.first() != Some(&Step::Verifying) {
+            t.next.insert(0, Step::Verifying);
+        }
+        self.next_step(t)
+    }
+
+    /// Moves the pods away from a faulty node if that is possible, and makes the node `Broken`.
+    pub(super) fn isolate_for_repair(&self, mut t: UpdateTransaction) -> NextStep {
+        t.periods.push(self.new_period(&t, Change::Repair));
+
+        let drain = self.needs_isolation().then_some(DrainMode::Isolation);
+        self.follow(
+            t,
+            Route {
+                drain,
+                ..Route::default()
+            },
+        )
+    }
+
+    /// Returns true between the installation of a kernel and its reboot.
+    fn awaits_kernel_reboot(&self) -> bool {
+        let t = self.transaction;
+        t.phase().prepares_change() && t.kernel.is_some() && !t.has_rollback() && !t.is_isolating()
+    }
+
+    /// Returns the reason to abort an update that has not modified the host or booted its kernel
+    /// yet, or `None` if the update may continue.
+    pub(super) fn cancel_reason(&self) -> Option<(Reason, String)> {
+        match self.ctx.input.spec {
+            Some(spec) if spec.suspend && spec.suspension.abort && self.awaits_kernel_reboot() => {
+                let message = "updates are suspended with suspension.abort, and the host has not \
+                               booted the new kernel";
+                Some((Reason::ManuallySuspended, message.into()))
+            }
+            _ if self.awaits_kernel_reboot() && self.reboot_hold() == Some(Permission::Banned) => {
+                Some((Reason::Banned, BANNED_KERNEL_MESSAGE.into()))
+            }
+            _ if !self.is_untouched() || self.transaction.rollback_request().is_some() => None,
+            None => Some((
+                Reason::InvalidSpec,
+                "the UpdateManager spec is invalid".into(),
+            )),
+            Some(_) => eligibility::cancel_reason(
+                self.transaction,
+                self.status,
+                self.ctx.rules.node_scope(self.node),
+                self.ctx.rules,
+            ),
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! The steps that decide whether a node is fit to serve: `Verifying`, `Confirming` and `Recovering`.
+
+use jiff::SignedDuration;
+use updates_api::api::{
+    Change, DrainMode, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step, TrialState,
+    UpdateTransaction,
+};
+use updates_api::{Fault, NodeCordon, UpdateImpact, Verdict};
+
+use super::route::{RETURN_TO_SERVICE, Route};
+use super::timing::{HISTORY_TIMEOUT, settle_time};
+use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, route, store, wait_until};
+use crate::diagnosis::{Aftermath, Case};
+use crate::due::trial;
+use crate::input::{JobState, versions};
+use crate::plan::{NextStep, PlanAction};
+
+/// Time in which the pod network must work after a boot. BGP routes can take minutes to converge.
+const NETWORK_START_TIME: SignedDuration = SignedDuration::from_mins(5);
+
+impl ActiveUpdate<'_, '_> {
+    /// Returns the next step before the uncordon.
+    pub(super) fn on_verifying(&self) -> NextStep {
+        let problem = self.host_problem();
+        let is_lasting = self.is_past_deadline() || self.quiet_time() >= RESTART_TIME;
+
+        match (self.node.health, problem) {
+            (Some(Verdict::Passed), None) => self.after_verification(),
+            (Some(Verdict::Failed(fault, checks)), _) => self.on_fault(*fault, checks),
+            (None, _) => CHECK_HEALTH,
+            // `healthCheckCommand` has no baseline, and may wait for a slow start like a driver.
+            (_, Some(problem)) if is_lasting && self.node.ready => {
+                self.on_fault(Fault::Driver, &problem)
+            }
+            (_, Some(problem)) if is_lasting => self.on_fault(Fault::Component, &problem),
+            (Some(Verdict::Passed), Some(problem)) => {
+                self.report_wait(&problem, self.keep_waiting())
+            }
+            // The node needs attention, but the update has not failed.
+            _ if self.is_past_deadline() => {
+                self.await_repair(self.transaction.clone(), Route::default())
+            }
+            _ => self.continue_checks(),
+        }
+    }
+
+    /// Returns the step of a node that has passed the checks before the uncordon.
+    fn after_verification(&self) -> NextStep {
+        // An administrator may have repaired the node, so only a trial can clear the versions.
+        if self.result() == PeriodResult::Unsteady && !self.has_harmed() {
+            let message = "a check failed for minutes, and then passed without a rollback";
+            let failed = self.failed(Reason::HealthCheckFailed, message);
+            if failed.failure != self.transaction.failure {
+                return self
+                    .roll_back(failed.clone(), Change::Rollback)
+                    .unwrap_or_else(|| self.restart_step(self.refuse_rollback(failed)));
+            }
+        }
+
+        let mut t = self.with_result(self.transaction.clone(), PeriodResult::NodePassed);
+        t.next = RETURN_TO_SERVICE.to_vec();
+        if self.may_precede_trial(&t) {
+            t.next.insert(1, Step::Finalizing);
+        }
+        self.next_step(t)
+    }
+
+    pub(super) fn on_confirming(&self) -> NextStep {
+        let t = self.transaction.clone();
+        match self.trial_state() {
+            Some(TrialState::Disarmed) => self.next_step(t),
+            Some(TrialState::Running) if self.is_past_deadline() => {
+                self.await_repair(t, Route::default())
+            }
+            Some(TrialState::Running) => self.keep_waiting(),
+            _ => self.follow(t, Route::default()),
+        }
+    }
+
+    /// Returns the next step from the uncordon until the applications on the node have recovered.
+    pub(super) fn on_recovering(&self) -> NextStep {
+        let t = self.transaction;
+        if self.node.cordon == NodeCordon::Ours {
+            return NextStep::Act(PlanAction::Uncordon);
+        }
+
+        // The post-update hooks come first, because they revert the pre-drain hooks.
+        if self.time_in_phase() < HISTORY_TIMEOUT {
+            let job = self.ctx.spec.hooks.post_update_job.as_ref();
+            if job.is_some() && *self.job_state() == JobState::Running {
+                return self.run_job(job);
+            }
+            if self.ctx.spec.host.post_update_command.is_some()
+                && self.agent_outcome() != Outcome::Done
+            {
+                return self.keep_waiting();
+            }
+        }
+
+        let is_changed = t.host_modified() || t.rebooted();
+        if !is_changed && t.baseline.is_none() {
+            return self.next_step(t.clone());
+        }
+
+        // An alert is no evidence against the update, but the next node is a canary again.
+        let alert = if t.failure.is_none() {
+            self.ctx.alert_hold()
+        } else {
+            None
+        };
+        match (self.node.health, alert) {
+            (None, _) => CHECK_HEALTH,
+            (Some(Verdict::Failed(fault, checks)), _) if is_changed => {
+                self.on_fault(*fault, checks)
+            }
+            (Some(Verdict::Passed), None) => {
+                match t.since.0.checked_add(settle_time(t, self.ctx)) {
+                    Ok(until) if self.ctx.now < until => {
+                        self.report_wait("the end of healthChecks.settleTime", wait_until(until))
+                    }
+                    _ => self.next_step(self.with_result(t.clone(), PeriodResult::Passed)),
+                }
+            }
+            _ if self.is_past_deadline() => {
+                self.next_step(self.with_result(t.clone(), PeriodResult::Incomplete))
+            }
+            (Some(Verdict::Passed), Some((_, alert))) => {
+                self.report_wait(&alert, self.keep_waiting())
+            }
+            _ => self.continue_checks(),
+        }
+    }
+
+    /// Returns the next step for a check that keeps failing. The pods leave the node at once, and
+    /// the update fails when the patience ends.
+    fn on_fault(&self, fault: Fault, checks: &str) -> NextStep {
+        let t = self.transaction;
+        let is_late = self.is_past_deadline()
+            || self
+                .patience(fault)
+                .is_some_and(|patience| self.time_in_phase() >= patience);
+
+        if !t.is_broken() {
+            // A reboot clears what the bad version left in the kernel, such as packet filters.
+            if (is_late || t.step == Step::Verifying) && self.may_reboot_for_rollback() {
+                return self.follow(t.clone(), Route::reboot(DrainMode::Rollback));
+            }
+            if is_late {
+                return self.on_failure(fault, checks);
+            }
+            if self.result() == PeriodResult::Pending && self.is_unexplained(fault) {
+                return store(self.with_result(t.clone(), PeriodResult::Unsteady));
+            }
+        }
+
+        // After the uncordon, the check may be waiting for a pod that needs this node.
+        if t.step == Step::Verifying && self.needs_isolation() {
+            let next = [
+                route::drain(DrainMode::Isolation),
+                t.steps().cloned().collect(),
+            ]
+            .concat();
+            return self.next_step(UpdateTransaction { next, ..t.clone() });
+        }
+
+        let failed = self.failed(Reason::HealthCheckFailed, checks);
+        if t.is_broken() && failed.failure != t.failure {
+            return store(failed);
+        }
+        self.report_wait(checks, CHECK_HEALTH)
+    }
+
+    /// Returns true if a fault of untested versions has lasted longer than a start explains. If the
+    /// next trial is equally slow, the host only needs the time.
+    fn is_unexplained(&self, fault: Fault) -> bool {
+        let t = self.transaction;
+        let was_slow_before = self
+            .tried_case()
+            .is_some_and(|case| case.failure.aftermath == Aftermath::Inconclusive);
+
+        t.step == Step::Verifying
+            && t.installs()
+            && !t.has_rollback()
+            && !was_slow_before
+            && (fault == Fault::Network || !self.is_starting())
+            && self.time_in_phase() >= RESTART_TIME
+            && versions::of_transaction(t)
+                .any(|version| !self.ctx.diagnosis.proven.contains(&version))
+    }
+
+    /// Returns the case of which the transaction is a trial.
+    fn tried_case(&self) -> Option<&Case> {
+        trial::cases_of(self.node, self.ctx.diagnosis)
+            .into_iter()
+            .rfind(|case| case.is_tried_by(self.transaction))
+    }
+
+    /// Returns true if the update restarts the host, or services on which the pods depend.
+    fn is_starting(&self) -> bool {
+        let t = self.transaction;
+        let mut impacts = t
+            .packages
+            .iter()
+            .filter_map(|p| UpdateImpact::of_package(p.name()));
+        !t.installs()
+            || t.rebooted()
+            || self.has_booted_since(t.periods.first())
+            || impacts.any(|impact| impact != UpdateImpact::Kernel)
+    }
+
+    /// Returns the time from the start of the phase for which a fault is tolerated, or `None` for
+    /// the timeout of the phase.
+    fn patience(&self, fault: Fault) -> Option<SignedDuration> {
+        let (t, is_starting) = (self.transaction, self.is_starting());
+        match fault {
+            Fault::Network if is_starting && t.phase() != Phase::Recovering => {
+                Some(NETWORK_START_TIME)
+            }
+            Fault::Network => Some(SignedDuration::ZERO),
+            Fault::Component if !is_starting => Some(RESTART_TIME),
+            Fault::Component | Fault::Driver | Fault::Application => None,
+        }
+    }
+
+    /// Fails the update, and starts the rollback if one is possible.
+    fn on_failure(&self, fault: Fault, checks: &str) -> NextStep {
+        let result = match fault {
+            // The checks that had failed have passed, and the application does not change that.
+            Fault::Application
+                if self.transaction.rollback_outcome() == Some(RollbackOutcome::Succeeded) =>
+            {
+                PeriodResult::Incomplete
+            }
+            Fault::Application => PeriodResult::ApplicationFailed,
+            _ if self.transaction.step == Step::Recovering => PeriodResult::FailedInService,
+            Fault::Network => PeriodResult::NetworkFailed,
+            Fault::Driver => PeriodResult::DriverFailed,
+            Fault::Component => PeriodResult::NodeFailed,
+        };
+        let mut t = self.with_failed_check(Reason::HealthCheckFailed, result, checks);
+
+        if !t.has_rollback() {
+            // An unplanned boot can expose a fault too, so the rollback and the trials repeat it.
+            if let Some(period) = t.periods.first_mut() {
+                period.booted |= self.has_booted_since(Some(period));
+            }
+            if let Some(step) = self.roll_back(t.clone(), Change::Rollback) {
+                return step;
+            }
+            t = self.refuse_rollback(t);
+        }
+
+        // The node passes its own checks, so the node keeps serving the other applications.
+        if fault == Fault::Application {
+            return self.next_step(t);
+        }
+        self.roll_back_further(&t)
+            .unwrap_or_else(|| self.isolate_for_repair(t))
+    }
+
+    /// Returns the result of the current period so far.
+    fn result(&self) -> PeriodResult {
+        self.transaction
+            .periods
+            .last()
+            .map_or(PeriodResult::Pending, |period| period.result)
+    }
+
+    /// Returns `t` with a new result of its current period. A failure is final.
+    pub(super) fn with_result(
+        &self,
+        mut t: UpdateTransaction,
+        result: PeriodResult,
+    ) -> UpdateTransaction {
+        let is_final = self.result().has_failed()
+            || matches!(
+                self.result(),
+                PeriodResult::ChangeFailed | PeriodResult::ChangeRefused
+            );
+        if let Some(period) = t.periods.last_mut()
+            && !is_final
+        {
+            period.result = result;
+        }
+        t
+    }
+
+    /// Returns the transaction with a failure that is also the result of its current period.
+    pub(super) fn with_failed_check(
+        &self,
+        reason: Reason,
+        result: PeriodResult,
+        message: &str,
+    ) -> UpdateTransaction {
+        let mut t = self.with_result(self.failed(reason.clone(), message), result);
+        if let Some(period) = t.periods.last_mut()
+            && period.change.rolls_back()
+            && period.result == result
+        {
+            period.failure = Some(self.new_failure(reason, message));
+        }
+        t
+    }
+
+    /// Returns the reason why the host has not passed the checks of its update agent.
+    fn host_problem(&self) -> Option<String> {
+        if !self.node.ready {
+            return Some("the node is not ready".into());
+        }
+        (self.agent_outcome() != Outcome::Done)
+            .then(|| self.agent_message("the update agent has not verified the host"))
+    }
+
+    pub(super) fn pending_checks(&self) -> Option<&str> {
+        match self.node.health? {
+            Verdict::Passed => None,
+            Verdict::Waiting(checks) | Verdict::Unknown(checks) | Verdict::Failed(_, checks) => {
+                Some(checks)
+            }
+        }
+    }
+
+    pub(super) fn continue_checks(&self) -> NextStep {
+        let checks = self.pending_checks();
+        checks.map_or(CHECK_HEALTH, |checks| {
+            self.report_wait(checks, CHECK_HEALTH)
+        })
+    }
+}

@@ -1,0 +1,227 @@
+//! The step `Finalizing`, which ends a transaction or hands its drained node to the next transaction.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::api::{
+    Outcome, PeriodResult, PlannedReboot, Reason, RollbackOutcome, Tristate, UpdateBackoff,
+    UpdateTransaction, Version, Work,
+};
+use updates_api::{NodeCordon, PackageName, WindowGate};
+
+use super::route::TransactionBuilder;
+use super::{ActiveUpdate, store};
+use crate::diagnosis::{Aftermath, Experiment, REPAIR_TIME, Ruling};
+use crate::due::{backoff, eligibility, trial};
+use crate::input::{listed_updates, versions};
+use crate::node_status::hold_reasons;
+use crate::plan::{NextStep, PlanAction};
+
+impl ActiveUpdate<'_, '_> {
+    pub(super) fn on_finalizing(&self) -> NextStep {
+        let t = self.transaction;
+        if t.is_ending() && self.node.cordon == NodeCordon::Ours {
+            return NextStep::Act(PlanAction::Uncordon);
+        }
+        if !self.is_recorded() && !self.is_past_deadline() {
+            return self.keep_waiting();
+        }
+
+        if let Some(package) = self.missing_package() {
+            let message = format!("{package} is not installed at the end of the update");
+            return self.restart_step(self.failed(Reason::HealthCheckFailed, &message));
+        }
+        if !t.is_ending() {
+            return self
+                .hand_over()
+                .unwrap_or_else(|| self.next_step(t.clone()));
+        }
+
+        self.record_deferred_reboot().unwrap_or_else(|| {
+            NextStep::Act(PlanAction::Finish {
+                retry: self.backoff(),
+            })
+        })
+    }
+
+    /// Returns true if a trial on the drained node can follow `t`, which has passed its node checks.
+    pub(super) fn may_precede_trial(&self, t: &UpdateTransaction) -> bool {
+        if t.has_rollback() {
+            return t.rollback_outcome() == Some(RollbackOutcome::Succeeded)
+                && t.periods
+                    .last()
+                    .is_some_and(|period| period.change.rolls_back())
+                && self.ctx.input.has_other_schedulable_node(self.node);
+        }
+
+        let tried: BTreeSet<_> = t
+            .periods
+            .iter()
+            .flat_map(|period| period.versions.clone())
+            .collect();
+        t.work == Work::Trial
+            && t.failure.is_none()
+            && trial::cases_of(self.node, self.ctx.diagnosis)
+                .iter()
+                .any(|case| {
+                    !case.versions.is_subset(&tried)
+                        && trial::is_drained(self.node, case, self.ctx.input)
+                })
+    }
+
+    /// Returns the step that starts the next trial while the node is still drained. If no trial can start
+    /// now, the node serves until the scheduler starts it.
+    fn hand_over(&self) -> Option<NextStep> {
+        let (t, node, ctx) = (self.transaction, self.node, self.ctx);
+        let scope = ctx.rules.node_scope(node);
+
+        let is_open = !matches!(scope.group.gate, WindowGate::Closed(_))
+            || scope.fix.is_released()
+            || node.has_fresh_request(ctx.now);
+        if !is_open
+            || !self.is_recorded()
+            || !hold_reasons(ctx.input.spec, &node.node, ctx.now).is_empty()
+        {
+            return None;
+        }
+
+        let trial = trial::due_trial(node, ctx.diagnosis, ctx.input, ctx.rules)
+            .filter(|trial| trial.is_drained)?;
+        let builder = TransactionBuilder {
+            node,
+            reboot: scope.group.reboot,
+            now: ctx.now,
+        };
+        Some(self.restart_step(UpdateTransaction {
+            baseline: t.baseline.clone(),
+            overwritten_metadata: t.overwritten_metadata.clone(),
+            ..builder.trial(trial)
+        }))
+    }
+
+    /// Returns the step that records that the installed versions are not active yet.
+    fn record_deferred_reboot(&self) -> Option<NextStep> {
+        let mut t = self.transaction.clone();
+        let is_installed = t
+            .failure
+            .as_ref()
+            .is_none_or(|failure| failure.reason.leaves_update_installed());
+        let is_required = self.status?.reboot.needed == Tristate::Yes;
+
+        // With `reboot: never`, the other nodes would wait forever for the reboot.
+        let awaits_reboot =
+            is_installed && PlannedReboot::of(t.reboot, false, is_required) == PlannedReboot::Yes;
+        let [period] = t.periods.as_mut_slice() else {
+            return None;
+        };
+        if !awaits_reboot
+            || period.booted
+            || !period.change.installs()
+            || !period.result.has_passed()
+            || period.result == PeriodResult::AwaitsReboot
+        {
+            return None;
+        }
+
+        period.result = PeriodResult::AwaitsReboot;
+        period
+            .versions
+            .extend(versions::pending_kernel(self.node).map(Version::of_kernel));
+        Some(store(t))
+    }
+
+    fn backoff(&self) -> Option<UpdateBackoff> {
+        let t = self.transaction;
+        let before = self.node.spec().and_then(|spec| spec.backoff_of(t));
+        let retry = t
+            .failure
+            .as_ref()
+            .filter(|f| f.reason != Reason::Deferred || !self.is_needless_reboot())
+            .and_then(|f| backoff::backoff_after(f, before, &self.ctx.spec.timeouts, self.ctx.now));
+        let Some(mut retry) = retry else {
+            return self.remaining_block().cloned();
+        };
+        retry.due_digest = self.delayed_updates().or(retry.due_digest);
+
+        // Another node tries the versions, and this host tries them again after a time for repairs.
+        let blames_host =
+            self.ctx
+                .diagnosis
+                .experiments
+                .iter()
+                .any(|Experiment { case, .. }| {
+                    case.failure.period.transaction == t.id
+                        && case.failure.aftermath == Aftermath::InstallFailed
+                        && matches!(case.ruling, Ruling::TrialElsewhere(_))
+                });
+        if blames_host {
+            retry.failure.reason = Reason::Broken;
+            retry.not_before = Time(
+                self.ctx
+                    .now
+                    .saturating_add(REPAIR_TIME)
+                    .unwrap_or(Timestamp::MAX),
+            );
+            retry.due_digest = Some(eligibility::digest_of(&t.packages, &t.patches));
+        }
+
+        Some(retry)
+    }
+
+    /// Returns an OS package that the host lacks after an apparently successful update. For
+    /// example, an administrator has downgraded the package.
+    fn missing_package(&self) -> Option<PackageName> {
+        let t = self.transaction;
+        let status = self.status?;
+        let has_succeeded = t.host_modified() && t.failure.is_none();
+        // In `Finalizing`, the update agent reports `Done` only with a new listing.
+        if !has_succeeded || self.agent_outcome() != Outcome::Done {
+            return None;
+        }
+
+        let listed = listed_updates(status.packages.as_ref());
+        let mut attempted = self.installable_packages().into_iter();
+        attempted.find(|p| !p.is_k3s_update() && listed.iter().any(|item| item.name == *p))
+    }
+
+    /// Returns true if the history shows the result of the update.
+    fn is_recorded(&self) -> bool {
+        let t = self.transaction;
+        let mut runs = self.status.iter().flat_map(|status| &status.history);
+        let is_outdated =
+            t.failure.is_some() && runs.any(|run| run.transaction == t.id && run.failure.is_none());
+        self.agent_outcome() == Outcome::Done && !is_outdated
+    }
+
+    /// Returns the backoff of an earlier blocked drain, until that backoff has ended and the node needs no
+    /// drain. An update without a drain does not show that a drain would succeed now.
+    fn remaining_block(&self) -> Option<&UpdateBackoff> {
+        let (t, rules) = (self.transaction, self.ctx.rules);
+        let retry = self.node.blocked_drain()?;
+        let applies = t.started_at < retry.not_before
+            || eligibility::will_drain(self.status?, rules.node_scope(self.node), rules);
+        (applies && t.installs()).then_some(retry)
+    }
+
+    /// Returns the digest of the updates that must wait after this failed update, or `None` if the
+    /// failure would also affect other updates.
+    fn delayed_updates(&self) -> Option<updates_api::TransactionId> {
+        let t = self.transaction;
+        match &t.failure.as_ref()?.reason {
+            Reason::DownloadFailed
+            | Reason::BlockedOnHost
+            | Reason::PodDisruptionBudget
+            | Reason::DrainFailed => Some(eligibility::digest_of(&t.packages, &t.patches)),
+            // The failed versions are suspect or banned, so only a reboot waits.
+            reason
+                if matches!(t.work, Work::Install | Work::Trial | Work::Reboot)
+                    && t.host_modified()
+                    && reason.is_harmful() =>
+            {
+                Some(eligibility::digest_of(&[], &[]))
+            }
+            _ => None,
+        }
+    }
+}

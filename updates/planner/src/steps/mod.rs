@@ -1,0 +1,322 @@
+//! Decides the next step of each transaction in progress.
+//!
+//! A transaction works through its list of steps, and records what happens in its periods. A failure
+//! replaces the rest of the list. No step decides which version is at fault.
+
+mod advance;
+mod change;
+mod checks;
+mod drain;
+mod finish;
+mod outside;
+mod prepare;
+mod rollback;
+mod route;
+mod timing;
+
+use std::collections::BTreeMap;
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::api::{
+    AgentProgress, Change, NodeUpdateStatus, Outcome, Period, PlannedReboot, Reason, Step,
+    TrialState, Tristate, UpdateFailure, UpdateTransaction,
+};
+use updates_api::{
+    BootId, CronJobName, DrainObservation, NodeCordon, PodBlocker, SlotLease, WaitReason,
+};
+
+pub(crate) use self::route::TransactionBuilder;
+pub(crate) use self::timing::start_clock;
+use crate::context::{FreeSlots, PlanContext};
+use crate::input::{JobState, NodeInput};
+use crate::plan::{NextStep, PlanAction};
+
+/// Time in which a service or a pod must return from a restart. systemd gives a service 90 s.
+const RESTART_TIME: SignedDuration = SignedDuration::from_mins(2);
+
+/// Maximum number of blocking pods that a message lists.
+const MAX_LISTED_PODS: usize = 3;
+
+/// Failure message for an update in which the host skipped all packages, if the update agent
+/// reports no reason.
+pub(crate) const SKIPPED_MESSAGE: &str = "the host skipped all due updates";
+
+/// Failure message for an update whose kernel was banned between the installation and the reboot.
+const BANNED_KERNEL_MESSAGE: &str =
+    "the reboot would start a kernel that is now banned or excluded";
+
+/// Maximum length of a failure message in a `NodeUpdate`, in characters.
+const MAX_MESSAGE_CHARS: usize = 1024;
+
+const CHECK_HEALTH: NextStep = NextStep::Act(PlanAction::CheckHealth);
+
+/// Returns the next step of each node that cannot start new work in this pass.
+pub(crate) fn next_steps<'a>(
+    ctx: &PlanContext<'a, '_>,
+    slots: &mut FreeSlots,
+) -> BTreeMap<&'a str, NextStep> {
+    // Only one server at a time may enter a disruptive phase, even if several servers have a
+    // transaction.
+    let mut server = ctx
+        .input
+        .nodes
+        .iter()
+        .find(|node| node.server && node.transaction().is_some_and(|t| t.phase().disrupts()))
+        .map(NodeInput::name);
+
+    let mut steps = BTreeMap::new();
+    for node in ctx.input.nodes {
+        let mut next = match (
+            outside::unrecorded_change(node, ctx.now),
+            node.transaction(),
+        ) {
+            (Some(period), _) => NextStep::Act(PlanAction::RecordPeriod(Box::new(period))),
+            (None, Some(transaction)) => ActiveUpdate::new(node, transaction, ctx).decide(slots),
+            // A cordon without a transaction means that the NodeUpdate was deleted during an update.
+            (None, None) if node.cordon == NodeCordon::Ours => NextStep::Act(PlanAction::Uncordon),
+            (None, None) => continue,
+        };
+
+        if node.server
+            && matches!(&next, NextStep::Act(PlanAction::SetTransaction(to)) if to.phase().disrupts())
+            && *server.get_or_insert(node.name()) != node.name()
+        {
+            next = NextStep::Wait(WaitReason::for_reason(Reason::ClusterUnhealthy));
+        }
+        steps.insert(node.name(), next);
+    }
+
+    steps
+}
+
+/// Returns the numbers of the update slots whose node was deleted, has no transaction or already
+/// uses another slot.
+pub(crate) fn orphaned_slots(ctx: &PlanContext<'_, '_>) -> Vec<u32> {
+    ctx.input
+        .locks
+        .iter()
+        .filter(|lock| !is_slot_in_use(ctx, lock))
+        .map(|lock| lock.slot)
+        .collect()
+}
+
+/// Returns true if a Lease is the update slot of a node that has a transaction.
+fn is_slot_in_use(ctx: &PlanContext<'_, '_>, lock: &SlotLease<'_>) -> bool {
+    // If a node has two Leases, only one counts as in use.
+    ctx.slots.get(lock.node) == Some(&lock.slot)
+        && ctx
+            .nodes
+            .get(lock.node)
+            .is_some_and(|n| n.transaction().is_some())
+}
+
+/// The planner's view of a node with an update in progress, from which the next step is determined.
+struct ActiveUpdate<'i, 'w> {
+    node: &'w NodeInput<'i>,
+    transaction: &'i UpdateTransaction,
+    status: Option<&'i NodeUpdateStatus>,
+    /// Progress that the update agent reports for the current step.
+    progress: Option<&'i AgentProgress>,
+    ctx: &'w PlanContext<'i, 'w>,
+}
+
+impl<'i, 'w> ActiveUpdate<'i, 'w> {
+    fn new(
+        node: &'w NodeInput<'i>,
+        transaction: &'i UpdateTransaction,
+        ctx: &'w PlanContext<'i, 'w>,
+    ) -> Self {
+        let status = node.status();
+        let progress = status.and_then(|s| s.progress.as_ref());
+        let progress = progress.filter(|p| p.is_current(transaction));
+        Self {
+            node,
+            transaction,
+            status,
+            progress,
+            ctx,
+        }
+    }
+
+    fn decide(&self, slots: &mut FreeSlots) -> NextStep {
+        // A node may be disrupted only while the node holds an update slot.
+        if !self.transaction.is_ending() && !self.is_locked() {
+            if let Some(slot) = slots.reacquire(self.node) {
+                return NextStep::Act(PlanAction::ReacquireSlot { slot });
+            }
+            if self.is_untouched() {
+                return self.abort_update(
+                    Reason::ClusterUnhealthy,
+                    "the node lost its update slot (a Lease that limits concurrent updates), and no \
+                     other slot is free",
+                );
+            }
+        }
+
+        if let Some((reason, message)) = self.cancel_reason() {
+            return self.abort_update(reason, &message);
+        }
+        if let Some(step) = self
+            .interrupt_for_rollback()
+            .or_else(|| self.reject_wrong_kernel())
+        {
+            return step;
+        }
+
+        match &self.transaction.step {
+            Step::Checking => self.on_checking(),
+            Step::Downloading => self.on_downloading(),
+            Step::ReleasingVip => self.on_releasing_vip(),
+            Step::PreparingDrain => self.on_preparing_drain(),
+            Step::Draining { mode } => self.on_draining(*mode),
+            Step::Installing => self.on_installing(),
+            Step::RollingBack { updates } => self.on_rolling_back(updates),
+            Step::Rebooting { .. } => self.on_rebooting(),
+            Step::Verifying => self.on_verifying(),
+            Step::Confirming => self.on_confirming(),
+            Step::Recovering => self.on_recovering(),
+            Step::Finalizing => self.on_finalizing(),
+        }
+    }
+
+    fn keep_waiting(&self) -> NextStep {
+        let reason = if self.transaction.is_broken() {
+            Reason::Broken
+        } else {
+            Reason::Updating
+        };
+        NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
+    }
+
+    /// Returns the step that publishes `message` as `waitingFor` without restarting the phase.
+    /// Returns `otherwise` if the message is already published.
+    fn report_wait(&self, message: &str, otherwise: NextStep) -> NextStep {
+        let waiting_for = Some(truncate_message(message));
+        if self.transaction.waiting_for == waiting_for {
+            return otherwise;
+        }
+
+        NextStep::Act(PlanAction::SetTransaction(Box::new(UpdateTransaction {
+            waiting_for,
+            ..self.transaction.clone()
+        })))
+    }
+
+    fn agent_outcome(&self) -> Outcome {
+        self.progress.map_or(Outcome::Running, |p| p.outcome)
+    }
+
+    fn agent_message(&self, default: &str) -> String {
+        self.progress
+            .and_then(|p| p.message.clone())
+            .unwrap_or_else(|| default.to_owned())
+    }
+
+    fn is_locked(&self) -> bool {
+        self.ctx.slots.contains_key(self.node.name())
+    }
+
+    /// Returns the state of the Job that the current phase waits for. Observations from an earlier
+    /// phase are ignored.
+    fn job_state(&self) -> &JobState {
+        let seen = self
+            .node
+            .job
+            .filter(|job| job.at >= self.transaction.since.0);
+        seen.map_or(&JobState::Running, |job| &job.state)
+    }
+
+    fn run_job(&self, job: Option<&CronJobName>) -> NextStep {
+        job.map_or_else(
+            || self.keep_waiting(),
+            |job| NextStep::Act(PlanAction::RunJob(job.clone())),
+        )
+    }
+
+    /// Returns the latest observation of the node's pods, unless the observation predates the
+    /// current phase.
+    fn drain_observation(&self) -> Option<&DrainObservation> {
+        self.node
+            .drain_observation
+            .filter(|observation| observation.at >= self.transaction.since.0)
+    }
+
+    fn trial_state(&self) -> Option<TrialState> {
+        Some(self.status?.boot.as_ref()?.trial.as_ref()?.state)
+    }
+
+    fn is_timer_running(&self) -> bool {
+        self.trial_state() == Some(TrialState::Running)
+    }
+
+    /// Returns true if the transaction has not reached its first change or reboot.
+    fn is_untouched(&self) -> bool {
+        let t = self.transaction;
+        t.periods.is_empty()
+            && (matches!(t.step, Step::Checking | Step::Downloading) || t.phase().prepares_change())
+    }
+
+    fn boot_id(&self) -> Option<&BootId> {
+        self.status?.boot_id.as_ref()
+    }
+
+    /// Returns true if the host has booted since the change or the reboot request of `period`.
+    fn has_booted_since(&self, period: Option<&Period>) -> bool {
+        period.is_some_and(|period| {
+            self.boot_id().is_some() && self.boot_id() != period.boot_id.as_ref()
+        })
+    }
+
+    fn new_period(&self, t: &UpdateTransaction, change: Change) -> Period {
+        Period {
+            boot_id: self.boot_id().cloned(),
+            ..Period::new(self.node.name(), &t.id, change, self.ctx.now)
+        }
+    }
+
+    fn new_failure(&self, reason: Reason, message: &str) -> UpdateFailure {
+        UpdateFailure {
+            reason,
+            message: truncate_message(message),
+            at: Time(self.ctx.now),
+        }
+    }
+
+    /// Returns true if the host must reboot after its change.
+    fn wants_reboot(&self) -> bool {
+        let t = self.transaction;
+        let is_required = self
+            .status
+            .is_some_and(|s| s.reboot.needed == Tristate::Yes);
+        PlannedReboot::of(t.reboot, !t.packages.is_empty(), is_required) == PlannedReboot::Yes
+    }
+}
+
+/// Returns the action that stores `t`, without a restart of its current step.
+fn store(t: UpdateTransaction) -> NextStep {
+    NextStep::Act(PlanAction::SetTransaction(Box::new(t)))
+}
+
+/// Returns a step that leaves the updating node unchanged until the given time.
+fn wait_until(until: Timestamp) -> NextStep {
+    NextStep::Wait(WaitReason::until(Reason::Updating, Some(until)))
+}
+
+/// Truncates a failure message to 1024 characters, the maximum length in a `NodeUpdate`.
+pub(crate) fn truncate_message(message: &str) -> String {
+    message.chars().take(MAX_MESSAGE_CHARS).collect()
+}
+
+/// Returns the reason and message for the pods that block an update, or `None` if no pod blocks the
+/// update.
+fn blocked_by<'b>(blockers: impl Iterator<Item = &'b PodBlocker>) -> Option<(Reason, String)> {
+    let all: Vec<_> = blockers.collect();
+    let reason = match all.first()? {
+        PodBlocker::Budget(_) | PodBlocker::Irreplaceable(_) => Reason::PodDisruptionBudget,
+        PodBlocker::Pod(_) => Reason::Deferred,
+        PodBlocker::Unevictable(_) | PodBlocker::Transient(_) => Reason::DrainFailed,
+    };
+    let texts: Vec<_> = all.into_iter().map(PodBlocker::as_str).collect();
+    Some((reason, config::shorten_list(&texts, MAX_LISTED_PODS, "; ")))
+}
