@@ -73,10 +73,11 @@ pub use kubernetes::delete_node::{
 };
 pub use kubernetes::drain::{
     ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DrainFailure, DrainObstacles,
-    DrainOptions, DrainProgress, DrainResult, DrainRules, DrainSession, PodName, SkipReason,
-    check_replacements, controller_of, cordon_node, denied_replacements, drain_node,
-    find_obstacles, fits_node, is_cordoned_for, is_pod_finished, is_probe_pod, may_run_on,
-    pod_ready_condition, pod_reports_ready, preview_drain, uncordon_for,
+    DrainOptions, DrainProgress, DrainResult, DrainRules, DrainSession, EvictionGate, PodName,
+    SkipReason, check_replacements, controller_of, cordon_node, denied_replacements, drain_node,
+    exclusive_claim, find_kept_pods, find_obstacles, fits_node, has_budget, is_cordoned_for,
+    is_pod_finished, is_probe_pod, may_run_on, pod_ready_condition, pod_reports_ready,
+    preview_drain, uncordon_for,
 };
 pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};
 pub use kubernetes::kured::{Kured, find_kured};

@@ -23,6 +23,7 @@ use updates_api::{
     BootId, FixReport, MaintenanceWindow, NodeCordon, PublicationDates, UpdateItem, UpdateSlot,
     names, time_format, window_at,
 };
+use updates_health::drain_check::describe_kept_pods;
 use updates_planner::simulation::{
     PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
@@ -41,6 +42,14 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
     let mut shown = ShownPlan::of(&sources);
     shown.blockers = find_blockers(objects, &sources.spec, disruptions(&shown.updates)).await?;
+
+    if !shown.updates.is_empty() {
+        let client = objects.nodes.clone().into_client();
+        let kept = describe_kept_pods(&client, &sources.spec.drain, &system::Clock::default())
+            .await
+            .map_err(|e| api_error("cannot check the PodDisruptionBudgets", e))?;
+        shown.warnings.extend(kept);
+    }
     Ok(shown)
 }
 
@@ -204,6 +213,9 @@ pub struct ShownPlan {
     /// The current obstacles to the planned updates, and to the drains and reboots that may follow.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     blockers: Vec<Blocker>,
+    /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
     /// Whether each node can undo its planned updates.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     recovery: Vec<NodeRecovery>,
@@ -294,6 +306,7 @@ impl ShownPlan {
             updates: planned,
             waiting: waiting.collect(),
             blockers: Vec::new(),
+            warnings: Vec::new(),
             truncated: more,
         };
 
@@ -437,6 +450,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
         text.extend(shown.blockers.iter().map(|blocker| format!("  {blocker}")));
     }
 
+    text.extend(shown.warnings.iter().map(|w| format!("\nWarning: {w}.")));
     text.extend(format_recovery(&shown.recovery));
     if !shown.takeovers.is_empty() {
         text.push(format!(
@@ -542,6 +556,7 @@ mod tests {
             updates,
             waiting,
             blockers: Vec::new(),
+            warnings: Vec::new(),
             truncated: false,
         };
         shown.plan = plan_id(&shown.plan_items(), &shown.plan_boots());

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use config::SecretText;
-use config::json::{lenient, spec_of};
+use config::json::{lenient, read_or_default, spec_of};
 use k3s::K3sHost;
 use kube::api::{Api, DynamicObject};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use system::{Error, Host, Machine, Result, StateChange};
+use system::{Clock, Error, Host, Machine, Result, StateChange};
 use updates_api::{MaintenanceWindow, PlanNamespace, TimeZoneName, names};
+use updates_health::drain_check::describe_kept_pods;
 use updates_installer::ManifestOptions;
 
 use super::api::{ApiObjects, DryRun};
@@ -335,6 +336,13 @@ pub(super) async fn compare_with_cluster(
         if !has_target.await? {
             warnings.push(no_target_warning());
         }
+    }
+
+    if is_own {
+        let (drain, clock) = (read_or_default(&spec["drain"]), Clock::default());
+        let read = async || describe_kept_pods(&objects.client, &drain, &clock).await;
+        let kept = objects.retry_request("checking the PodDisruptionBudgets", read);
+        warnings.extend(kept.await?);
     }
 
     Ok(EnablePreview {

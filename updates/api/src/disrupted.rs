@@ -104,6 +104,10 @@ pub struct RecoveryWait {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub nodes: Vec<String>,
+    /// Up to 64 nodes on which a pod of the workload has failed to start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub failing: Vec<String>,
     /// True if the controller has announced that the deadline has passed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub announced: bool,

@@ -21,9 +21,10 @@ pub enum Fault {
     Network,
     /// The node has lost an extended resource or a CSI driver.
     Driver,
-    /// A new pod does not start or cannot be created, a `DaemonSet` fails, or the node has a new
-    /// taint or a new bad condition.
+    /// A new pod does not start or cannot be created, or the node has a new taint or a new bad condition.
     Component,
+    /// The pod of a `DaemonSet` fails on the node.
+    DaemonSet,
     /// A pod fails that is on the node, or that can only run there.
     Application,
 }

@@ -6,6 +6,7 @@ use crate::compare::is_pod_ready;
 use crate::queries;
 use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
 use crate::shutdown::{check_remaining_pods, pods_on};
+use crate::siblings::{SiblingGate, SiblingWaits};
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName};
 use k8s_openapi::api::core::v1::Pod;
@@ -14,6 +15,9 @@ use kube::{Client, ResourceExt as _};
 use system::Clock;
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
 use updates_api::{DrainObservation, PodBlocker, RecoveryWait, WindowDuration, names};
+
+/// The maximum number of pods that [`describe_kept_pods`] names.
+const MAX_LISTED_PODS: usize = 5;
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
 /// `k3s` crate.
@@ -30,8 +34,32 @@ fn drain_rules(drain: &DrainSettings, clock: &Clock) -> DrainRules {
             .filter(|s| *s > 0)
             .map(|s| SignedDuration::from_secs(s.into())),
         pod_selector: drain.pod_selector.as_ref().map(ToString::to_string),
+        keeps_protected_pods: true,
         ..DrainRules::default()
     }
+}
+
+/// Returns a warning if the operator would reboot a single node despite a `PodDisruptionBudget`.
+///
+/// # Errors
+/// Fails if the API is unavailable or rejects a request.
+pub async fn describe_kept_pods(
+    client: &Client,
+    drain: &DrainSettings,
+    clock: &Clock,
+) -> kube::Result<Option<String>> {
+    let pods = k3s::find_kept_pods(client, &drain_rules(drain, clock)).await?;
+    if pods.is_empty() {
+        return Ok(None);
+    }
+
+    let pods: Vec<_> = pods.iter().map(ToString::to_string).collect();
+    Ok(Some(format!(
+        "no drain of a single node can satisfy the PodDisruptionBudget of {}. The operator leaves \
+         these pods in place, and a reboot restarts them. To block updates instead, add their \
+         labels to `rollout.blockingPods`",
+        config::shorten_list(&pods, MAX_LISTED_PODS, ", ")
+    )))
 }
 
 /// The label selector for the controller's own pods.
@@ -101,7 +129,8 @@ pub async fn session_rules(
     Ok(rules)
 }
 
-/// A drain that also waits for the recovery from earlier drains, unless `disableEviction` is set.
+/// A drain that also waits for the recovery from earlier drains and for moving siblings, unless
+/// `disableEviction` is set.
 pub struct NodeDrain {
     session: DrainSession,
     ignores_budgets: bool,
@@ -109,6 +138,7 @@ pub struct NodeDrain {
     /// evictions can make them unhealthy.
     has_started: bool,
     released: Released,
+    siblings: SiblingWaits,
     /// The result of [`denied_pods`] for a faulty node. Other drains do not start with such pods.
     denied: BTreeMap<PodName, String>,
 }
@@ -121,6 +151,7 @@ impl NodeDrain {
             ignores_budgets: rules.disable_eviction,
             has_started: false,
             released: Released::new(),
+            siblings: SiblingWaits::default(),
             denied: BTreeMap::new(),
         }
     }
@@ -155,7 +186,7 @@ impl NodeDrain {
             }
             check.protected_pods(earlier, &mut self.released).await
         };
-        let pods = match protected.await {
+        let mut pods = match protected.await {
             Ok(pods) => pods,
             Err(error) => {
                 let error = k3s::describe_api_error(&error);
@@ -166,11 +197,19 @@ impl NodeDrain {
             }
         };
 
+        // A concurrent drain waits for this drain, so its entry must not stop a move halfway.
+        pods.retain(|pod| !self.siblings.queued.contains(&pod.name));
         let pods = pods.into_iter().map(|pod| (pod.name, pod.message));
         self.session
             .protect(pods.chain(self.denied.clone()).collect());
         self.has_started = true;
-        self.session.advance().await
+
+        let mut gate = SiblingGate {
+            check,
+            earlier,
+            waits: &mut self.siblings,
+        };
+        self.session.advance_with(&mut gate).await
     }
 }
 

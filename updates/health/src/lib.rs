@@ -15,6 +15,7 @@ mod queries;
 pub mod recovery;
 mod resources;
 pub mod shutdown;
+mod siblings;
 #[cfg(test)]
 mod tests;
 
@@ -63,6 +64,7 @@ struct ComparisonProgress {
     started_at: Instant,
     observed_at: Instant,
     verdict: Verdict,
+    has_outage: bool,
 }
 
 impl HealthGate {
@@ -117,7 +119,7 @@ impl HealthGate {
         }
         if let Some(last) = &self.progress {
             let workloads = match scope {
-                Scope::Node => 0,
+                Scope::Node | Scope::Repair => 0,
                 Scope::Workloads | Scope::Cluster => {
                     u32::try_from(baseline.workloads.len()).unwrap_or(u32::MAX)
                 }
@@ -151,8 +153,16 @@ impl HealthGate {
             started_at,
             observed_at: now,
             verdict: verdict.clone(),
+            has_outage: snapshot.has_outage(),
         });
         verdict
+    }
+
+    /// Returns true if an application of the node had no ready pod on any node in the last comparison.
+    pub fn has_outage(&self) -> bool {
+        self.progress
+            .as_ref()
+            .is_some_and(|progress| progress.has_outage)
     }
 
     /// Deletes the probe pods that still exist. Errors are only logged.
@@ -222,7 +232,7 @@ impl HealthGate {
             queries::workloads(client, &self.node, owners, &local, now).await;
 
         let resources = match self.scope {
-            Some(Scope::Node | Scope::Workloads) => Vec::new(),
+            Some(Scope::Node | Scope::Repair | Scope::Workloads) => Vec::new(),
             None | Some(Scope::Cluster) => {
                 resources::unhealthy_resources(client, &spec.health_checks.resources).await
             }

@@ -35,6 +35,8 @@ pub(crate) fn is_urgent(transaction: &UpdateTransaction) -> bool {
 #[derive(Debug, Default)]
 pub struct EarlierDrains<'a> {
     workloads: Vec<&'a DisruptedWorkload>,
+    /// The entries of all drains, including this drain.
+    recorded: Vec<&'a DisruptedWorkload>,
     /// The wait for resources with the earliest deadline.
     pub(crate) resources: Option<&'a RecoveryWait>,
     /// True if the drain moves pods away from a faulty node.
@@ -63,6 +65,7 @@ impl<'a> EarlierDrains<'a> {
         let workloads = nodes.clone().flat_map(|node| &node.disrupted.workloads);
         let resources = nodes.filter_map(|node| node.disrupted.resources.as_ref());
         Self {
+            recorded: workloads.clone().collect(),
             workloads: workloads.filter(|w| is_earlier(&w.transaction)).collect(),
             resources: resources
                 .filter(|r| !is_urgent && is_earlier(&r.transaction))
@@ -80,6 +83,15 @@ impl<'a> EarlierDrains<'a> {
         self.failed
             .retain(|failed| request.is_none_or(|at| at < failed.at.0));
         self
+    }
+
+    /// Returns the highest number of ready pods that a drain has recorded for `workload`.
+    pub(crate) fn recorded_pods(&self, workload: &Workload) -> Option<usize> {
+        self.recorded
+            .iter()
+            .filter(|w| w.owner == workload.name && w.revision.as_ref() == workload.revision())
+            .map(|entry| entry.ready)
+            .max()
     }
 
     /// Returns the cause of the last drain of `node`, if that drain must not be repeated yet.
@@ -121,6 +133,8 @@ struct Shortfall<'w> {
     message: String,
     /// The pods that must not be evicted, or `None` if the pods are unknown.
     protected: Option<Vec<&'w PodState>>,
+    /// The nodes on which a pod has failed to start.
+    failing: BTreeSet<String>,
 }
 
 /// The results of [`queries::workloads`].
@@ -223,6 +237,11 @@ impl RecoveryCheck<'_> {
                 let nodes: BTreeSet<_> = pods.iter().filter_map(|pod| pod.node.clone()).collect();
                 wait.nodes = nodes.into_iter().take(RecoveryWait::MAX_NODES).collect();
             }
+            wait.failing = shortfall
+                .failing
+                .into_iter()
+                .take(RecoveryWait::MAX_NODES)
+                .collect();
             entry.wait = Some(wait);
             true
         });
@@ -300,7 +319,7 @@ impl RecoveryCheck<'_> {
     }
 
     /// Queries `owners`. An excluded workload is absent, like a deleted workload.
-    async fn query(self, owners: impl Iterator<Item = &WorkloadName>) -> Observed {
+    pub(crate) async fn query(self, owners: impl Iterator<Item = &WorkloadName>) -> Observed {
         let owners =
             owners.filter(|owner| !queries::is_excluded(owner, &self.spec.health_checks.excluded));
         let owners = owners.cloned().collect();
@@ -321,6 +340,7 @@ impl RecoveryCheck<'_> {
             return Some(Shortfall {
                 message: format!("{}: {}", entry.owner, query.message),
                 protected: None,
+                failing: BTreeSet::new(),
             });
         }
 
@@ -337,11 +357,14 @@ impl RecoveryCheck<'_> {
         let detail = workload.shortfall(required)?;
 
         // An eviction cannot harm a pod that has failed to start.
-        let pods = workload.pods.iter();
-        let pods = pods.filter(|pod| !is_overdue || pod.unready.is_none() || pod.is_starting);
+        let (pods, failed): (Vec<_>, Vec<_>) = workload
+            .pods
+            .iter()
+            .partition(|pod| !is_overdue || pod.unready.is_none() || pod.is_starting);
         Some(Shortfall {
             message: format!("{}: {detail}", entry.owner),
-            protected: Some(pods.collect()),
+            protected: Some(pods),
+            failing: failed.iter().filter_map(|pod| pod.node.clone()).collect(),
         })
     }
 
@@ -352,6 +375,7 @@ impl RecoveryCheck<'_> {
             deadline: Time(deadline.unwrap_or(Timestamp::MAX)),
             message: String::new(),
             nodes: Vec::new(),
+            failing: Vec::new(),
             announced: false,
         });
         RecoveryWait {

@@ -25,8 +25,23 @@ pub(crate) fn check_cache_space(host: &Machine, download: u64) -> Result<()> {
     )
 }
 
+/// Returns the bytes above the reserve that `/var/cache` would have after the deletion of `freed` bytes.
+pub(crate) fn spare_space(host: &Machine, freed: u64) -> Result<u64> {
+    let context = format!("cannot determine the free space in {CACHE}");
+    let reserve = reserve_of(host.capacity(CACHE).context(&context)?);
+    Ok(host
+        .free_space(CACHE)
+        .context(&context)?
+        .saturating_add(freed)
+        .saturating_sub(reserve))
+}
+
+fn reserve_of(capacity: u64) -> u64 {
+    capacity / 100 * EVICTION_PERCENT + RESERVE
+}
+
 fn require_space(capacity: u64, free: u64, download: u64) -> Result<()> {
-    let reserve = capacity / 100 * EVICTION_PERCENT + RESERVE;
+    let reserve = reserve_of(capacity);
     if free >= download.saturating_add(reserve) {
         return Ok(());
     }

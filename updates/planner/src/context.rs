@@ -105,8 +105,12 @@ impl<'a, 'i> PlanContext<'a, 'i> {
             return None;
         }
 
-        let is_broken = |name: &str| self.nodes.get(name).is_some_and(|other| other.is_broken());
-        let of_etcd = self.input.etcd.hold_reason(node.name(), is_broken);
+        let may_reboot = |name: &str| {
+            self.nodes
+                .get(name)
+                .is_some_and(|other| other.may_reboot_by_itself())
+        };
+        let of_etcd = self.input.etcd.hold_reason(node.name(), may_reboot);
         of_etcd.or_else(|| self.other_servers_hold(node))
     }
 
@@ -130,8 +134,15 @@ impl<'a, 'i> PlanContext<'a, 'i> {
             return Some((Reason::ClusterUnhealthy, message));
         }
 
-        let lost = set_aside.first()?.name();
-        let available = others.iter().filter(|other| !other.is_broken()).count();
+        let lost = set_aside
+            .iter()
+            .find(|other| !other.ready || other.may_reboot_by_itself())?
+            .name();
+        let available = others
+            .iter()
+            .chain(&set_aside)
+            .filter(|other| other.is_available(self.now) && !other.may_reboot_by_itself())
+            .count();
         let total = set_aside.len() + others.len() + 1;
         (available <= total / 2).then(|| {
             let message = format!(

@@ -86,6 +86,7 @@ fn parse_alarm(text: &str) -> Advice {
         (Reason::PodDisruptionBudget, Concern::Workload),
         (Reason::DrainFailed, Concern::Workload),
         (Reason::Suspect, Concern::Version),
+        (Reason::Banned, Concern::Version),
     ];
     let concern = concerns
         .iter()

@@ -587,7 +587,7 @@ fn write_manager(state: &mut State, method: &str, path: String, body: Value) {
     write_custom_resource(&mut state.cluster_mut().objects, &request, now);
 }
 
-/// Lifts all automatic bans, as `smartup updates unban` does.
+/// Lifts all automatic bans and releases all suspects, as `smartup updates unban` does.
 fn lift_bans(state: &mut State) {
     let canary = super::model::manager(state)["status"]["canary"].clone();
     let canary: updates_api::api::CanaryStatus = serde_json::from_value(canary).unwrap();
@@ -595,6 +595,12 @@ fn lift_bans(state: &mut State) {
         .bans
         .iter()
         .flat_map(|ban| ban.versions.clone())
+        .chain(
+            canary
+                .suspects
+                .iter()
+                .flat_map(|suspect| suspect.versions.clone()),
+        )
         .collect();
 
     let annotations = json!({ RELEASE_ANNOTATION: canary.release_annotation(&versions, "") });

@@ -1,5 +1,4 @@
-//! Finds the `PodDisruptionBudget` that blocks the eviction of a pod. Only [`list_budgets`] does
-//! I/O.
+//! Finds the `PodDisruptionBudget` that blocks the eviction of a pod.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,7 +10,7 @@ use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::core::{Selector, SelectorExt as _};
 use kube::{Client, ResourceExt as _};
 
-use super::pod_filter::{may_serve_other_pods, pod_reports_ready};
+use super::pod_filter::{PodName, may_serve_other_pods, pod_reports_ready};
 
 /// A `PodDisruptionBudget` (PDB) with its current status.
 #[derive(Debug, Clone)]
@@ -113,6 +112,30 @@ pub(super) fn blocking_budgets<'a>(
         [one] if one.allowed > 0 => Vec::new(),
         _ => covering,
     }
+}
+
+/// Returns the `pods` whose PDB does not allow evicting all of its pods among `pods`.
+pub(super) fn protected_pods(pods: &[&Pod], budgets: &[DisruptionBudget]) -> BTreeSet<PodName> {
+    let mut protected = pods.to_vec();
+    protected.retain(|pod| !blocking_budgets(pod, budgets).is_empty());
+
+    for budget in budgets {
+        let mut ready = pods.to_vec();
+        ready.retain(|pod| budget.covers(pod) && pod_reports_ready(pod));
+        if ready.len() > usize::try_from(budget.allowed).unwrap_or(0) {
+            protected.extend(ready);
+        }
+    }
+    protected.into_iter().map(PodName::of_pod).collect()
+}
+
+/// Returns true if a `PodDisruptionBudget` selects `pod`.
+///
+/// # Errors
+/// Fails if the API is unavailable or rejects the request.
+pub async fn has_budget(client: &Client, pod: &Pod) -> kube::Result<bool> {
+    let budgets = list_budgets(client, &[pod]).await?;
+    Ok(budgets.iter().any(|budget| budget.covers(pod)))
 }
 
 /// Lists the PDBs in the namespaces of `pods`. A list of all PDBs would grow with the cluster.

@@ -4,6 +4,7 @@
 mod admission;
 mod budget;
 mod cordon;
+mod gate;
 mod order;
 mod placement;
 mod pod_filter;
@@ -21,23 +22,28 @@ use kube::core::Status;
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use system::{Error, Result, exponential_delay};
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::kubernetes::api_error::{api_failure, describe_api_error, is_transient};
 use budget::DisruptionBudget;
 use cordon::{is_cordoned, uncordon_node};
+use gate::OpenGate;
 use order::EvictionOrder;
 use pod_filter::{DrainBlocker, DrainPlan, workload_uid};
 use surge::{Surge, SurgeStep, Surges};
 
 pub use admission::{Admission, check_replacements, denied_replacements};
+pub use budget::has_budget;
 pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
+pub use gate::EvictionGate;
 pub use placement::{fits_node, may_run_on};
 pub use pod_filter::{
     DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_pod_finished, is_probe_pod,
     pod_ready_condition, pod_reports_ready,
 };
+pub use surge::exclusive_claim;
 
 /// The options for [`drain_node`].
 #[derive(Debug, Clone)]
@@ -116,7 +122,10 @@ pub async fn drain_node(
         .list_pods(PodSource::Fresh)
         .await
         .map_err(|e| session.list_error(&e))?;
-    let plan = DrainPlan::decide(&pods, None, &options.rules, rules.clock.now());
+    let plan = session
+        .plan(&pods)
+        .await
+        .map_err(|e| session.list_error(&e))?;
     if session
         .require_drainable(&plan)
         .await?
@@ -193,7 +202,10 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
     let session = DrainSession::new(client, node, rules);
     let pods = session.list_pods(PodSource::Fresh).await;
     let pods = pods.map_err(|e| session.list_error(&e))?;
-    let plan = DrainPlan::decide(&pods, None, rules, rules.clock.now());
+    let plan = session
+        .plan(&pods)
+        .await
+        .map_err(|e| session.list_error(&e))?;
     let obstacles = session.require_drainable(&plan).await?;
 
     for pod in &plan.evict {
@@ -225,8 +237,24 @@ pub async fn find_obstacles(
 ) -> kube::Result<DrainObstacles> {
     let session = DrainSession::new(client, node, rules);
     let pods = session.list_pods(PodSource::Fresh).await?;
-    let plan = DrainPlan::decide(&pods, None, rules, rules.clock.now());
+    let plan = session.plan(&pods).await?;
     session.obstacles(&plan).await
+}
+
+/// Returns the pods that a drain would skip because of [`DrainRules::keeps_protected_pods`].
+///
+/// # Errors
+/// Fails if the API is unavailable or rejects a request.
+pub async fn find_kept_pods(client: &Client, rules: &DrainRules) -> kube::Result<Vec<PodName>> {
+    let Some(node) = placement::only_node(client).await? else {
+        return Ok(Vec::new());
+    };
+
+    let session = DrainSession::new(client, &node, rules);
+    let pods = session.list_pods(PodSource::Fresh).await?;
+    let mut skipped = session.plan(&pods).await?.skipped;
+    skipped.retain(|(_, reason)| *reason == SkipReason::Protected);
+    Ok(skipped.into_iter().map(|(name, _)| name).collect())
 }
 
 /// The obstacles to a node drain, and the number of pods to remove.
@@ -342,6 +370,8 @@ pub struct DrainSession {
     surges: Surges,
     /// The pods that must not be evicted now, each with the reason.
     protected: BTreeMap<PodName, String>,
+    /// True if the cluster has no other Node. Only [`DrainRules::keeps_protected_pods`] sets it.
+    is_only_node: OnceCell<bool>,
 }
 
 /// The retry state of a rejected eviction that may succeed later.
@@ -433,6 +463,7 @@ impl DrainSession {
             outage: None,
             surges: Surges::new(client, rules.surge_timeout),
             protected: BTreeMap::new(),
+            is_only_node: OnceCell::new(),
         }
     }
 
@@ -446,6 +477,30 @@ impl DrainSession {
     /// only this node can run.
     pub fn outage_cause(&self) -> Option<&DrainFailure> {
         self.outage.as_ref()
+    }
+
+    /// Decides how the drain handles each of `pods`.
+    async fn plan<'p>(&self, pods: &'p [Pod]) -> kube::Result<DrainPlan<'p>> {
+        let rules = &self.rules;
+        let mut plan =
+            DrainPlan::decide(pods, self.initial_uids.as_ref(), rules, rules.clock.now());
+        if !rules.keeps_protected_pods || rules.disable_eviction || plan.evict.is_empty() {
+            return Ok(plan);
+        }
+
+        let is_only_node = self.is_only_node.get_or_try_init(|| async {
+            let only = placement::only_node(&self.client).await;
+            only.map(|only| only.as_ref() == Some(&self.node))
+        });
+        if *is_only_node.await? {
+            let budgets = budget::list_budgets(&self.client, &plan.evict).await?;
+            let kept = budget::protected_pods(&plan.evict, &budgets);
+            plan.evict
+                .retain(|pod| !kept.contains(&PodName::of_pod(pod)));
+            plan.skipped
+                .extend(kept.into_iter().map(|name| (name, SkipReason::Protected)));
+        }
+        Ok(plan)
     }
 
     /// Refuses a drain that cannot finish. Otherwise, returns the obstacles that only delay it.
@@ -725,6 +780,30 @@ impl DrainSession {
         evictable
     }
 
+    /// Returns the `pods` that `gate` does not postpone, and adds the others to `progress`.
+    async fn pass_gate<'p>(
+        &self,
+        mut pods: Vec<&'p Pod>,
+        gate: &mut impl EvictionGate,
+        progress: &mut DrainProgress,
+    ) -> Vec<&'p Pod> {
+        let Some(order) = &self.order else {
+            return pods;
+        };
+        if !self.rules.is_ordered || self.is_only_node.get() == Some(&true) {
+            return pods;
+        }
+
+        let postponed = gate.postponed(&pods, &order.pinned).await;
+        if !postponed.is_empty() {
+            pods.retain(|pod| !postponed.contains_key(&PodName::of_pod(pod)));
+            // The wait must not prolong the outage of another application.
+            pods.retain(|pod| !(order.starts_outage(pod) && pod_reports_ready(pod)));
+        }
+        progress.budget_blocked.extend(postponed.into_values());
+        pods
+    }
+
     /// Evicts the pods that can be evicted now, and returns the remaining work. An unavailable API
     /// is reported in [`DrainProgress::awaited`] instead of as an error.
     ///
@@ -732,32 +811,50 @@ impl DrainSession {
     /// Returns `Refused` if the rules allow neither to evict nor to skip a pod. Fails if the API
     /// rejects a request permanently.
     pub async fn advance(&mut self) -> Result<DrainProgress> {
+        self.advance_with(&mut OpenGate).await
+    }
+
+    /// Works like [`Self::advance`], but lets `gate` postpone evictions. The gate applies neither
+    /// without [`DrainRules::is_ordered`], nor to a single node that keeps its protected pods.
+    ///
+    /// # Errors
+    /// Fails as [`Self::advance`] does.
+    pub async fn advance_with(&mut self, gate: &mut impl EvictionGate) -> Result<DrainProgress> {
         let source = if self.initial_uids.is_none() {
             PodSource::Fresh
         } else {
             PodSource::Cached
         };
-        let progress = self.poll_pods(source).await?;
+        let progress = self.poll_pods(source, gate).await?;
         // The watch cache may be stale, so a consistent read must confirm that the node is empty.
         if progress.is_done() && source == PodSource::Cached {
-            self.poll_pods(PodSource::Fresh).await
+            self.poll_pods(PodSource::Fresh, gate).await
         } else {
             Ok(progress)
         }
     }
 
-    async fn poll_pods(&mut self, source: PodSource) -> Result<DrainProgress> {
-        match self.list_pods(source).await {
-            Ok(pods) => self.evict_round(&pods).await,
-            Err(e) if is_transient(&e) => Ok(DrainProgress {
-                awaited: vec![format!(
-                    "the API is unavailable: {}",
-                    describe_api_error(&e)
-                )],
-                ..DrainProgress::default()
-            }),
-            Err(e) => Err(self.list_error(&e)),
+    async fn poll_pods(
+        &mut self,
+        source: PodSource,
+        gate: &mut impl EvictionGate,
+    ) -> Result<DrainProgress> {
+        let error = match self.list_pods(source).await {
+            Ok(pods) => match self.plan(&pods).await {
+                Ok(plan) => return self.evict_round(&pods, plan, gate).await,
+                Err(error) => error,
+            },
+            Err(error) => error,
+        };
+        if !is_transient(&error) {
+            return Err(self.list_error(&error));
         }
+
+        let cause = describe_api_error(&error);
+        Ok(DrainProgress {
+            awaited: vec![format!("the API is unavailable: {cause}")],
+            ..DrainProgress::default()
+        })
     }
 
     fn list_error(&self, e: &kube::Error) -> Error {
@@ -809,14 +906,12 @@ impl DrainSession {
     }
 
     /// Evicts the pods that can be evicted now, and returns the remaining work.
-    async fn evict_round(&mut self, pods: &[Pod]) -> Result<DrainProgress> {
-        let plan = DrainPlan::decide(
-            pods,
-            self.initial_uids.as_ref(),
-            &self.rules,
-            self.rules.clock.now(),
-        );
-
+    async fn evict_round(
+        &mut self,
+        pods: &[Pod],
+        plan: DrainPlan<'_>,
+        gate: &mut impl EvictionGate,
+    ) -> Result<DrainProgress> {
         self.initial_uids.get_or_insert_with(|| {
             let workloads = pods.iter().map(|pod| workload_uid(pod).to_owned());
             workloads
@@ -842,6 +937,7 @@ impl DrainSession {
         let batch = self.replace_pods(batch, &mut progress).await;
         let (mut refused, due): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pod| self.awaits_retry(pod));
+        let due = self.pass_gate(due, gate, &mut progress).await;
         let responses = evict_pods(&self.client, due, &self.rules, EvictionMode::Real).await;
 
         let before = refused.len();

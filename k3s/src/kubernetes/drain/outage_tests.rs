@@ -218,3 +218,41 @@ async fn the_dry_run_uses_the_template_and_the_claims_of_a_stateful_set() {
     assert_eq!(admission, Admission::default());
     assert_eq!(api.changes(), [format!("POST {PODS}")]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_single_node_keeps_the_pods_that_a_budget_protects() {
+    let api = super::tests::replicas(|_| {});
+    let rules = DrainRules {
+        keeps_protected_pods: true,
+        ..DrainRules::default()
+    };
+    let obstacles = async |rules: &DrainRules| {
+        let found = find_obstacles(&api.client(), "h1", rules).await.unwrap();
+        (found.left, found.irreplaceable.len())
+    };
+
+    api.put(
+        "/api/v1/nodes/h2",
+        json!({ "spec": { "unschedulable": true } }),
+    );
+    assert_eq!(obstacles(&rules).await, (2, 2));
+
+    api.remove("/api/v1/nodes/h2");
+    assert_eq!(obstacles(&DrainRules::default()).await, (2, 2));
+    assert_eq!(obstacles(&rules).await, (0, 0));
+    assert_eq!(
+        find_kept_pods(&api.client(), &rules).await.unwrap().len(),
+        2
+    );
+
+    let mut session = DrainSession::new(&api.client(), "h1", &rules);
+    assert!(session.advance().await.unwrap().is_done());
+    assert!(is_running(&api, "web-1") && is_running(&api, "web-2"));
+
+    api.remove(&path("web-2"));
+    assert_eq!(
+        obstacles(&rules).await,
+        (1, 0),
+        "the PDB allows one eviction"
+    );
+}

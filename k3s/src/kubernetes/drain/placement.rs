@@ -46,6 +46,18 @@ pub fn fits_node(pod: &PodSpec, node: &Node, is_ignored: impl Fn(&Taint) -> bool
         && taints.all(is_tolerated)
 }
 
+/// Returns the name of the node of a single-node cluster. A node that is down or cordoned counts.
+pub(super) async fn only_node(client: &Client) -> kube::Result<Option<String>> {
+    let nodes = Api::<Node>::all(client.clone());
+    let page = nodes.list(&ListParams::default().limit(2)).await?;
+    let is_complete = page.metadata.continue_.as_deref().is_none_or(str::is_empty);
+
+    Ok(match &page.items[..] {
+        [node] if is_complete => Some(node.name_any()),
+        _ => None,
+    })
+}
+
 /// Returns the `items` that fit on no node except `drained`. Lists only as many nodes as necessary.
 pub(super) async fn without_other_node<T>(
     client: &Client,

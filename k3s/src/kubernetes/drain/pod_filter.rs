@@ -25,7 +25,8 @@ pub struct PodName {
 }
 
 impl PodName {
-    pub(super) fn of_pod(pod: &Pod) -> Self {
+    /// Returns the name of `pod`. A missing part is empty.
+    pub fn of_pod(pod: &Pod) -> Self {
         let m = &pod.metadata;
         Self {
             namespace: m.namespace.clone().unwrap_or_default(),
@@ -56,6 +57,8 @@ pub enum SkipReason {
     Needed,
     /// The pod is a health probe of the operator, which deletes the pod itself.
     Probe,
+    /// The pod stays because of [`DrainRules::keeps_protected_pods`].
+    Protected,
 }
 
 /// The rules that determine which pods a drain evicts, and how. The names and meanings follow the
@@ -90,6 +93,9 @@ pub struct DrainRules {
     /// If true (the default), the pods whose eviction is blocked at the start of the drain leave
     /// first, and the pods that no other node can run leave last. If false, all pods leave at once.
     pub is_ordered: bool,
+    /// If true, the only node of a cluster keeps the pods whose `PodDisruptionBudget` would block
+    /// the drain, because no replacement can start. Defaults to false.
+    pub keeps_protected_pods: bool,
     /// If true (the default), a pod blocks the drain if the API would reject its replacement.
     pub checks_admission: bool,
     /// Pods whose replacement is not checked. Empty by default.
@@ -132,6 +138,7 @@ impl Default for DrainRules {
             needed: Vec::new(),
             last: Vec::new(),
             is_ordered: true,
+            keeps_protected_pods: false,
             checks_admission: true,
             admission_exempt: Vec::new(),
             started_at: None,

@@ -80,12 +80,9 @@ impl Surge {
             return Ok(Self::Unsupported(reason));
         }
 
-        let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
-        for name in claim_names(pod) {
-            if !claims.get_opt(name).await?.is_some_and(is_shareable) {
-                let reason = format!("PersistentVolumeClaim {name} cannot be used by two nodes");
-                return Ok(Self::Unsupported(reason));
-            }
+        if let Some(name) = exclusive_claim(client, pod).await? {
+            let reason = format!("PersistentVolumeClaim {name} cannot be used by two nodes");
+            return Ok(Self::Unsupported(reason));
         }
         Ok(Self::On)
     }
@@ -114,6 +111,21 @@ pub(super) fn claim_names(pod: &Pod) -> Vec<&str> {
     volumes
         .filter_map(|v| Some(v.persistent_volume_claim.as_ref()?.claim_name.as_str()))
         .collect()
+}
+
+/// Returns the name of a `PersistentVolumeClaim` of `pod` that two nodes cannot use at once.
+///
+/// # Errors
+/// Fails if the API is unavailable or rejects a request.
+pub async fn exclusive_claim<'p>(client: &Client, pod: &'p Pod) -> kube::Result<Option<&'p str>> {
+    let namespace = PodName::of_pod(pod).namespace;
+    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
+    for name in claim_names(pod) {
+        if !claims.get_opt(name).await?.is_some_and(is_shareable) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
 }
 
 fn is_shareable(claim: PersistentVolumeClaim) -> bool {

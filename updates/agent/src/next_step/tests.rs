@@ -174,7 +174,7 @@ impl World {
     }
 
     fn phase(&self) -> Option<Phase> {
-        self.transaction.as_ref().map(|t| t.phase())
+        self.transaction.as_ref().map(UpdateTransaction::phase)
     }
 
     fn agent(&mut self, dies: bool) {

@@ -10,7 +10,8 @@ use system::{ActiveState, Context as _, Error, Host, Machine, Result};
 use templates::operator::GuardService;
 use updates_api::TransactionId;
 use updates_api::api::{
-    HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, Step, TrialState,
+    Change, HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, Step,
+    TrialState, Work,
 };
 
 use crate::host::install_binary;
@@ -55,9 +56,10 @@ impl GuardOrders {
         let t = object.spec.transaction.as_ref()?;
         let rules = &object.spec.host;
 
-        // Any other step follows the node checks, or the controller's verdict that they have failed.
-        let awaits_verdict = !t.has_rollback()
-            && !t.is_isolating()
+        // The guard also completes a rollback that the controller has decided on.
+        let awaits_verdict = t.last_rollback().is_none_or(|period| {
+            period.change == Change::Rollback && t.has_step(Phase::RollingBack)
+        }) && t.work != Work::Rollback
             && !t.is_broken()
             && (t.phase().disrupts() || t.step == Step::Verifying);
         let is_unverified = awaits_verdict && rules.rollback == Rollbacks::Automatic;

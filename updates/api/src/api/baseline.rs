@@ -20,6 +20,12 @@ pub struct Baseline {
     pub at: Time,
     /// Probes that passed.
     pub probes: Vec<Probe>,
+    /// Probes that already failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_probes: Vec<Probe>,
+    /// Probes that could not run, for example because no other node was ready.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped_probes: Vec<Probe>,
     /// Checks that already failed or could not run, with their errors. These checks do not verify
     /// the update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -62,11 +68,18 @@ pub struct WorkloadBaseline {
 }
 
 impl Baseline {
+    /// Returns true if every probe can verify the update.
+    pub fn has_all_probes(&self) -> bool {
+        self.failed_probes.is_empty() && self.skipped_probes.is_empty()
+    }
+
     /// Returns a baseline in which nothing is known to work or to be broken.
     pub fn empty(now: Timestamp) -> Self {
         Self {
             at: Time(now),
             probes: Vec::new(),
+            failed_probes: Vec::new(),
+            skipped_probes: Vec::new(),
             skipped_checks: None,
             reboot_blocked: false,
             network_policies: String::new(),

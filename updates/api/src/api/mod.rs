@@ -24,7 +24,7 @@ mod version;
 
 pub use crate::node_request::RollbackTarget;
 pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
-pub use canary::{Ban, CanaryStatus, Suspect, describe_versions};
+pub use canary::{Ban, CanaryStatus, Suspect, Symptom, describe_versions};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NODES_AVAILABLE,

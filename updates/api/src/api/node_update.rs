@@ -16,7 +16,7 @@ use super::listing::UpdateListing;
 use super::recovery::{BootStatus, RollbackForecast, RollbackRecord, WithheldKernels};
 use super::schema;
 use super::settings::HostRules;
-use super::transaction::period::{self, InstalledUpdate, Period, PeriodResult};
+use super::transaction::period::{self, InstalledUpdate, Period};
 use super::transaction::{
     AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
 };
@@ -162,18 +162,20 @@ impl NodeUpdateSpec {
         period::installed_updates(self.evidence.iter().chain(current))
     }
 
-    /// Returns the earlier updates that can have caused a failure of `t`, newest first. The controller and
-    /// the host guard share this rule.
+    /// Returns the earlier updates that can have caused a failure of `t`, newest first. After a boot,
+    /// these are the updates since the last good boot. The controller and the host guard share this rule.
     pub fn earlier_candidates(&self, t: &UpdateTransaction) -> Vec<TransactionId> {
-        if !t.rebooted() || !matches!(t.work, Work::Install | Work::Reboot) {
-            return Vec::new();
-        }
+        let is_candidate = |update: &InstalledUpdate<'_>| match t.work {
+            Work::Check if !update.unchecked.is_empty() => !t.periods.is_empty(),
+            Work::Install | Work::Trial | Work::Reboot | Work::Check => {
+                t.rebooted() && !update.has_good_boot
+            }
+            Work::Reinstall | Work::Rollback | Work::Plan | Work::Command => false,
+        };
 
         self.installed_updates(&[])
             .iter()
-            .filter(|update| {
-                !update.has_good_boot && update.period.result == PeriodResult::AwaitsReboot
-            })
+            .filter(|update| update.is_complete() && is_candidate(update))
             .map(|update| update.period.transaction.clone())
             .collect()
     }
@@ -308,7 +310,7 @@ pub struct NodeUpdateStatus {
     pub boot: Option<BootStatus>,
     /// The latest updates that a rollback can undo or has undone, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 10))]
+    #[schemars(length(max = 32))]
     pub rollbacks: Vec<RollbackRecord>,
     /// Reason why the host guard is not running, so that the host cannot roll the update in progress
     /// back without the controller. Unset if the guard is running or is not needed.

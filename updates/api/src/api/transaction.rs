@@ -30,8 +30,12 @@ choice! {
         Install = "Install",
         /// The update installs or boots suspect versions.
         Trial = "Trial",
+        /// The update installs earlier updates again on a `Broken` node, which their rollback did not help.
+        Reinstall = "Reinstall",
         /// The update only reboots the host.
         Reboot = "Reboot",
+        /// The update only runs probes that have not verified the earlier updates.
+        Check = "Check",
         /// The update runs the upgrade Plan in `plan`.
         Plan = "Plan",
         /// The update runs the command in `request`.
@@ -214,6 +218,7 @@ impl UpdateTransaction {
             .steps()
             .find(|step| !matches!(step, Step::ReleasingVip | Step::PreparingDrain));
         goal.and_then(Step::drain_mode) == Some(DrainMode::Isolation)
+            || self.step == Step::ReleasingVip && goal == Some(&Step::Verifying)
     }
 
     /// Returns true if the transaction has packages or live patches.
@@ -340,9 +345,13 @@ impl UpdateTransaction {
     /// Returns a human-readable description of the upgrade Plan or the request that this
     /// transaction runs. Returns `None` for a regular update.
     pub fn describe_operation(&self) -> Option<String> {
-        let plan = self.plan.as_ref();
-        let plan = plan.map(|run| format!("upgrade Plan {} at {}", run.name, run.version));
-        plan.or_else(|| self.initial_request().map(NodeRequest::describe))
+        match (&self.plan, self.initial_request(), self.work) {
+            (Some(run), ..) => Some(format!("upgrade Plan {} at {}", run.name, run.version)),
+            (_, Some(request), _) => Some(request.describe()),
+            (.., Work::Rollback) => Some("rollback of a banned version".into()),
+            (.., Work::Check) => Some("health checks of earlier updates".into()),
+            _ => None,
+        }
     }
 }
 
@@ -539,7 +548,7 @@ impl UpdateRun {
             rebooted: transaction
                 .periods
                 .iter()
-                .any(|p| p.booted && p.change != Change::UnplannedBoot),
+                .any(|p| p.booted && !matches!(p.change, Change::UnplannedBoot | Change::Check)),
             skipped_checks: transaction.skipped_checks().map(str::to_owned),
             rollback: transaction.rollback(),
             failure: transaction.failure.clone(),

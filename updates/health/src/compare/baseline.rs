@@ -9,6 +9,15 @@ use super::finding::{self, Finding};
 use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Stability, Workload};
 
 impl Snapshot {
+    /// Returns true if a workload other than a `DaemonSet` has no ready pod.
+    pub(crate) fn has_outage(&self) -> bool {
+        self.workloads.iter().any(|workload| {
+            !workload.name.is_daemon_set()
+                && workload.replicas() > 0
+                && workload.pods.iter().all(|pod| pod.unready.is_some())
+        })
+    }
+
     /// Records what works in this snapshot.
     ///
     /// # Errors
@@ -68,10 +77,26 @@ impl Snapshot {
             return Err(finding::describe(&unknown));
         }
 
+        let probes_with = |has_result: fn(&ProbeResult) -> bool| {
+            results
+                .iter()
+                .filter(|(probe, result)| {
+                    has_result(result)
+                        && !excluded
+                            .iter()
+                            .any(|pattern| pattern.matches(probe.as_str()))
+                })
+                .map(|(probe, _)| *probe)
+                .collect()
+        };
         let workloads = self.workloads.iter();
         Ok(Baseline {
             at: Time(now),
             probes,
+            failed_probes: probes_with(|result| matches!(result, ProbeResult::Failed(_))),
+            skipped_probes: probes_with(|result| {
+                matches!(result, ProbeResult::Prevented(_) | ProbeResult::Unknown(_))
+            }),
             skipped_checks: (!skipped.is_empty()).then(|| finding::describe(&skipped)),
             network_policies: self.network_policies.clone(),
             faults,

@@ -28,6 +28,8 @@ pub enum Scope {
     /// The checks before the uncordon: probes, taints, conditions, CSI drivers, extended resources
     /// and `DaemonSets`.
     Node,
+    /// The checks of `Node` for a `Broken` node, which must show its repair without an uncordon.
+    Repair,
     /// The checks after the uncordon: all node checks, and the pods on the node.
     Workloads,
     /// All checks, including the pods on other nodes and the resource health checks, which never
@@ -68,7 +70,7 @@ impl Comparison {
         self.history.observe(&snapshot.workloads, elapsed);
 
         let mut findings = match self.scope {
-            Scope::Node => before_uncordon(baseline, snapshot, elapsed),
+            Scope::Node | Scope::Repair => before_uncordon(baseline, snapshot, self.scope, elapsed),
             Scope::Workloads | Scope::Cluster => self.after_uncordon(baseline, snapshot, elapsed),
         };
         findings.retain(|finding| !finding.is_excluded(excluded));
@@ -137,7 +139,12 @@ impl Comparison {
     }
 }
 
-fn before_uncordon(baseline: &Baseline, snapshot: &Snapshot, elapsed: Duration) -> Vec<Finding> {
+fn before_uncordon(
+    baseline: &Baseline,
+    snapshot: &Snapshot,
+    scope: Scope,
+    elapsed: Duration,
+) -> Vec<Finding> {
     let workloads = || remaining_workloads(baseline, snapshot);
     let mut findings = check_probes(baseline, snapshot);
 
@@ -158,7 +165,10 @@ fn before_uncordon(baseline: &Baseline, snapshot: &Snapshot, elapsed: Duration) 
         && (has_stranded_pod || snapshot.has_hooks)
         && elapsed >= DEFERRAL_DELAY
     {
-        others.retain(|finding| finding.check.starts_with("condition/"));
+        others.retain(|finding| {
+            finding.check.starts_with("condition/")
+                || scope == Scope::Repair && finding.severity != Severity::Failed(Fault::DaemonSet)
+        });
     }
 
     findings.extend(others);

@@ -276,7 +276,7 @@ fn checks_that_may_need_an_unscheduled_pod_are_repeated_after_the_uncordon() {
     assert_eq!(outcome(&healthy(), Scope::Node, stranded), "Passed at 90");
     assert!(
         outcome(&healthy(), Scope::Workloads, stranded)
-            .starts_with("Failed(Component, \"DaemonSet")
+            .starts_with("Failed(DaemonSet, \"DaemonSet")
     );
 
     let with_broken_network = |s: &mut Snapshot, second| {

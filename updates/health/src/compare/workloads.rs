@@ -186,7 +186,7 @@ pub(super) fn check_ready(before: &WorkloadBaseline, now: &Workload) -> Option<F
 
 fn failure(workload: &Workload, detail: String) -> Finding {
     let fault = if workload.name.is_daemon_set() {
-        Fault::Component
+        Fault::DaemonSet
     } else {
         Fault::Application
     };

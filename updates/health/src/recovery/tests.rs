@@ -164,7 +164,13 @@ async fn a_protected_pod_has_the_overrides_of_a_budget() {
 
     assert_eq!(cluster.evictions(&later, &rules(true, false)).await, 0);
     assert_eq!(cluster.evictions(&later, &rules(false, false)).await, 1);
-    assert_eq!(cluster.evictions(&own, &rules(true, false)).await, 2);
+    assert_eq!(cluster.evictions(&own, &rules(false, false)).await, 2);
+    cluster.api.put("/api/v1/nodes/h3", json!({}));
+    assert_eq!(
+        cluster.evictions(&own, &rules(true, false)).await,
+        1,
+        "a resumed drain keeps the last ready pod"
+    );
     assert_eq!(cluster.evictions(&later, &rules(true, true)).await, 2);
 }
 

@@ -208,6 +208,7 @@ async fn new_record(
     id: &TransactionId,
 ) -> Result<Record> {
     let mut record = Record::new(id.clone(), host.kernel_release());
+    record.installed_in = Some(boot_id(host)?);
     match require_support(manager) {
         Ok(downgrader) => record.config = downgrader.host_config(host).await?,
         Err(e) => {
@@ -231,10 +232,21 @@ async fn trim_store(
     let mut groups: Vec<_> = records.needed_builds().collect();
     // The next update is more likely to need a rollback than the third most recent update.
     groups.insert(groups.len().min(2), current);
-    store::trim(host, &previous_builds(pending), &groups, CACHE_LIMIT)
+
+    // Any update since the last boot can turn out to be bad at the next boot. Half of the spare space
+    // remains for later downloads.
+    let pending = previous_builds(pending);
+    let unbooted = &records.needed_since(&boot_id(host)?) - &pending;
+    let size: u64 = store::sizes(host, &unbooted)?.values().sum();
+    let extra = size.min(crate::download_space::spare_space(host, size)? / 2);
+    if extra == size {
+        groups.insert(0, unbooted);
+    }
+
+    store::trim(host, &pending, &groups, CACHE_LIMIT + extra)
 }
 
-/// Returns the last five updates, starting with the oldest. Only reads files.
+/// Returns the last five updates and all updates since the last good boot, starting with the oldest. Only reads files.
 ///
 /// # Errors
 /// Fails if the records or the package files cannot be read.

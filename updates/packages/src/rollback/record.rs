@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use system::{Context as _, Error, Machine, Result};
-use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger};
+use updates_api::api::{
+    MAX_NODE_PERIODS, MIN_KEPT_UPDATES, RecordState, RollbackRecord, RollbackTrigger,
+};
 use updates_api::{BootId, PackageName, TransactionId};
 
 use super::partial::Obstacles;
@@ -15,7 +17,6 @@ use crate::{HostConfig, PackageTransaction};
 
 pub(super) const DIRECTORY: &str = "/var/lib/smartup/package-rollback";
 const FILE: &str = "records.json";
-const MAX_RECORDS: usize = 5;
 /// The number of interruptions after which only a command on the host resumes a rollback.
 const MAX_INTERRUPTIONS: u8 = 4;
 /// The limit of the API for a message, in characters.
@@ -28,6 +29,8 @@ pub(super) struct Record {
     pub transaction: PackageTransaction,
     /// The release of the kernel that ran before the update.
     pub kernel: String,
+    /// The boot in which the update was installed.
+    pub installed_in: Option<BootId>,
     /// The configuration before the update.
     pub config: HostConfig,
     /// The builds that the package manager could not unpack or configure.
@@ -55,6 +58,7 @@ impl Record {
             id,
             transaction: PackageTransaction::default(),
             kernel,
+            installed_in: None,
             config: HostConfig::default(),
             failed: BTreeSet::new(),
             kept: BTreeSet::new(),
@@ -204,18 +208,11 @@ impl Records {
 
     /// Adds or replaces `record`, and writes all records durably.
     pub(super) fn save(&mut self, host: &Machine, record: &Record) -> Result<()> {
-        match self.0.iter_mut().find(|known| known.id == record.id) {
-            Some(known) => known.clone_from(record),
-            None => self.0.push(record.clone()),
-        }
-
-        // The failed trials of a search must not displace the updates that are still installed.
-        while self.0.len() > MAX_RECORDS {
-            let is_done = |r: &Record| {
-                r.state == RecordState::Restored && r.deferred.is_empty() && r.kept.is_empty()
-            };
-            let done = self.0.iter().take(MAX_RECORDS - 1).position(is_done);
-            self.0.remove(done.unwrap_or(0));
+        if let Some(known) = self.0.iter_mut().find(|known| known.id == record.id) {
+            known.clone_from(record);
+        } else {
+            self.0.push(record.clone());
+            self.forget_old();
         }
 
         let files = &host.fs;
@@ -226,6 +223,40 @@ impl Records {
 
         let json = serde_json::to_vec(self).context("cannot serialize the rollback records")?;
         files.write_atomically(format!("{DIRECTORY}/{FILE}"), &json, 0o600)
+    }
+
+    /// Keeps the last five records, and those of all updates in the same boot as the newest update. An
+    /// update starts only on a node that works, so that boot is the last good boot.
+    fn forget_old(&mut self) {
+        let boot = self.0.last().and_then(|newest| newest.installed_in.clone());
+        let is_done = |r: &Record| {
+            r.state == RecordState::Restored && r.deferred.is_empty() && r.kept.is_empty()
+        };
+
+        while self.0.len() > MIN_KEPT_UPDATES {
+            // The failed trials of a search must not displace the updates that are still installed. The
+            // controller reads the records of a rollback before the next update starts.
+            let done = self.0.iter().take(self.0.len() - 2).position(is_done);
+            let has_booted = self
+                .0
+                .first()
+                .is_some_and(|oldest| boot.is_none() || oldest.installed_in != boot);
+            if done.is_none() && !has_booted && self.0.len() <= MAX_NODE_PERIODS {
+                return;
+            }
+            self.0.remove(done.unwrap_or(0));
+        }
+    }
+
+    /// Returns the builds that undo the updates that were installed in `boot`.
+    pub(super) fn needed_since(&self, boot: &BootId) -> BTreeSet<PackageName> {
+        self.0
+            .iter()
+            .filter(|record| {
+                record.installed_in.as_ref() == Some(boot) && record.state != RecordState::Restored
+            })
+            .flat_map(|record| previous_builds(&record.transaction))
+            .collect()
     }
 
     /// Returns the builds that each remaining rollback needs, starting with the newest update.

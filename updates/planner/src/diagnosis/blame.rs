@@ -22,6 +22,9 @@ pub(crate) const REPAIR_TIME: SignedDuration = SignedDuration::from_hours(7 * 24
 const INCONCLUSIVE_DELAY: SignedDuration = SignedDuration::from_hours(1);
 /// Number of inconclusive attempts after which an administrator must decide on the last candidates.
 const MAX_INCONCLUSIVE: usize = 3;
+/// Number of rollbacks by the host guard after which an administrator must decide. Each takes a host out
+/// of service for at least `timeouts.verify`.
+const MAX_GUARD_ROLLBACKS: usize = 2;
 /// Number of failures with one version after which an administrator must decide. A search among 4,096
 /// packages needs 15.
 const MAX_FAILURES: usize = 16;
@@ -51,7 +54,7 @@ pub(crate) struct Case {
     pub(crate) failed_nodes: BTreeSet<String>,
     /// The result that a trial must be able to repeat. `None` if only installations have failed.
     pub(crate) symptom: Option<PeriodResult>,
-    /// True if the versions have failed after a boot, so that a trial must boot too.
+    /// True if the versions have last failed after a boot, so that a trial must boot too.
     pub(crate) needs_boot: bool,
 }
 
@@ -214,7 +217,7 @@ impl Failures {
                 .map(|other| other.period.node.clone())
                 .collect(),
             symptom: symptom.map(|other| other.period.result),
-            needs_boot: related.iter().any(|other| other.period.booted),
+            needs_boot: symptom.is_some_and(|other| other.period.booted),
             failure: failure.clone(),
             versions,
             candidates,
@@ -244,15 +247,25 @@ fn ruling(
     };
     // A failure points to the candidates if all of its other candidates have passed since.
     let pointing = || {
-        alike().filter(|other| {
+        related.iter().filter(|other| {
             !other.candidates.is_disjoint(candidates)
                 && !other.candidates.difference(candidates).any(&is_unresolved)
         })
     };
-    let elsewhere = || pointing().filter(|other| other.period.node != last.period.node);
+    let elsewhere = || {
+        pointing().filter(|other| {
+            other.aftermath == last.aftermath && other.period.node != last.period.node
+        })
+    };
+
+    // A rollback by the host guard can be the first of two failures, but never the deciding one.
+    let cured = pointing().filter(|other| {
+        other.aftermath == Aftermath::RollbackHelped
+            || other.aftermath == Aftermath::Inconclusive && other.needed_guard()
+    });
 
     let is_confirmed = match last.aftermath {
-        Aftermath::RollbackHelped => last.is_indivisible() && pointing().count() > 1,
+        Aftermath::RollbackHelped => last.is_indivisible() && cured.count() > 1,
         // Bad memory is not a bad package.
         Aftermath::InstallFailed => elsewhere().any(|other| {
             last.cause.at.0.duration_since(other.cause.at.0).abs() > COMMON_CAUSE_WINDOW
@@ -264,6 +277,12 @@ fn ruling(
     }
     // A kernel that smartup has not installed has no package to ban.
     if is_confirmed || related.len() >= MAX_FAILURES {
+        return Ruling::AskPerson;
+    }
+
+    if last.needed_guard()
+        && alike().filter(|other| other.needed_guard()).count() >= MAX_GUARD_ROLLBACKS
+    {
         return Ruling::AskPerson;
     }
 

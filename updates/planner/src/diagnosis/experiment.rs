@@ -200,7 +200,9 @@ fn other_node<'a>(case: &Case, input: &PlanInput<'a>, now: Timestamp) -> Option<
 
     let is_allowed = |node: &NodeInput<'_>| {
         let is_safe = case.failure.aftermath != Aftermath::NodeBroken
-            || !has_pods && can_roll_back(case, node, input);
+            || !has_pods
+                && can_roll_back(case, node, input)
+                && !(node.server && needs_remaining_servers(input, now));
         is_safe && !case.failed_nodes.contains(node.name())
     };
     best_node(case, is_allowed, input, now)

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{Ban, Period, UpdateManagerSpec, Version};
+use updates_api::api::{Ban, Period, PeriodResult, Symptom, UpdateManagerSpec, Version, Work};
 
 pub(crate) use self::blame::{Case, REPAIR_TIME, Ruling};
 pub(crate) use self::experiment::Experiment;
@@ -64,6 +64,8 @@ pub(crate) fn diagnose(
         blame = blame::assign(&periods, banned_by(spec, &bans));
     }
 
+    record_failed_rollbacks(&mut bans, input);
+
     let is_banned = banned_by(spec, &bans);
     let versions = periods.iter().flat_map(|period| &period.versions);
     let mut needed =
@@ -106,7 +108,7 @@ fn new_ban(case: &Case, now: Timestamp) -> Ban {
         _ => "the node failed twice with it, and worked again after each rollback",
     };
     // The history has the remaining lines and checks.
-    let symptom = failure
+    let check = failure
         .cause
         .message
         .split(['\n', ';'])
@@ -123,7 +125,44 @@ fn new_ban(case: &Case, now: Timestamp) -> Ban {
         node: failure.period.node.clone(),
         transaction: failure.period.transaction.clone(),
         at: whole_seconds(now).unwrap_or(Time(now)),
-        message: format!("{evidence} ({symptom:.200})"),
+        symptom: match failure.period.result {
+            _ if failure.aftermath == Aftermath::InstallFailed => Symptom::Installation,
+            PeriodResult::ApplicationFailed => Symptom::Workload,
+            _ if failure.period.booted => Symptom::Boot,
+            _ => Symptom::Node,
+        },
+        failed_rollback: None,
+        message: format!("{evidence} ({check:.200})"),
+    }
+}
+
+/// Marks the bans whose versions a node has failed to roll back.
+fn record_failed_rollbacks(bans: &mut [Ban], input: &PlanInput<'_>) {
+    for node in input.nodes {
+        let has_failed = node.transaction().is_some_and(|t| {
+            t.work == Work::Rollback
+                && t.request.is_none()
+                && t.host_modified()
+                && (t.failure.is_some() || t.is_broken())
+        });
+        if !has_failed {
+            continue;
+        }
+
+        let updates: Vec<_> = node
+            .spec()
+            .into_iter()
+            .flat_map(|spec| spec.installed_updates(&[]))
+            .collect();
+        for ban in &mut *bans {
+            if updates
+                .iter()
+                .any(|update| !update.period.versions.is_disjoint(&ban.versions))
+            {
+                ban.failed_rollback
+                    .get_or_insert_with(|| node.name().to_owned());
+            }
+        }
     }
 }
 

@@ -55,6 +55,13 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
+    /// Returns true if the host has rolled back by itself.
+    pub(super) fn needed_guard(&self) -> bool {
+        self.rollback
+            .as_ref()
+            .is_some_and(|period| period.change == Change::GuardRollback)
+    }
+
     /// Returns true if no trial can divide the versions further.
     pub(super) fn is_indivisible(&self) -> bool {
         match self.period.change {
@@ -138,7 +145,9 @@ fn has_failed(first: &Period, periods: &[Period]) -> bool {
 
 fn aftermath(first: &Period, periods: &[Period]) -> Aftermath {
     let reason = first.failure.as_ref().map(|failure| &failure.reason);
-    let is_broken = periods.last().is_some_and(Period::awaits_repair);
+    let is_broken = periods
+        .last()
+        .is_some_and(|last| last.awaits_repair() || last.change == Change::Reinstall);
 
     if first
         .versions
@@ -184,8 +193,12 @@ fn aftermath(first: &Period, periods: &[Period]) -> Aftermath {
 fn compare(with: PeriodResult, without: PeriodResult) -> Aftermath {
     match without {
         _ if !with.has_failed() => Aftermath::Inconclusive,
-        PeriodResult::ApplicationFailed => Aftermath::WorkloadBroken,
-        _ if without.has_failed() => Aftermath::NodeBroken,
+        _ if without.is_workload_failure()
+            && (with.is_workload_failure() || with.failed_after_uncordon()) =>
+        {
+            Aftermath::WorkloadBroken
+        }
+        _ if without.has_failed() && !without.is_workload_failure() => Aftermath::NodeBroken,
         _ if with.failed_before_uncordon() => Aftermath::RollbackHelped,
         // Only the checks that have failed can show that the rollback has helped.
         PeriodResult::Passed => Aftermath::RollbackHelped,
@@ -207,6 +220,12 @@ pub(super) fn failure(first: &Period, periods: &[Period], aftermath: Aftermath) 
         (Aftermath::NodeBroken, Some(newest)) => &first.versions | &newest.versions,
         _ => &first.versions | &removed,
     };
+    for period in periods
+        .iter()
+        .filter(|period| period.change == Change::Reinstall)
+    {
+        versions = &versions - &period.versions;
+    }
     versions.retain(|version| !matches!(version, Version::Request { .. }));
 
     // The last rollback has ended the failure. After a fallback, the previous kernel alone has done so.

@@ -19,6 +19,7 @@ use self::requested_fix::RequestedFix;
 use crate::diagnosis::Diagnosis;
 use crate::due::group_rules::{GroupRules, later};
 use crate::due::permission::{Choice, Permission};
+use crate::due::recall::{self, Recall};
 use crate::input::outage::is_set_aside;
 use crate::input::{NodeInput, PlanInput, versions};
 use crate::node_status::{hold_reasons, is_agent_silent};
@@ -38,6 +39,8 @@ pub(crate) struct UpdateFilter<'a> {
     proven: &'a BTreeSet<Version>,
     /// The values of [`NodeScope::reboot_hold`], by node name.
     reboot_holds: HashMap<&'a str, Permission>,
+    /// The banned versions that each node still has, by node name.
+    recalls: HashMap<&'a str, Vec<Recall<'a>>>,
     pub(crate) drains: DrainHolds<'a>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
@@ -60,7 +63,7 @@ struct ApprovedItems<'a> {
 pub(crate) struct NodeScope<'h> {
     pub(crate) stage: UpdateStage,
     pub(crate) group: &'h GroupRules<'h>,
-    /// `Banned` if a reboot would start a banned kernel. Otherwise, `Suspect` if a reboot would
+    /// `Banned` if a reboot would activate a banned version. Otherwise, `Suspect` if a reboot would
     /// activate a suspect version.
     pub(crate) reboot_hold: Option<Permission>,
     /// `DrainPostponed` if the node installs only the updates that need no drain.
@@ -144,9 +147,28 @@ impl<'a> UpdateFilter<'a> {
         };
 
         let bans = spec.blocked_packages(&diagnosis.bans);
-        let reboot_holds: HashMap<_, _> = (input.nodes.iter())
+        let mut reboot_holds: HashMap<_, _> = (input.nodes.iter())
             .filter_map(|node| Some((node.name(), reboots::hold(node, diagnosis, &bans)?)))
             .collect();
+
+        let waits = input
+            .nodes
+            .iter()
+            .filter_map(NodeInput::spec)
+            .flat_map(|spec| spec.disrupted.workload_waits());
+        let failing: HashSet<_> = waits
+            .flat_map(|wait| &wait.failing)
+            .map(String::as_str)
+            .collect();
+        let mut recalls = HashMap::new();
+        for node in input.nodes {
+            let own = recall::recalls(node, &diagnosis.bans, failing.contains(node.name()));
+            if own.iter().any(Recall::prevents_reboot) {
+                reboot_holds.insert(node.name(), Permission::Banned);
+            }
+            recalls.insert(node.name(), own);
+        }
+
         let drains = DrainHolds::new(spec, input.nodes, now);
 
         Self {
@@ -156,6 +178,7 @@ impl<'a> UpdateFilter<'a> {
             canary_holds: canary_holds(spec, input, diagnosis, &reboot_holds, &drains, now),
             proven: &diagnosis.proven,
             reboot_holds,
+            recalls,
             drains,
             bans,
             groups: spec
@@ -170,6 +193,10 @@ impl<'a> UpdateFilter<'a> {
                 .collect(),
             now,
         }
+    }
+
+    pub(crate) fn recalls(&self, node: &NodeInput<'_>) -> &[Recall<'a>] {
+        self.recalls.get(node.name()).map_or(&[], Vec::as_slice)
     }
 
     /// Returns true if the hosts' own updaters install the updates instead of the operator.

@@ -5,6 +5,7 @@ pub(crate) mod eligibility;
 pub(crate) mod filter;
 pub(crate) mod group_rules;
 pub(crate) mod permission;
+pub(crate) mod recall;
 pub(crate) mod search;
 pub(crate) mod selection;
 pub(crate) mod trial;

@@ -1,7 +1,9 @@
 //! Selects the part of the suspect versions that the next trial installs.
 //!
-//! A trial installs the first half of the candidates. A part that passes stays installed, and a part
-//! that fails becomes a case of its own.
+//! If some packages are likely to be at fault, the first trial installs all others. Otherwise, a trial
+//! installs the first half. A part that passes stays installed, and is released. A part that fails becomes
+//! a case of its own, which waits until the rest has had its trial. With one bad package, that makes at
+//! most 2 × ⌈log2(groups)⌉ + 4 trials.
 
 use std::collections::BTreeSet;
 
@@ -20,25 +22,41 @@ pub(super) fn next_part(
     case: &Case,
     diagnosis: &Diagnosis,
 ) -> Vec<PackageName> {
-    let builds = installable_builds(node, case, diagnosis);
+    let mut builds = installable_builds(node, case, diagnosis);
+
+    // Only the same trial can confirm a result that concerns the host or a workload.
+    let divides = !case.candidates.is_empty()
+        && matches!(
+            case.failure.aftermath,
+            Aftermath::RollbackHelped | Aftermath::Inconclusive
+        );
 
     // The package manager can have named the package whose script failed.
     let record = node.rollback_record(&case.failure.period.transaction);
-    let is_named = |build: &Build| record.is_some_and(|record| record.failed.contains(&build.name));
-    let has_named = case.failure.aftermath != Aftermath::NodeBroken
-        && builds.iter().any(|build| is_named(build));
-    let mut groups = groups::ordered(&builds, |build| {
-        case.candidates.is_empty()
-            || contains(&case.candidates, &build.name) && (!has_named || is_named(build))
+    let has_recovered = divides || case.failure.aftermath == Aftermath::InstallFailed;
+    let clues: [&dyn Fn(&Build) -> bool; 3] = [
+        &|build| contains(&case.candidates, &build.name),
+        &|build| has_recovered && record.is_some_and(|record| record.failed.contains(&build.name)),
+        &|build| divides && build.disrupts_pods(),
+    ];
+    let likely = clues
+        .into_iter()
+        .map(|is_likely| groups::dependent_groups(&builds, is_likely))
+        .find(|likely| {
+            !likely.is_empty()
+                && builds.iter().any(|build| {
+                    !likely.contains(&build.name) && !contains(&diagnosis.inseparable, &build.name)
+                })
+        });
+    builds.retain(|build| {
+        likely
+            .as_ref()
+            .is_none_or(|likely| !likely.contains(&build.name))
     });
-    merge_inseparable(&mut groups, diagnosis);
 
-    // Only the same trial can confirm a result that concerns the host or a workload.
-    let divides = matches!(
-        case.failure.aftermath,
-        Aftermath::RollbackHelped | Aftermath::Inconclusive
-    );
-    if divides && !case.candidates.is_empty() {
+    let mut groups = groups::ordered(&builds, |_| true);
+    merge_inseparable(&mut groups, diagnosis);
+    if divides && likely.is_none() && case.installed_kernel(node).is_none() {
         groups.truncate(first_half(&groups));
     }
 
@@ -87,6 +105,9 @@ fn installable_builds<'a>(
 
     let mut builds = case.lacking_builds(node);
     builds.retain(|build| !blocked.contains(&build.name));
+
+    // Several updates can have changed one package. Its newer versions follow in later trials.
+    builds.dedup_by(|newer, older| newer.name.is_same_package(&older.name));
     builds
 }
 

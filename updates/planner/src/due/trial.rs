@@ -1,6 +1,7 @@
 //! Decides whether a trial of suspect versions is due on a node, and under which conditions.
 
 use jiff::SignedDuration;
+use updates_api::api::Period;
 use updates_api::{PackageName, PatchName, WindowGate, window_gate};
 
 use super::filter::UpdateFilter;
@@ -8,8 +9,10 @@ use super::{eligibility, search};
 use crate::diagnosis::{Aftermath, Case, Diagnosis};
 use crate::input::{NodeInput, PlanInput};
 
-/// Time between two trials that are outages, if no maintenance windows limit those trials.
-const OUTAGE_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
+/// Outage of the applications of a node after which no further trial may take them down in the same window.
+const OUTAGE_BUDGET: SignedDuration = SignedDuration::from_mins(30);
+/// Time for which an outage counts if no maintenance window ends it.
+const OUTAGE_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 /// An installation of suspect versions that repeats the conditions of their failure.
 #[derive(Debug, Clone)]
@@ -30,21 +33,24 @@ pub(crate) fn due_trial(
     rules: &UpdateFilter<'_>,
 ) -> Option<DueTrial> {
     let cases = cases_of(node, diagnosis);
-    let mut case = (*cases.last()?).clone();
-    if case.trial_time()? > rules.now {
+
+    // After a ban, or after a rollback that did not help, the remaining versions are an ordinary update.
+    let is_searching = cases.iter().any(|case| {
+        !case.candidates.is_empty() && case.failure.aftermath != Aftermath::WorkloadBroken
+    });
+    if is_searching && recent_outage(node, rules) >= OUTAGE_BUDGET {
         return None;
     }
-    if case.candidates.is_empty() {
-        let explained = cases.iter().filter(|other| other.candidates.is_empty());
-        case.versions
-            .extend(explained.flat_map(|other| other.versions.clone()));
-    }
 
-    let trial = next_trial(node, &case, diagnosis, input)?;
-    let has_had_outage = !trial.is_drained && case.symptom.is_some() && has_had_trial(node, rules);
-    let is_due =
-        node.name() == case.failure.period.node || would_be_due(node, &trial, input, rules);
-    (is_due && !has_had_outage).then_some(trial)
+    // The oldest case has the versions that a later failure has left behind, so those go first.
+    cases
+        .into_iter()
+        .filter(|case| case.trial_time().is_some_and(|at| at <= rules.now))
+        .find_map(|case| {
+            next_trial(node, case, diagnosis, input).filter(|trial| {
+                node.name() == case.failure.period.node || would_be_due(node, trial, input, rules)
+            })
+        })
 }
 
 /// Returns the cases whose trials run on `node`, starting with the oldest failure.
@@ -94,24 +100,31 @@ fn next_trial(
     })
 }
 
-/// Returns true if the node has installed a version again in this window, after its rollback.
-fn has_had_trial(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> bool {
-    let last = node.evidence().iter().rfind(|period| {
-        period.change.installs()
-            && node.evidence().iter().any(|earlier| {
-                earlier.since < period.since
-                    && earlier.change.rolls_back()
-                    && !earlier.versions.is_disjoint(&period.versions)
-            })
-    });
-
-    last.is_some_and(|last| {
-        match window_gate(rules.node_scope(node).group.windows, &[], last.since.0) {
-            WindowGate::Always => rules.now.duration_since(last.since.0) < OUTAGE_INTERVAL,
-            WindowGate::Open(end) => rules.now < end,
-            WindowGate::Closed(_) => false,
+/// Returns the time for which updates of `node` have taken applications down in the current window.
+fn recent_outage(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> SignedDuration {
+    let is_recent = |period: &Period| match window_gate(
+        rules.node_scope(node).group.windows,
+        &[],
+        period.since.0,
+    ) {
+        WindowGate::Open(end) => rules.now < end,
+        WindowGate::Always | WindowGate::Closed(_) => {
+            rules.now.duration_since(period.since.0) < OUTAGE_TTL
         }
-    })
+    };
+
+    let seconds = node
+        .evidence()
+        .chunk_by(Period::is_continued_by)
+        .chain(node.transaction().map(|t| t.periods.as_slice()))
+        .filter(|attempt| attempt.first().is_some_and(is_recent))
+        .filter_map(|attempt| {
+            attempt
+                .iter()
+                .filter_map(|period| period.outage_seconds)
+                .max()
+        });
+    SignedDuration::from_secs(seconds.sum())
 }
 
 /// Returns true if the stage delays and the approvals allow `node` to install the packages of `trial`.

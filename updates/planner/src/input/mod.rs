@@ -6,9 +6,13 @@ pub(crate) mod outage;
 pub(crate) mod quorum_hold;
 pub(crate) mod versions;
 
+use std::collections::HashSet;
+
 use config::Role;
 use jiff::{SignedDuration, Timestamp};
-use updates_api::api::{AvailableUpdate, Baseline, Period, UpdateListing};
+use updates_api::api::{
+    AvailableUpdate, Baseline, InstalledUpdate, Period, TrialState, UpdateListing,
+};
 use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
@@ -103,6 +107,8 @@ pub struct NodeInput<'a> {
     pub baseline: Option<&'a Baseline>,
     /// Fresh result of the health checks in the current phase.
     pub health: Option<&'a Verdict>,
+    /// True if those checks have found an application of the node without any ready pod.
+    pub has_outage: bool,
     /// Latest observation of the Job that the node's current phase waits for.
     pub job: Option<&'a JobObservation>,
     /// An administrator's request for the node, from [`updates_api::names::REQUEST_ANNOTATION`]. `None`
@@ -174,6 +180,33 @@ impl<'a> NodeInput<'a> {
         self.spec().map_or(&[], |spec| &spec.evidence)
     }
 
+    /// Returns the packages of earlier transactions that the node still has, starting with the newest
+    /// update. A newer version replaces a package, and a listed version is not installed.
+    pub(super) fn installed_updates(&self) -> Vec<InstalledUpdate<'a>> {
+        let mut updates = self
+            .spec()
+            .map(|spec| spec.installed_updates(&[]))
+            .unwrap_or_default();
+        let listed: HashSet<_> = self
+            .listed_packages()
+            .iter()
+            .map(|build| &build.name)
+            .collect();
+        let installing = self
+            .transaction()
+            .filter(|t| t.host_modified())
+            .into_iter()
+            .flat_map(|t| &t.packages);
+
+        let mut newer: HashSet<_> = installing.map(PackageName::package).collect();
+        for update in &mut updates {
+            update
+                .packages
+                .retain(|build| !listed.contains(build) && newer.insert(build.package()));
+        }
+        updates
+    }
+
     /// See [`listed_updates`].
     pub(super) fn listed_packages(&self) -> &'a [AvailableUpdate<PackageName>] {
         listed_updates(self.status().and_then(|status| status.packages.as_ref()))
@@ -207,6 +240,22 @@ impl<'a> NodeInput<'a> {
     /// Returns true if the node has not recovered from its update.
     pub(super) fn is_broken(&self) -> bool {
         self.transaction().is_some_and(UpdateTransaction::is_broken)
+    }
+
+    /// Returns true for a `Broken` node that the timer of a trial boot or the host guard can restart. An
+    /// update agent that does not report has not stopped the guard.
+    pub(super) fn may_reboot_by_itself(&self) -> bool {
+        let (Some(t), Some(status)) = (self.transaction(), self.status()) else {
+            return false;
+        };
+        let trial = status.boot.as_ref().and_then(|boot| boot.trial.as_ref());
+
+        t.is_broken()
+            && (trial.is_some_and(|trial| trial.state == TrialState::Running)
+                || !status
+                    .progress
+                    .as_ref()
+                    .is_some_and(|progress| progress.is_current(t)))
     }
 
     /// Returns true if the node is a server that runs the Kubernetes API. A witness runs only etcd.

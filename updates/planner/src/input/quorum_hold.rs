@@ -28,12 +28,12 @@ impl EtcdState {
     /// The other healthy members must be a majority of all voting members (etcd FAQ, "What is
     /// failure tolerance"). A cluster with one or two voting members tolerates no failure, so its
     /// owner has accepted the downtime. With two members, the other member must still be healthy,
-    /// so that quorum returns when `node` restarts. The member of a server that `is_broken` can
-    /// fail or reboot at any time, and therefore counts as lost.
+    /// so that quorum returns when `node` restarts. The member of a server that `may_reboot` by
+    /// itself counts as lost.
     pub(crate) fn hold_reason(
         &self,
         node: &str,
-        is_broken: impl Fn(&str) -> bool,
+        may_reboot: impl Fn(&str) -> bool,
     ) -> Option<(Reason, String)> {
         let voters = match self {
             Self::External => return None,
@@ -51,7 +51,7 @@ impl EtcdState {
         };
         let others = voters
             .iter()
-            .filter(|v| v.healthy && v.node != node && !is_broken(&v.node))
+            .filter(|v| v.healthy && v.node != node && !may_reboot(&v.node))
             .count();
         (others < needed).then(|| {
             let message = format!(
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_server_is_a_lost_member() {
+    fn a_server_that_may_reboot_is_a_lost_member() {
         let (ok, down) = (true, false);
         for (voters, is_held) in [
             (vec![ok, ok, ok], true),

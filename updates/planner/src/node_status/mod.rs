@@ -288,6 +288,8 @@ pub struct NodeAssessment {
     pub oldest_missing_fix: Option<Timestamp>,
     /// True if the node has updates, but does not mark which of them are security fixes.
     pub has_unclassified: bool,
+    /// The health checks that could not verify the last update, with their errors.
+    pub skipped_checks: Option<String>,
     /// Outlook of each missing security fix, by source package.
     pub fixes: BTreeMap<String, Outlook>,
     /// The `fixes` that are past their delay.

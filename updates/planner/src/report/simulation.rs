@@ -43,6 +43,7 @@ impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
             drain_observation: None,
             baseline: None,
             health: None,
+            has_outage: false,
             job: None,
             request: None,
             plan: None,

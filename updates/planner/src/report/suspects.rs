@@ -18,7 +18,7 @@ pub(crate) fn canary_status(diagnosis: &Diagnosis) -> CanaryStatus {
             Some(suspect) => suspect.versions.extend(case.versions.iter().cloned()),
             None => suspects.push(Suspect {
                 node: case.failure.period.node.clone(),
-                transaction: case.failure.period.transaction.clone(),
+
                 versions: case.versions.clone(),
                 failure: case.failure.cause.clone(),
                 trial_node: node.clone(),
@@ -66,7 +66,12 @@ fn describe_trial(case: &Case, node: &str) -> String {
 
 fn describe_decision(case: &Case) -> String {
     let obstacle = match case.failure.aftermath {
-        Aftermath::NotRolledBack => "No automatic rollback has tested the cause",
+        Aftermath::NodeBroken if case.failure.rollback.is_some() => {
+            "No node can safely run a trial"
+        }
+        Aftermath::NotRolledBack | Aftermath::NodeBroken => {
+            "No automatic rollback has tested the cause"
+        }
         Aftermath::WorkloadBroken => "Applications have failed twice with and without the update",
         Aftermath::Inconclusive => "The trials were inconclusive",
         _ => "No node can safely run a trial",

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
     NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateFailure, UpdateTransaction,
-    Version,
+    Version, Work,
 };
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{NodeRequest, WaitReason, WindowGate, window_gate};
@@ -18,6 +18,7 @@ use crate::context::{FreeSlots, PlanContext};
 use crate::due::backoff;
 use crate::due::eligibility::{self, Eligibility};
 use crate::due::permission::Choice;
+use crate::due::recall::{self, Recall, Urgency};
 use crate::due::trial::{self, DueTrial};
 use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
@@ -50,6 +51,21 @@ enum NodeTask<'a> {
     Plan(&'a DuePlan),
     /// A trial of suspect versions, which runs if no update can start on the node.
     Trial(&'a DueTrial),
+    /// The rollback of a banned version, which precedes the updates.
+    Recall(&'a Recall<'a>),
+    /// Probes that have not verified the earlier updates.
+    Check,
+}
+
+impl NodeTask<'_> {
+    /// Returns true if the task goes before the work of other nodes, and ignores the maintenance windows.
+    fn is_urgent(self) -> bool {
+        match self {
+            Self::Request(_) | Self::Check => true,
+            Self::Recall(recall) => recall.urgency == Urgency::Now,
+            Self::Plan(_) | Self::Trial(_) => false,
+        }
+    }
 }
 
 /// A node on which an update, a Plan or a request is due.
@@ -114,7 +130,7 @@ impl<'a, 'i> UpdateCandidate<'a, 'i> {
         let task = self.task.and_then(|task| match task {
             NodeTask::Request(request) => Some(Version::of_request(request)),
             NodeTask::Plan(plan) => Some(Version::of_plan(&plan.run)),
-            NodeTask::Trial(_) => None,
+            NodeTask::Trial(_) | NodeTask::Recall(_) | NodeTask::Check => None,
         });
         updates.into_iter().flatten().chain(task)
     }
@@ -217,9 +233,8 @@ pub(crate) fn schedule_updates<'a>(
         };
 
         let is_fix = task.is_none() && ctx.rules.node_scope(node).fix.is_released();
-        let requested = is_fix
-            || matches!(task, Some(NodeTask::Request(_)))
-            || is_requested(node, status, ctx.now);
+        let requested =
+            is_fix || task.is_some_and(NodeTask::is_urgent) || is_requested(node, status, ctx.now);
 
         // The stored group status that the rules use can be older than the failure.
         let is_wave_held = task.is_none()
@@ -322,6 +337,24 @@ fn will_drain(node: &NodeInput<'_>, task: Option<NodeTask<'_>>, ctx: &PlanContex
     }
 }
 
+/// Returns the work that the earlier updates of a node require.
+fn follow_up<'i>(node: &NodeInput<'_>, ctx: &PlanContext<'_, 'i>) -> Option<NodeTask<'i>> {
+    let recalls = ctx.rules.recalls(node);
+    if recall::is_check_due(node, recalls, ctx.input, ctx.now) {
+        return Some(NodeTask::Check);
+    }
+
+    recalls
+        .iter()
+        .filter(|recall| {
+            recall.urgency != Urgency::Never
+                && recall.obstacle(node, ctx.input).is_none()
+                && !eligibility::delays_trial(node, ctx.now)
+        })
+        .max_by_key(|recall| recall.urgency)
+        .map(NodeTask::Recall)
+}
+
 fn idle_trial(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Option<DueTrial> {
     if node.transaction().is_some() || eligibility::delays_trial(node, ctx.now) {
         return None;
@@ -344,6 +377,8 @@ fn task_transaction(
 ) -> UpdateTransaction {
     match task {
         NodeTask::Request(request) => builder(node, ctx).request(request),
+        NodeTask::Recall(recall) => builder(node, ctx).rollback(recall.update, recall.drains),
+        NodeTask::Check => builder(node, ctx).check(),
         NodeTask::Plan(plan) => builder(node, ctx).plan(&plan.run),
         NodeTask::Trial(trial) => builder(node, ctx).trial(trial.clone()),
     }
@@ -454,7 +489,7 @@ fn due_work<'a: 'i, 'i>(
     node: &NodeInput<'a>,
     eligibility: Option<Eligibility>,
     trial: Option<&'i DueTrial>,
-    ctx: &PlanContext<'_, '_>,
+    ctx: &PlanContext<'_, 'i>,
 ) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'i>>), Option<WaitReason>> {
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
     let request = node
@@ -488,7 +523,10 @@ fn due_work<'a: 'i, 'i>(
         .plan
         .filter(|plan| !ctx.rules.is_suspect(&Version::of_plan(&plan.run)));
     let task = trial.map(NodeTask::Trial).or(plan.map(NodeTask::Plan));
-    if let (Some(idle_reason), None, None) = (&idle_reason, task, request) {
+    let first = request
+        .map(NodeTask::Request)
+        .or_else(|| follow_up(node, ctx));
+    if let (Some(idle_reason), None, None) = (&idle_reason, task, first) {
         return match node.plan {
             Some(_) => wait(Reason::Suspect),
             None => Err(idle_reason.clone()),
@@ -506,8 +544,8 @@ fn due_work<'a: 'i, 'i>(
         return wait(Reason::Deferred);
     }
 
-    if let Some(request) = request {
-        return Ok((status, Some(NodeTask::Request(request))));
+    if first.is_some() {
+        return Ok((status, first));
     }
 
     let requested =
@@ -567,6 +605,8 @@ fn start_hold(
     let (reason, _) = match task {
         // The update that is rolled back may be the cause of the alerts and of the outages.
         Some(NodeTask::Request(request)) if request.rollback.is_some() => ctx.server_hold(node),
+        Some(NodeTask::Recall(_)) => ctx.server_hold(node),
+        Some(NodeTask::Check) => None,
         _ if ctx.outages.halt.is_some() => {
             return Some(WaitReason::for_reason(Reason::ClusterUnhealthy));
         }
@@ -621,6 +661,8 @@ struct StartBudget<'i> {
     blocked_by_outage: bool,
     /// True if a server has an update in progress.
     server: bool,
+    /// Number of rollbacks in progress. Nodes roll back a banned version one at a time.
+    rollbacks: usize,
     /// Names of the upgrade Plans in progress, with one entry for each node that runs a Plan.
     plans: Vec<&'i str>,
     /// True if an upgrade Plan is due or in progress on a server. The Plans of agent nodes wait for
@@ -653,6 +695,10 @@ impl<'i> StartBudget<'i> {
             free: allowed.saturating_sub(unavailable),
             blocked_by_outage: updating.count() < allowed && unavailable >= allowed,
             server: counted().filter(busy).any(|node| node.server),
+            rollbacks: counted()
+                .filter_map(NodeInput::transaction)
+                .filter(|t| t.work == Work::Rollback)
+                .count(),
             plans: counted().filter_map(plan_of).collect(),
             server_plan: nodes
                 .iter()
@@ -723,7 +769,9 @@ impl<'i> StartBudget<'i> {
                 continue;
             };
 
+            let is_recall = matches!(candidate.task, Some(NodeTask::Recall(_)));
             if started.contains(&index)
+                || (is_recall && self.rollbacks > 0)
                 || (candidate.node.server && self.server)
                 || self.is_plan_held(candidate)
                 || self.group_hold(candidate, ctx).is_some()
@@ -741,6 +789,7 @@ impl<'i> StartBudget<'i> {
             self.plans
                 .extend(candidate.plan().map(|plan| plan.run.name.as_str()));
             self.server |= candidate.node.server;
+            self.rollbacks += usize::from(is_recall);
             self.groups
                 .take(candidate.node, candidate.task.is_none(), ctx);
             started.insert(index);

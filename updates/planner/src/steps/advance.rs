@@ -1,11 +1,13 @@
 //! Moves a transaction to its next step, or aborts the transaction.
 
-use updates_api::api::{Change, DrainMode, Period, Phase, Reason, Step, UpdateTransaction};
+use updates_api::api::{
+    Change, DrainMode, Period, PeriodResult, Phase, Reason, Step, UpdateTransaction, Work,
+};
 use updates_api::{NodeCordon, WaitReason};
 
 use super::route::Route;
 use super::timing::start_clock;
-use super::{ActiveUpdate, BANNED_KERNEL_MESSAGE, store};
+use super::{ActiveUpdate, BANNED_KERNEL_MESSAGE, rollback, store};
 use crate::due::permission::Permission;
 use crate::due::{backoff, eligibility, search};
 use crate::input::versions;
@@ -105,13 +107,17 @@ impl ActiveUpdate<'_, '_> {
     /// Adds the start of the current step to the periods of `t`.
     fn record_start(&self, t: &mut UpdateTransaction) {
         let change = match t.step {
+            Step::Installing if t.work == Work::Reinstall => Some(Change::Reinstall),
             Step::Installing
                 if search::is_indivisible(self.node, &t.packages, self.ctx.diagnosis) =>
             {
                 Some(Change::InstallAlone)
             }
             Step::Installing => Some(Change::Install),
-            Step::RollingBack { .. } if t.periods.is_empty() => Some(Change::ManualRollback),
+            Step::RollingBack { .. } if t.periods.is_empty() && t.request.is_some() => {
+                Some(Change::ManualRollback)
+            }
+            Step::RollingBack { .. } if t.periods.is_empty() => Some(Change::Rollback),
             Step::Rebooting { .. } if t.periods.is_empty() => Some(Change::Reboot),
             Step::Rebooting { .. } | Step::Finalizing => None,
             _ => return,
@@ -184,9 +190,26 @@ impl ActiveUpdate<'_, '_> {
         self.next_step(t)
     }
 
+    /// Starts the wait for a repair. The periods of a node that keeps failing do not grow without a limit.
+    fn record_breakdown(&self, t: &mut UpdateTransaction) {
+        if self.keeps_breaking() {
+            t.periods.pop_if(|period| period.change == Change::Repair);
+        }
+        t.periods.push(self.new_period(t, Change::Repair));
+    }
+
+    /// Returns true if the node has passed its checks while `Broken`, and has then failed again.
+    pub(super) fn keeps_breaking(&self) -> bool {
+        self.transaction.periods.iter().any(|period| {
+            period.change == Change::Repair
+                && period.result != PeriodResult::Pending
+                && Some(period) != self.transaction.periods.last()
+        })
+    }
+
     /// Makes the node `Broken`. The `postponed` steps resume as soon as they can run.
     pub(super) fn await_repair(&self, mut t: UpdateTransaction, postponed: Route) -> NextStep {
-        t.periods.push(self.new_period(&t, Change::Repair));
+        self.record_breakdown(&mut t);
 
         t.next = postponed.steps();
         if t.next.first() != Some(&Step::Verifying) {
@@ -197,16 +220,22 @@ impl ActiveUpdate<'_, '_> {
 
     /// Moves the pods away from a faulty node if that is possible, and makes the node `Broken`.
     pub(super) fn isolate_for_repair(&self, mut t: UpdateTransaction) -> NextStep {
-        t.periods.push(self.new_period(&t, Change::Repair));
+        self.record_breakdown(&mut t);
 
         let drain = self.needs_isolation().then_some(DrainMode::Isolation);
-        self.follow(
-            t,
-            Route {
-                drain,
-                ..Route::default()
-            },
-        )
+        t.next = Route {
+            drain,
+            ..Route::default()
+        }
+        .steps();
+
+        // The next transaction installs the earlier updates again.
+        if rollback::cleared_updates(&t).is_some()
+            && let Some(checks) = t.next.iter().position(|step| *step == Step::Verifying)
+        {
+            t.next.insert(checks, Step::Finalizing);
+        }
+        self.next_step(t)
     }
 
     /// Returns true between the installation of a kernel and its reboot.

@@ -2,8 +2,8 @@
 
 use jiff::SignedDuration;
 use updates_api::api::{
-    Change, DrainMode, FailureCause, Outcome, PeriodResult, Phase, Reason, Step, Tristate,
-    UpdateTransaction, Version, Work,
+    Change, DrainMode, FailureCause, Outcome, PeriodResult, Phase, PlannedReboot, Reason, Step,
+    Tristate, UpdateTransaction, Version, Work,
 };
 use updates_api::{PackageName, Verdict};
 
@@ -22,6 +22,12 @@ impl ActiveUpdate<'_, '_> {
         match self.transaction.work {
             Work::Plan => return self.on_plan_job(|| self.next_step(self.transaction.clone())),
             Work::Command => return self.on_command(),
+            Work::Reinstall if self.agent_outcome() == Outcome::Running && !self.is_silent() => {
+                return self.keep_waiting();
+            }
+            Work::Reinstall => {
+                return self.await_repair(self.transaction.clone(), Route::default());
+            }
             _ => {}
         }
 
@@ -54,8 +60,21 @@ impl ActiveUpdate<'_, '_> {
         }
 
         self.record_kernel(&mut t);
-        self.refuse_reboot()
-            .unwrap_or_else(|| self.follow(t, Route::reboot(DrainMode::Planned)))
+        t.next = Route::reboot(DrainMode::Planned).steps();
+
+        // If only the conditions of a trial require the reboot, the fault may show without a boot. The rest
+        // of the search then needs neither reboots nor the patience for a boot.
+        let policy = self.ctx.rules.node_scope(self.node).group.reboot;
+        let may_be_required = self
+            .status
+            .is_none_or(|status| status.reboot.needed != Tristate::No);
+        if t.work == Work::Trial
+            && PlannedReboot::of(policy, true, may_be_required) != PlannedReboot::Yes
+        {
+            t.next.insert(0, Step::Verifying);
+        }
+
+        self.refuse_reboot().unwrap_or_else(|| self.next_step(t))
     }
 
     /// Returns `t` with only those versions in its period that the host has tried to install.

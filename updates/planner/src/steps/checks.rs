@@ -3,7 +3,7 @@
 use jiff::SignedDuration;
 use updates_api::api::{
     Change, DrainMode, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step, TrialState,
-    UpdateTransaction,
+    UpdateTransaction, Work,
 };
 use updates_api::{Fault, NodeCordon, UpdateImpact, Verdict};
 
@@ -26,6 +26,13 @@ impl ActiveUpdate<'_, '_> {
 
         match (self.node.health, problem) {
             (Some(Verdict::Passed), None) => self.after_verification(),
+            // A workload is no reason to keep a node out of service.
+            (Some(Verdict::Failed(Fault::DaemonSet, _)), None) if self.transaction.is_broken() => {
+                self.after_verification()
+            }
+            (Some(Verdict::Failed(Fault::DaemonSet, _)), Some(problem)) if is_lasting => {
+                self.on_fault(Fault::Driver, &problem)
+            }
             (Some(Verdict::Failed(fault, checks)), _) => self.on_fault(*fault, checks),
             (None, _) => CHECK_HEALTH,
             // `healthCheckCommand` has no baseline, and may wait for a slow start like a driver.
@@ -36,16 +43,38 @@ impl ActiveUpdate<'_, '_> {
             (Some(Verdict::Passed), Some(problem)) => {
                 self.report_wait(&problem, self.keep_waiting())
             }
-            // The node needs attention, but the update has not failed.
-            _ if self.is_past_deadline() => {
-                self.await_repair(self.transaction.clone(), Route::default())
-            }
+            _ if self.is_past_deadline() => self
+                .on_missing_result()
+                .unwrap_or_else(|| self.await_repair(self.transaction.clone(), Route::default())),
             _ => self.continue_checks(),
+        }
+    }
+
+    /// Rolls the update back, if possible, because a check that ran before the update cannot run at its
+    /// deadline. Such a failure never bans a version.
+    fn on_missing_result(&self) -> Option<NextStep> {
+        match self.node.health? {
+            Verdict::Unknown(checks) if !self.transaction.has_rollback() => self.roll_back(
+                self.failed(Reason::HealthCheckFailed, checks),
+                Change::Rollback,
+            ),
+            _ => None,
         }
     }
 
     /// Returns the step of a node that has passed the checks before the uncordon.
     fn after_verification(&self) -> NextStep {
+        if self.transaction.is_broken()
+            && self.keeps_breaking()
+            && self.node.cordon == NodeCordon::Ours
+        {
+            let message = format!(
+                "the node failed again after its last uncordon; repair the node, and run `kubectl uncordon {}`",
+                self.node.name()
+            );
+            return self.report_wait(&message, self.keep_waiting());
+        }
+
         // An administrator may have repaired the node, so only a trial can clear the versions.
         if self.result() == PeriodResult::Unsteady && !self.has_harmed() {
             let message = "a check failed for minutes, and then passed without a rollback";
@@ -55,6 +84,14 @@ impl ActiveUpdate<'_, '_> {
                     .roll_back(failed.clone(), Change::Rollback)
                     .unwrap_or_else(|| self.restart_step(self.refuse_rollback(failed)));
             }
+        }
+
+        // A trial that has passed without a boot must also pass with a boot.
+        if self.transaction.failure.is_none()
+            && self.transaction.has_step(Phase::Rebooting)
+            && !self.transaction.is_broken()
+        {
+            return self.next_step(self.transaction.clone());
         }
 
         let mut t = self.with_result(self.transaction.clone(), PeriodResult::NodePassed);
@@ -110,6 +147,11 @@ impl ActiveUpdate<'_, '_> {
         };
         match (self.node.health, alert) {
             (None, _) => CHECK_HEALTH,
+            (Some(Verdict::Failed(Fault::DaemonSet, _)), _)
+                if self.result().is_workload_failure() =>
+            {
+                self.next_step(t.clone())
+            }
             (Some(Verdict::Failed(fault, checks)), _) if is_changed => {
                 self.on_fault(*fault, checks)
             }
@@ -121,9 +163,9 @@ impl ActiveUpdate<'_, '_> {
                     _ => self.next_step(self.with_result(t.clone(), PeriodResult::Passed)),
                 }
             }
-            _ if self.is_past_deadline() => {
+            _ if self.is_past_deadline() => self.on_missing_result().unwrap_or_else(|| {
                 self.next_step(self.with_result(t.clone(), PeriodResult::Incomplete))
-            }
+            }),
             (Some(Verdict::Passed), Some((_, alert))) => {
                 self.report_wait(&alert, self.keep_waiting())
             }
@@ -136,9 +178,10 @@ impl ActiveUpdate<'_, '_> {
     fn on_fault(&self, fault: Fault, checks: &str) -> NextStep {
         let t = self.transaction;
         let is_late = self.is_past_deadline()
-            || self
-                .patience(fault)
-                .is_some_and(|patience| self.time_in_phase() >= patience);
+            || [self.patience(fault), self.trial_patience(fault)]
+                .into_iter()
+                .flatten()
+                .any(|patience| self.time_in_phase() >= patience);
 
         if !t.is_broken() {
             // A reboot clears what the bad version left in the kernel, such as packet filters.
@@ -154,7 +197,9 @@ impl ActiveUpdate<'_, '_> {
         }
 
         // After the uncordon, the check may be waiting for a pod that needs this node.
-        if t.step == Step::Verifying && self.needs_isolation() {
+        // A `Broken` node is drained once, and an administrator can then uncordon the node.
+        let was_drained = t.is_broken() && t.remaining_pods.is_some();
+        if t.step == Step::Verifying && self.needs_isolation() && !was_drained {
             let next = [
                 route::drain(DrainMode::Isolation),
                 t.steps().cloned().collect(),
@@ -163,11 +208,33 @@ impl ActiveUpdate<'_, '_> {
             return self.next_step(UpdateTransaction { next, ..t.clone() });
         }
 
+        if t.step == Step::Verifying && self.must_release_vip() && self.may_retry_release() {
+            let next = std::iter::once(Step::ReleasingVip)
+                .chain(t.steps().cloned())
+                .collect();
+            return self.next_step(UpdateTransaction { next, ..t.clone() });
+        }
+
         let failed = self.failed(Reason::HealthCheckFailed, checks);
         if t.is_broken() && failed.failure != t.failure {
             return store(failed);
         }
         self.report_wait(checks, CHECK_HEALTH)
+    }
+
+    /// Returns true if the checks may start again after a release of the VIP. The VIP can keep returning, so
+    /// an update stops trying at the timeout of its checks, and a `Broken` node doubles its pauses.
+    fn may_retry_release(&self) -> bool {
+        let Some(period) = self.transaction.periods.last() else {
+            return false;
+        };
+        let age = self.ctx.now.duration_since(period.since.0);
+
+        if self.transaction.is_broken() {
+            self.ctx.now.duration_since(self.transaction.since.0) >= age / 2
+        } else {
+            age < self.ctx.spec.timeouts.verify.get()
+        }
     }
 
     /// Returns true if a fault of untested versions has lasted longer than a start explains. If the
@@ -189,7 +256,7 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Returns the case of which the transaction is a trial.
-    fn tried_case(&self) -> Option<&Case> {
+    pub(super) fn tried_case(&self) -> Option<&Case> {
         trial::cases_of(self.node, self.ctx.diagnosis)
             .into_iter()
             .rfind(|case| case.is_tried_by(self.transaction))
@@ -202,7 +269,7 @@ impl ActiveUpdate<'_, '_> {
             .packages
             .iter()
             .filter_map(|p| UpdateImpact::of_package(p.name()));
-        !t.installs()
+        !t.installs() && t.work != Work::Check
             || t.rebooted()
             || self.has_booted_since(t.periods.first())
             || impacts.any(|impact| impact != UpdateImpact::Kernel)
@@ -217,9 +284,26 @@ impl ActiveUpdate<'_, '_> {
                 Some(NETWORK_START_TIME)
             }
             Fault::Network => Some(SignedDuration::ZERO),
-            Fault::Component if !is_starting => Some(RESTART_TIME),
-            Fault::Component | Fault::Driver | Fault::Application => None,
+            Fault::Component | Fault::DaemonSet if !is_starting => Some(RESTART_TIME),
+            Fault::Component | Fault::DaemonSet | Fault::Driver | Fault::Application => None,
         }
+    }
+
+    /// Returns the shorter time for which a trial tolerates the fault that it searches for. The rollback has
+    /// shown how fast the node normally passes. A trial that can lead to a ban keeps the full time.
+    fn trial_patience(&self, fault: Fault) -> Option<SignedDuration> {
+        let (t, failure) = (self.transaction, &self.tried_case()?.failure);
+        let rollback = failure.rollback.as_ref()?;
+
+        let is_known = t.step == Step::Verifying
+            && t.periods.last()?.change == Change::Install
+            && failure.aftermath == Aftermath::RollbackHelped
+            && failure.period.result == result_of(fault)
+            && rollback.node == self.node.name()
+            && (rollback.booted || !t.rebooted());
+        is_known.then_some(SignedDuration::from_secs(
+            rollback.check_seconds?.saturating_mul(2),
+        ))
     }
 
     /// Fails the update, and starts the rollback if one is possible.
@@ -232,10 +316,9 @@ impl ActiveUpdate<'_, '_> {
                 PeriodResult::Incomplete
             }
             Fault::Application => PeriodResult::ApplicationFailed,
+            Fault::DaemonSet if self.transaction.has_rollback() => PeriodResult::DaemonSetFailed,
             _ if self.transaction.step == Step::Recovering => PeriodResult::FailedInService,
-            Fault::Network => PeriodResult::NetworkFailed,
-            Fault::Driver => PeriodResult::DriverFailed,
-            Fault::Component => PeriodResult::NodeFailed,
+            _ => result_of(fault),
         };
         let mut t = self.with_failed_check(Reason::HealthCheckFailed, result, checks);
 
@@ -250,8 +333,9 @@ impl ActiveUpdate<'_, '_> {
             t = self.refuse_rollback(t);
         }
 
-        // The node passes its own checks, so the node keeps serving the other applications.
-        if fault == Fault::Application {
+        // The node passes its probes, so the node keeps serving the other applications.
+        if matches!(fault, Fault::Application | Fault::DaemonSet) {
+            t.next.retain(|step| RETURN_TO_SERVICE.contains(step));
             return self.next_step(t);
         }
         self.roll_back_further(&t)
@@ -277,10 +361,33 @@ impl ActiveUpdate<'_, '_> {
                 self.result(),
                 PeriodResult::ChangeFailed | PeriodResult::ChangeRefused
             );
+        // The pods of a faulty node can look ready, although they serve nothing.
+        let is_down = self.node.has_outage
+            || t.periods
+                .iter()
+                .any(|period| period.outage_seconds.is_some())
+            || t.failure.is_some() && !self.ctx.input.has_other_schedulable_node(self.node);
+
         if let Some(period) = t.periods.last_mut()
             && !is_final
         {
-            period.result = result;
+            period.outage_seconds =
+                is_down.then(|| self.ctx.now.duration_since(t.started_at.0).as_secs());
+            if result == PeriodResult::NodePassed {
+                period.check_seconds = Some(self.time_in_phase().as_secs());
+            }
+
+            // A skipped probe proves no version.
+            let is_incomplete = result == PeriodResult::Passed
+                && !period.change.rolls_back()
+                && t.baseline
+                    .as_ref()
+                    .is_some_and(|baseline| !baseline.has_all_probes());
+            period.result = if is_incomplete {
+                PeriodResult::Incomplete
+            } else {
+                result
+            };
         }
         t
     }
@@ -325,5 +432,15 @@ impl ActiveUpdate<'_, '_> {
         checks.map_or(CHECK_HEALTH, |checks| {
             self.report_wait(checks, CHECK_HEALTH)
         })
+    }
+}
+
+fn result_of(fault: Fault) -> PeriodResult {
+    match fault {
+        Fault::Network => PeriodResult::NetworkFailed,
+        Fault::Driver => PeriodResult::DriverFailed,
+        Fault::Component => PeriodResult::NodeFailed,
+        Fault::DaemonSet => PeriodResult::DaemonSetFailed,
+        Fault::Application => PeriodResult::ApplicationFailed,
     }
 }

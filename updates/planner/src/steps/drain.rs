@@ -175,7 +175,8 @@ impl ActiveUpdate<'_, '_> {
             let is_unserved = !self.node.ready
                 || self.drain_observation().is_some_and(|pods| pods.ready == 0)
                 || matches!(self.node.health, Some(Verdict::Failed(Fault::Network, _)));
-            if !is_unserved && !self.ctx.spec.drain.force_reboot {
+            // The only node restarts its remaining pods in place.
+            if !is_unserved && !self.ctx.spec.drain.force_reboot && self.ctx.nodes.len() > 1 {
                 let has_verdict = !matches!(self.node.health, None | Some(Verdict::Waiting(_)));
                 return if has_verdict || self.is_overdue_by(OVERRIDE_CHECK_TIME) {
                     self.abandon_reboot(reason, &message)

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    Outcome, PeriodResult, PlannedReboot, Reason, RollbackOutcome, Tristate, UpdateBackoff,
-    UpdateTransaction, Version, Work,
+    Outcome, PeriodResult, Phase, PlannedReboot, Reason, RollbackOutcome, Step, Tristate,
+    UpdateBackoff, UpdateTransaction, Version, Work,
 };
 use updates_api::{NodeCordon, PackageName, WindowGate};
 
-use super::route::TransactionBuilder;
-use super::{ActiveUpdate, store};
+use super::route::{Route, TransactionBuilder};
+use super::{ActiveUpdate, rollback, store};
 use crate::diagnosis::{Aftermath, Experiment, REPAIR_TIME, Ruling};
 use crate::due::{backoff, eligibility, trial};
 use crate::input::{listed_updates, versions};
@@ -33,9 +33,12 @@ impl ActiveUpdate<'_, '_> {
             return self.restart_step(self.failed(Reason::HealthCheckFailed, &message));
         }
         if !t.is_ending() {
-            return self
-                .hand_over()
-                .unwrap_or_else(|| self.next_step(t.clone()));
+            let next = if t.has_step(Phase::Verifying) {
+                self.reinstall()
+            } else {
+                self.hand_over()
+            };
+            return next.unwrap_or_else(|| self.next_step(t.clone()));
         }
 
         self.record_deferred_reboot().unwrap_or_else(|| {
@@ -100,6 +103,44 @@ impl ActiveUpdate<'_, '_> {
         }))
     }
 
+    /// Returns the step that installs the earlier updates again, whose rollback has not helped the node.
+    /// The host needs a new ID for that installation, but the failure and its periods continue.
+    fn reinstall(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        let removed: Vec<_> = rollback::cleared_updates(t)?.packages().collect();
+
+        // The listing has the builds of a package next to each other, and ends with the newest.
+        let mut packages: Vec<_> = self
+            .node
+            .listed_packages()
+            .iter()
+            .rev()
+            .map(|build| build.name.clone())
+            .collect();
+        packages.retain(|package| removed.contains(&package) && !self.ctx.rules.is_banned(package));
+        packages.dedup_by(|older, newer| older.is_same_package(newer));
+        if packages.is_empty() {
+            return None;
+        }
+
+        Some(
+            self.restart_step(UpdateTransaction {
+                id: eligibility::transaction_id(self.node, &packages, &[], self.ctx.now),
+                work: Work::Reinstall,
+                packages,
+                patches: Vec::new(),
+                kernel: None,
+                step: Step::Downloading,
+                next: Route {
+                    change: Some(Step::Installing),
+                    ..Route::default()
+                }
+                .steps(),
+                ..t.clone()
+            }),
+        )
+    }
+
     /// Returns the step that records that the installed versions are not active yet.
     fn record_deferred_reboot(&self) -> Option<NextStep> {
         let mut t = self.transaction.clone();
@@ -134,6 +175,10 @@ impl ActiveUpdate<'_, '_> {
     fn backoff(&self) -> Option<UpdateBackoff> {
         let t = self.transaction;
         let before = self.node.spec().and_then(|spec| spec.backoff_of(t));
+        if t.work == Work::Check {
+            return before.cloned();
+        }
+
         let retry = t
             .failure
             .as_ref()

@@ -10,6 +10,7 @@ mod drain;
 mod finish;
 mod outside;
 mod prepare;
+mod recheck;
 mod rollback;
 mod route;
 mod timing;
@@ -20,7 +21,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
     AgentProgress, Change, NodeUpdateStatus, Outcome, Period, PlannedReboot, Reason, Step,
-    TrialState, Tristate, UpdateFailure, UpdateTransaction,
+    TrialState, Tristate, UpdateFailure, UpdateTransaction, Work,
 };
 use updates_api::{
     BootId, CronJobName, DrainObservation, NodeCordon, PodBlocker, SlotLease, WaitReason,
@@ -44,7 +45,7 @@ pub(crate) const SKIPPED_MESSAGE: &str = "the host skipped all due updates";
 
 /// Failure message for an update whose kernel was banned between the installation and the reboot.
 const BANNED_KERNEL_MESSAGE: &str =
-    "the reboot would start a kernel that is now banned or excluded";
+    "the reboot would activate a version that is now banned or excluded";
 
 /// Maximum length of a failure message in a `NodeUpdate`, in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
@@ -165,6 +166,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
 
         match &self.transaction.step {
+            Step::Checking if self.transaction.work == Work::Check => self.on_recheck(),
             Step::Checking => self.on_checking(),
             Step::Downloading => self.on_downloading(),
             Step::ReleasingVip => self.on_releasing_vip(),
@@ -271,6 +273,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn new_period(&self, t: &UpdateTransaction, change: Change) -> Period {
         Period {
             boot_id: self.boot_id().cloned(),
+            skipped: t
+                .baseline
+                .as_ref()
+                .map(|baseline| baseline.skipped_probes.clone())
+                .unwrap_or_default(),
             ..Period::new(self.node.name(), &t.id, change, self.ctx.now)
         }
     }

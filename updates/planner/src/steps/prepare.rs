@@ -112,7 +112,7 @@ impl ActiveUpdate<'_, '_> {
     /// Returns the reason why alerts hold the update. A rollback ignores alerts, which may fire until
     /// every node is rolled back.
     fn alert_hold(&self) -> Option<(Reason, String)> {
-        if self.transaction.work == Work::Rollback {
+        if self.transaction.has_rollback() {
             return None;
         }
         self.ctx.alert_hold()
@@ -206,6 +206,10 @@ impl ActiveUpdate<'_, '_> {
                 _ => self.continue_checks(),
             };
         };
+
+        if let Some(deferral) = self.defer_unverifiable(&baseline) {
+            return deferral;
+        }
 
         baseline.reboot_blocked = self.is_reboot_blocked();
         t.baseline = Some(baseline);

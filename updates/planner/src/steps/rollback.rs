@@ -10,7 +10,7 @@ use updates_api::api::{
 };
 
 use super::route::Route;
-use super::{ActiveUpdate, RESTART_TIME};
+use super::{ActiveUpdate, RESTART_TIME, store};
 use crate::plan::NextStep;
 
 const NO_RECORD_MESSAGE: &str = "the host has no previous packages for this update";
@@ -173,24 +173,37 @@ impl ActiveUpdate<'_, '_> {
 
         // The update agent attempts its own repair before it reports a result.
         let has_result = self.progress?.outcome != Outcome::Running;
-        let has_failed = matches!(
-            reason,
-            Reason::InstallFailed
-                | Reason::HostProblem
-                | Reason::PackageManagerLocked
-                | Reason::Crashed
-        );
-        let is_damaged = has_failed && !self.was_reboot_blocked() && self.is_reboot_blocked();
 
         let t = match (t.is_broken(), has_result) {
             (true, _) if self.has_harmed() && (has_result || self.quiet_time() >= RESTART_TIME) => {
                 t.clone()
             }
-            (false, true) if is_damaged => self.with_result(t.clone(), PeriodResult::NodeFailed),
+            (false, true)
+                if self.is_damaged() && t.periods.first()?.result == PeriodResult::Pending =>
+            {
+                let t = self.with_result(t.clone(), PeriodResult::NodeFailed);
+                return self
+                    .roll_back(t.clone(), Change::Rollback)
+                    .or_else(|| Some(store(self.refuse_rollback(t))));
+            }
             (false, true) if *reason == Reason::HealthCheckFailed => t.clone(),
             _ => return None,
         };
         self.roll_back(t, Change::Rollback)
+    }
+
+    /// Returns true if a failed installation has left the host unable to reboot.
+    fn is_damaged(&self) -> bool {
+        let has_failed = self.transaction.failure.as_ref().is_some_and(|failure| {
+            matches!(
+                failure.reason,
+                Reason::InstallFailed
+                    | Reason::HostProblem
+                    | Reason::PackageManagerLocked
+                    | Reason::Crashed
+            )
+        });
+        has_failed && !self.was_reboot_blocked() && self.is_reboot_blocked()
     }
 
     /// Returns true if the update has failed in a way that its changes can have caused.
@@ -323,6 +336,7 @@ impl ActiveUpdate<'_, '_> {
     pub(super) fn on_rolling_back(&self, updates: &[TransactionId]) -> NextStep {
         let t = self.transaction;
         let message = match self.agent_outcome() {
+            Outcome::Done if self.is_damaged() => "the host is still damaged".to_owned(),
             Outcome::Done => return self.after_restore(updates),
             Outcome::Running if !self.is_silent() => return self.keep_waiting(),
             Outcome::Running if self.progress.is_none() || !self.node.ready => {
@@ -342,11 +356,12 @@ impl ActiveUpdate<'_, '_> {
     fn after_restore(&self, updates: &[TransactionId]) -> NextStep {
         let mut t = self.transaction.clone();
         let removed = self.removed_versions(&t, updates);
-        let restored_in = updates
+        let restored_in: Vec<_> = updates
             .iter()
-            .rev()
-            .find_map(|update| self.node.rollback_record(update)?.boot_id.as_ref());
-        let has_rebooted = restored_in.is_some() && restored_in != self.boot_id();
+            .filter_map(|update| self.node.rollback_record(update)?.boot_id.as_ref())
+            .collect();
+        let has_rebooted =
+            !restored_in.is_empty() && restored_in.iter().all(|boot| Some(*boot) != self.boot_id());
         let runs_update = t.rebooted() && !has_fallen_back(&t);
 
         if let Some(mut period) = t.periods.pop() {
@@ -496,4 +511,22 @@ impl ActiveUpdate<'_, '_> {
 fn has_fallen_back(t: &UpdateTransaction) -> bool {
     t.last_rollback()
         .is_some_and(|period| period.change == Change::Fallback)
+}
+
+/// Returns the rollback of the earlier updates, if the node has just failed its checks without them too.
+pub(super) fn cleared_updates(t: &UpdateTransaction) -> Option<&Period> {
+    let has_not_helped = |period: &Period| {
+        period.change.rolls_back()
+            && period.change != Change::ManualRollback
+            && period.result.has_failed()
+    };
+
+    match t.periods.as_slice() {
+        [.., newest, earlier, repair]
+            if has_not_helped(newest) && has_not_helped(earlier) && repair.awaits_repair() =>
+        {
+            Some(earlier)
+        }
+        _ => None,
+    }
 }

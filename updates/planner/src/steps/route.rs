@@ -101,11 +101,25 @@ impl TransactionBuilder<'_> {
         }
     }
 
-    /// Undoes earlier updates, starting with the first of `updates`.
-    pub(crate) fn rollback(&self, updates: Vec<TransactionId>) -> UpdateTransaction {
+    /// Runs the probes. Further steps follow only if a probe fails.
+    pub(crate) fn check(&self) -> UpdateTransaction {
+        UpdateTransaction {
+            next: vec![Step::Finalizing],
+            ..self.transaction(Work::Check, Route::default())
+        }
+    }
+
+    /// Undoes an earlier update.
+    pub(crate) fn rollback(&self, update: &TransactionId, drains: bool) -> UpdateTransaction {
         let route = Route {
-            drain: Some(DrainMode::Planned),
-            change: Some(Step::RollingBack { updates }),
+            drain: Some(if drains {
+                DrainMode::Planned
+            } else {
+                DrainMode::NoEviction
+            }),
+            change: Some(Step::RollingBack {
+                updates: vec![update.clone()],
+            }),
             reboot: None,
         };
         self.transaction(Work::Rollback, route)
@@ -130,7 +144,7 @@ impl TransactionBuilder<'_> {
         }
 
         let t = match (&request.rollback, &request.command) {
-            (Some(target), _) => self.rollback(vec![target.transaction.clone()]),
+            (Some(target), _) => self.rollback(&target.transaction, true),
             (None, Some(_)) => {
                 self.transaction(Work::Command, command(request.drains(), request.reboot))
             }

@@ -14,6 +14,7 @@ use crate::updates::cluster::{Kind, Pod};
 use crate::updates::judge::{Invariant, Window};
 use crate::updates::model::{Host, Model};
 use crate::updates::truth::Build;
+use crate::updates::truth::Effect;
 use crate::{HostId, NAMES, State};
 
 /// The time before a window from which a fix is due in that window.
@@ -82,7 +83,39 @@ impl Model {
             .iter()
             .filter(|(id, _)| holds(&self.hosts[id]))
             .flat_map(|(_, builds)| builds.clone())
+            .chain(self.builds_held_for_a_person())
             .collect()
+    }
+
+    /// Returns the builds that wait for a person by design: a defective `DaemonSet` has made two nodes roll
+    /// them back, or they were part of two updates that only the host guard could end.
+    fn builds_held_for_a_person(&self) -> Vec<usize> {
+        let has_defective_daemon = self
+            .workloads
+            .apps
+            .iter()
+            .any(|app| app.kind == Kind::DaemonSet && app.has_defect());
+        let needs_guard = self.judge.harmful_builds.iter().any(|build| {
+            matches!(
+                self.builds[*build].bad().effect,
+                Effect::Api | Effect::NewPods
+            )
+        });
+
+        let is_held = |build: &usize| {
+            let hosts: Vec<_> = self
+                .judge
+                .rolled_back
+                .iter()
+                .filter(|(other, _)| other == build)
+                .collect();
+            let has_failed_twice = hosts.iter().any(|key| {
+                self.judge.limits.installations.get(key) > Some(&1)
+                    && !self.hosts[&key.1].has(&self.builds[*build])
+            });
+            has_defective_daemon && hosts.len() > 1 || needs_guard && has_failed_twice
+        };
+        (0..self.builds.len()).filter(is_held).collect()
     }
 
     /// Returns true if no update of a host is safe or possible now.

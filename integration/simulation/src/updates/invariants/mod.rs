@@ -167,7 +167,17 @@ impl Model {
     /// Checks a rollback on a host that had the versions `before`.
     pub(super) fn judge_rollback(&mut self, now: Timestamp, id: HostId, before: &Versions) {
         self.limit_rollback(now, id);
-        for build in self.added_builds(&self.hosts[&id].installed, before) {
+        let removed = self.added_builds(&self.hosts[&id].installed, before);
+
+        // A ban reaches the nodes that already have the version, together with the rest of its update.
+        let has_banned_build = self.builds.iter().any(|build| {
+            before[&build.name] == build.version && self.bans.contains(&build.to_string())
+        });
+        if has_banned_build {
+            self.judge.troubled.insert(id);
+        }
+
+        for build in removed {
             self.judge.rolled_back.insert((build, id));
         }
 
@@ -203,11 +213,11 @@ impl Model {
         if let (Some(host), Some(app)) = (evicted.host(), evicted.app()) {
             self.limit_eviction(now, host, app);
         }
-        self.judge_pod_loss(now, pod);
+        self.judge_pod_loss(now, pod, true);
     }
 
     /// Checks an eviction or a reboot that stops a pod.
-    fn judge_pod_loss(&mut self, now: Timestamp, pod: usize) {
+    fn judge_pod_loss(&mut self, now: Timestamp, pod: usize, must_keep_budget: bool) {
         let pod = &self.workloads.pods[pod];
         let (Some(index), Some(host), true) = (pod.app(), pod.host(), pod.is_ready()) else {
             return;
@@ -242,9 +252,10 @@ impl Model {
             && app.pinned.is_none()
             && app.max_unavailable.is_none()
             && self.hosts.len() > 1;
-        let (class, text) = if app
-            .required_pods()
-            .is_some_and(|required| ready <= required)
+        let (class, text) = if must_keep_budget
+            && app
+                .required_pods()
+                .is_some_and(|required| ready <= required)
         {
             ("PDB", format!("stopping {} breaks its PDB", pod.name))
         } else if ready < debt.ready && (debt.host != host || is_movable_store) {
@@ -280,9 +291,11 @@ impl Model {
             self.violate(state.now, Invariant::DisruptionIsSafe, "quorum", text);
         }
 
+        // No PDB can be satisfied while the only node of a cluster reboots.
+        let must_keep_budget = self.hosts.len() > 1;
         for pod in 0..self.workloads.pods.len() {
             if self.workloads.pods[pod].host() == Some(id) {
-                self.judge_pod_loss(state.now, pod);
+                self.judge_pod_loss(state.now, pod, must_keep_budget);
                 self.workloads.pods[pod].stop_container(state.now);
             }
         }

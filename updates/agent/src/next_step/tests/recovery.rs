@@ -179,7 +179,7 @@ fn the_guard_watches_an_unverified_installation() {
             draining(DrainMode::Isolation),
             true,
             Rollbacks::Automatic,
-            None,
+            Some(false),
         ),
         (
             transaction(Phase::Confirming),
@@ -220,10 +220,10 @@ fn the_guard_watches_an_unverified_installation() {
 }
 
 #[test]
-fn after_the_decision_to_roll_back_the_guard_only_resumes_the_rollback() {
+fn after_the_decision_to_roll_back_the_guard_completes_the_rollback() {
     for (phase, is_unverified) in [
         (Phase::Draining, None),
-        (Phase::RollingBack, Some(false)),
+        (Phase::RollingBack, Some(true)),
         (Phase::Verifying, None),
     ] {
         let mut spec = NodeUpdateSpec::new(UpdateStage::Fast, NodePolicy::Auto, "");

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::suspect::{Ban, Suspect, describe_versions};
+pub use self::suspect::{Ban, Suspect, Symptom, describe_versions};
 use super::transaction::period::{Change, Period};
 use super::version::Version;
 
@@ -62,23 +62,32 @@ impl CanaryStatus {
         let suspects = self
             .suspects
             .extract_if(.., |suspect| contains_key(annotation, &suspect.key()))
-            .map(|s| (s.node, s.transaction, s.failure.at, s.versions));
+            .map(|s| (s.node, s.failure.at, s.versions));
         let bans = self
             .bans
             .extract_if(.., |ban| contains_key(annotation, &ban.key()))
-            .map(|ban| (ban.node, ban.transaction, ban.at, ban.versions));
+            .map(|ban| (ban.node, ban.at, ban.versions));
 
-        for (node, transaction, at, mut versions) in suspects.chain(bans) {
+        for (node, at, mut versions) in suspects.chain(bans) {
+            // An old ban has no periods left from which it could follow again.
+            let involved: Vec<_> = self
+                .evidence
+                .iter()
+                .filter(|period| !period.versions.is_disjoint(&versions))
+                .collect();
+            let Some(transaction) = involved.last().map(|period| period.transaction.clone()) else {
+                continue;
+            };
+
             // The ban of a kernel package has also withheld the boot of that kernel.
             if versions.iter().any(Version::is_kernel) {
-                let failed = self
-                    .evidence
-                    .iter()
-                    .filter(|period| period.transaction == transaction);
-                let releases = failed
-                    .flat_map(|period| &period.versions)
-                    .filter(|v| matches!(v, Version::Kernel(_)));
-                versions.extend(releases.cloned());
+                versions.extend(
+                    involved
+                        .iter()
+                        .flat_map(|period| &period.versions)
+                        .filter(|v| matches!(v, Version::Kernel(_)))
+                        .cloned(),
+                );
             }
 
             self.evidence.push(Period {

@@ -11,6 +11,7 @@ use crate::api::reason::Reason;
 use crate::api::schema;
 use crate::api::transaction::UpdateFailure;
 use crate::api::version::Version;
+use crate::values::string_enum::choice;
 
 /// Maximum number of versions that a message lists.
 const MAX_LISTED_VERSIONS: usize = 5;
@@ -24,8 +25,6 @@ const MAX_FAILURE_CHARS: usize = 400;
 pub struct Suspect {
     /// Name of the node on which the versions last failed. The entry outlasts the node.
     pub node: String,
-    /// ID of the update attempt that last failed.
-    pub transaction: TransactionId,
     /// Versions that only `trialNode` may install.
     #[schemars(with = "Vec<Version>")]
     pub versions: BTreeSet<Version>,
@@ -40,7 +39,7 @@ pub struct Suspect {
 
 impl Suspect {
     pub(super) fn key(&self) -> String {
-        format!("{}@{}", self.transaction, self.failure.at.0.as_second())
+        format!("{}@{}", self.node, self.failure.at.0.as_second())
     }
 
     /// Returns true if the versions stay withheld until an administrator bans or releases them.
@@ -92,8 +91,29 @@ pub struct Ban {
     /// Time of the ban.
     #[schemars(schema_with = "schema::time_schema")]
     pub at: Time,
+    /// Conditions under which the versions failed.
+    #[serde(default)]
+    pub symptom: Symptom,
+    /// Name of a node on which the rollback of the versions has failed. No other node then rolls back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_rollback: Option<String>,
     /// Human-readable evidence against the versions.
     pub message: String,
+}
+
+choice! {
+    /// The conditions under which a banned version fails.
+    Symptom, "symptom", "Conditions under which the versions failed." {
+        /// The installation itself fails.
+        #[default]
+        Installation = "Installation",
+        /// A node check fails after the installation.
+        Node = "Node",
+        /// A node check fails after a boot.
+        Boot = "Boot",
+        /// Only a workload fails.
+        Workload = "Workload",
+    }
 }
 
 impl Ban {

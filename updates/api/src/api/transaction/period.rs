@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::UpdateFailure;
+use crate::api::baseline::Probe;
 use crate::api::schema;
 use crate::api::version::Version;
 use crate::values::string_enum::choice;
@@ -30,10 +31,14 @@ choice! {
         Install = "Install",
         /// The controller installed versions that cannot be installed without each other.
         InstallAlone = "InstallAlone",
+        /// The controller installed earlier updates again, because their rollback did not help.
+        Reinstall = "Reinstall",
         /// The controller only rebooted the host, which activated the versions.
         Reboot = "Reboot",
         /// The host booted, but not at the controller's request.
         UnplannedBoot = "UnplannedBoot",
+        /// The controller ran probes that had not verified the earlier updates.
+        Check = "Check",
         /// The controller removed the versions.
         Rollback = "Rollback",
         /// The host returned from a trial boot to its previous kernel. The controller then removed the
@@ -53,7 +58,7 @@ choice! {
 impl Change {
     /// Returns true if the change adds versions to a host.
     pub fn installs(self) -> bool {
-        matches!(self, Self::Install | Self::InstallAlone)
+        matches!(self, Self::Install | Self::InstallAlone | Self::Reinstall)
     }
 
     /// Returns true if the change removes versions from a host.
@@ -87,6 +92,8 @@ choice! {
         DriverFailed = "DriverFailed",
         /// Another node check failed, the host did not boot, or the package database was damaged.
         NodeFailed = "NodeFailed",
+        /// Only a `DaemonSet` failed.
+        DaemonSetFailed = "DaemonSetFailed",
         /// The node checks passed, but one of them failed after the uncordon.
         FailedInService = "FailedInService",
         /// Only an application on the node failed.
@@ -111,13 +118,18 @@ impl PeriodResult {
     pub fn failed_before_uncordon(self) -> bool {
         matches!(
             self,
-            Self::NetworkFailed | Self::DriverFailed | Self::NodeFailed
+            Self::NetworkFailed | Self::DriverFailed | Self::NodeFailed | Self::DaemonSetFailed
         )
     }
 
     /// Returns true for a failure that only a node with applications shows.
     pub fn failed_after_uncordon(self) -> bool {
         matches!(self, Self::FailedInService | Self::ApplicationFailed)
+    }
+
+    /// Returns true if a workload failed, although the node passed its probes.
+    pub fn is_workload_failure(self) -> bool {
+        matches!(self, Self::DaemonSetFailed | Self::ApplicationFailed)
     }
 
     /// Returns true if a check failed until its timeout.
@@ -153,6 +165,15 @@ pub struct Period {
     /// Result of the checks after the change.
     #[serde(default)]
     pub result: PeriodResult,
+    /// Seconds from the start of the node checks until they passed. Unset if they have not passed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check_seconds: Option<i64>,
+    /// Seconds from the start of the update attempt until the result. Unset unless an application was down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outage_seconds: Option<i64>,
+    /// Probes that could not run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<Probe>,
     /// Reason why the change failed or is incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<UpdateFailure>,
@@ -170,6 +191,9 @@ impl Period {
             booted: false,
             boot_id: None,
             result: PeriodResult::Pending,
+            check_seconds: None,
+            outage_seconds: None,
+            skipped: Vec::new(),
             failure: None,
         }
     }
@@ -184,13 +208,16 @@ impl Period {
 
     /// Returns true if the node still waits for its repair in this period.
     pub fn awaits_repair(&self) -> bool {
-        self.change == Change::Repair && !self.result.has_passed()
+        self.change == Change::Repair && self.result == PeriodResult::Pending
     }
 
     /// Returns true if `later` belongs to the same update attempt.
     pub fn is_continued_by(&self, later: &Self) -> bool {
         let has_release = self.change == Change::Release || later.change == Change::Release;
-        !has_release && self.node == later.node && self.transaction == later.transaction
+        !has_release
+            && self.node == later.node
+            && (self.transaction == later.transaction
+                || matches!(later.change, Change::Reinstall | Change::Repair))
     }
 }
 
@@ -203,6 +230,23 @@ pub struct InstalledUpdate<'a> {
     pub packages: Vec<&'a PackageName>,
     /// True if the host has booted with the update, and has passed its node checks in that boot.
     pub has_good_boot: bool,
+    /// True if all probes have passed since the installation.
+    pub is_verified: bool,
+    /// The probes that have not run since the installation.
+    pub unchecked: Vec<Probe>,
+}
+
+impl InstalledUpdate<'_> {
+    /// Returns true if one of the `versions` is a package of the update, other than a kernel. A host can
+    /// keep a kernel installed without booting that kernel.
+    pub fn includes_any(&self, versions: &BTreeSet<Version>) -> bool {
+        versions.iter().any(|version| matches!(version, Version::Package(p) if !p.is_kernel() && self.packages.contains(&p)))
+    }
+
+    /// Returns true if no rollback has removed a part of the update.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.packages.len() == self.period.packages().count()
+    }
 }
 
 /// Returns the updates that remain after the `periods` of one node, newest first.
@@ -211,10 +255,15 @@ pub(crate) fn installed_updates<'a>(
 ) -> Vec<InstalledUpdate<'a>> {
     let mut updates = Vec::new();
     let mut removed = BTreeSet::new();
-    let (mut has_passed, mut has_good_boot) = (false, false);
+    let (mut has_passed, mut has_good_boot, mut is_verified) = (false, false, false);
+    let mut unchecked = Probe::ALL.to_vec();
 
     for period in periods.rev() {
-        has_passed |= period.result.has_passed() && period.change != Change::UnplannedBoot;
+        if period.result.has_passed() && period.change != Change::UnplannedBoot {
+            has_passed = true;
+            is_verified |= period.skipped.is_empty() && period.result != PeriodResult::Incomplete;
+            unchecked.retain(|probe| period.skipped.contains(probe));
+        }
         has_good_boot |= has_passed && period.booted;
 
         if period.change.rolls_back() {
@@ -226,6 +275,13 @@ pub(crate) fn installed_updates<'a>(
                     period,
                     packages,
                     has_good_boot,
+                    is_verified,
+                    unchecked: period
+                        .skipped
+                        .iter()
+                        .copied()
+                        .filter(|probe| unchecked.contains(probe))
+                        .collect(),
                 });
             }
         }
@@ -237,11 +293,17 @@ pub(crate) fn installed_updates<'a>(
 /// Removes the periods of one node that precede both its last good boot and its last five updates. At the
 /// size limit, also removes the oldest of the other periods.
 pub(crate) fn limit_size(periods: &mut Vec<Period>) {
+    // The outage of a search counts for up to a day.
+    let is_recent = |period: &Period| {
+        periods
+            .last()
+            .is_some_and(|last| last.since.0.duration_since(period.since.0).as_hours() < 24)
+    };
     let updates = installed_updates(periods.iter());
     let obsolete = updates
         .iter()
         .skip(MIN_KEPT_UPDATES)
-        .find(|update| update.has_good_boot);
+        .find(|update| update.has_good_boot && !is_recent(update.period));
     if let Some(last) = obsolete.and_then(|update| {
         periods
             .iter()

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use config::{pluralize, shorten_list};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{Finding, Notified, Overview, Reason, UpdateManagerSpec, UpdateRun};
+use updates_api::api::{
+    Finding, Notified, Overview, Reason, RollbackOutcome, UpdateManagerSpec, UpdateRun,
+};
 use updates_api::{WindowGate, window_gate};
 use updates_planner::node_status::whole_seconds;
 
@@ -218,7 +220,15 @@ fn describe_runs(
         format!("Some health checks could not verify the update of {nodes}. Run `smartup doctor`.")
     });
 
-    let lines = [installed, rebooted, failed, unverified]
+    let ineffective = runs.iter().find_map(|(node, run)| {
+        let rollback = run
+            .rollback
+            .as_ref()
+            .filter(|rollback| rollback.outcome == RollbackOutcome::Ineffective)?;
+        Some(format!("On {node}, {:.400}.", rollback.describe()))
+    });
+
+    let lines = [installed, rebooted, failed, ineffective, unverified]
         .into_iter()
         .flatten();
     lines

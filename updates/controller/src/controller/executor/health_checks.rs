@@ -36,6 +36,12 @@ impl HealthChecks {
         self.fresh(node)?.verdict.as_ref()
     }
 
+    /// Returns true if the latest check has found an application of the node without a ready pod.
+    pub(super) fn has_outage(&self, node: &str) -> bool {
+        self.fresh(node)
+            .is_some_and(|check| check.gate.has_outage())
+    }
+
     fn fresh(&self, node: &str) -> Option<&NodeCheck> {
         self.0
             .get(node)
@@ -99,6 +105,8 @@ async fn observe_node(
 ) -> NodeCheck {
     let scope = if transaction.phase() == updates_api::api::Phase::Recovering {
         Scope::Workloads
+    } else if transaction.is_broken() {
+        Scope::Repair
     } else {
         Scope::Node
     };

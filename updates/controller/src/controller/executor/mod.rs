@@ -304,6 +304,7 @@ fn input_nodes<'c>(
         drain_observation: executor.drain_observations.get(name),
         baseline: executor.health.baseline(name),
         health: executor.health.verdict(name),
+        has_outage: executor.health.has_outage(name),
         job: executor.job_observations.get(name),
         request: node.request.as_ref(),
         plan: plans.get(name.as_str()),

@@ -1,13 +1,16 @@
 //! Finds what holds up the updates of a node, and decides whether an administrator must act.
 
 use jiff::SignedDuration;
-use updates_api::api::{BlockCause, Outcome, Reason, Tristate, UpdateFailure, UpdateListing};
+use updates_api::api::{
+    BlockCause, Change, Outcome, Reason, Tristate, UpdateFailure, UpdateListing,
+};
 use updates_api::names::POLICY_LABEL;
 use updates_api::time_format::TIME_FORMAT;
 use updates_api::{FIX_OVERDUE_AGE, PatchStatus};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::permission::Permission;
+use crate::due::recall::{Recall, Urgency};
 use crate::node_status::{Cause, Hold, NodeAssessment, Outlook, is_agent_silent};
 
 /// The time after which a node that is not ready needs an administrator. A manual reboot takes less.
@@ -43,7 +46,18 @@ impl Assessor<'_> {
         match self.node.transaction() {
             Some(t) if self.node.is_broken() => {
                 let failure = t.failure.as_ref().map(|failure| &failure.message);
-                let message = failure.or(t.waiting_for.as_ref());
+                // A node that has broken again can be waiting for something other than its first failure.
+                let has_broken_again = t
+                    .periods
+                    .iter()
+                    .filter(|period| period.change == Change::Repair)
+                    .count()
+                    > 1;
+                let message = if has_broken_again {
+                    t.waiting_for.as_ref().or(failure)
+                } else {
+                    failure.or(t.waiting_for.as_ref())
+                };
                 let message = message.map_or("the health checks have no result", String::as_str);
                 causes.push(Cause::new(Reason::Broken, message).needs_action(true));
                 return causes;
@@ -70,6 +84,12 @@ impl Assessor<'_> {
                 causes.extend(self.status_cause(packages, assessment));
                 causes.extend(self.cluster_cause(assessment));
                 causes.extend(self.blocked_packages());
+                causes.extend(
+                    self.rules
+                        .recalls(self.node)
+                        .iter()
+                        .map(|recall| self.recall_cause(recall)),
+                );
             }
             Some(_) => {}
         }
@@ -181,6 +201,34 @@ impl Assessor<'_> {
             ..Cause::new(hold.reason(), &(message + &until.unwrap_or_default()))
         };
         Some(cause.needs_action(holds_fix || hold == Hold::InvalidStage))
+    }
+
+    /// Names a banned version that the node still has.
+    fn recall_cause(&self, recall: &Recall<'_>) -> Cause {
+        let package = recall.package;
+        let obstacle = recall.obstacle(self.node, self.input);
+
+        let state = match (recall.urgency, &obstacle) {
+            (Urgency::Never, _) => "and stays, because it has not failed there".to_owned(),
+            (_, None) => "and will be rolled back".to_owned(),
+            (_, Some(obstacle)) => format!("but {obstacle}"),
+        };
+        let reboots = if recall.prevents_reboot() {
+            " The version fails after a boot, so only `smartup reboot` reboots these nodes."
+        } else {
+            ""
+        };
+
+        Cause {
+            remedy: Some(format!(
+                "To remove the version now, run `smartup updates rollback {package}`.{reboots}"
+            )),
+            ..Cause::new(
+                Reason::Banned,
+                &format!("{package} is still installed, {state}"),
+            )
+            .needs_action(recall.urgency != Urgency::Never && obstacle.is_some())
+        }
     }
 
     fn overdue_recovery(&self) -> Option<Cause> {

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Reason, UpdateListing,
-    UpdateManagerSpec,
+    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, UpdateListing,
+    UpdateManagerSpec, Work,
 };
 use updates_api::{FixReport, MissingFix, PackageName, PatchStatus, UpdateImpact};
 
@@ -64,6 +64,7 @@ fn map_nodes<T>(
             let hold = hold_reasons(input.spec, &node.node, now).into_iter().next();
             convert(Assessor {
                 node,
+                input,
                 rules: &rules,
                 plan,
                 openings: &openings,
@@ -130,6 +131,7 @@ struct PackageBuilds<'a> {
 /// The state from which the status of one node is derived.
 struct Assessor<'a> {
     node: &'a NodeInput<'a>,
+    input: &'a PlanInput<'a>,
     rules: &'a UpdateFilter<'a>,
     plan: &'a UpdatePlan<'a>,
     openings: &'a Openings,
@@ -171,6 +173,12 @@ impl Assessor<'_> {
                 .or_else(|| live_patches?.unchecked_reason(self.rules.now)),
             oldest_missing_fix: self.listing().and_then(UpdateListing::oldest_missing_fix),
             has_unclassified: self.listing().is_some_and(UpdateListing::has_unclassified),
+            skipped_checks: self
+                .node
+                .spec()
+                .zip(self.node.status())
+                .and_then(|(spec, status)| spec.skipped_checks(status))
+                .map(str::to_owned),
             fixes: BTreeMap::new(),
             due_fixes: BTreeSet::new(),
             next_update: None,
@@ -239,8 +247,33 @@ impl Assessor<'_> {
         match self.recent_report().map(|report| &report.packages) {
             Err(reason) => Some(reason),
             Ok(None) => Some(Reason::CheckFailed),
+            Ok(Some(_)) if self.has_unlisted_rollback() => Some(Reason::NotReported),
             Ok(Some(listing)) => listing.unchecked_reason(self.rules.now),
         }
+    }
+
+    /// Returns true if the listing can predate a rollback, and therefore omit the fixes that it has removed.
+    fn has_unlisted_rollback(&self) -> bool {
+        let Some(t) = self
+            .node
+            .transaction()
+            .filter(|t| t.work != Work::Reinstall)
+        else {
+            return false;
+        };
+        let is_listed = |package: &PackageName| {
+            self.node
+                .listed_packages()
+                .iter()
+                .any(|build| build.name.is_same_package(package))
+        };
+
+        t.phase() == Phase::RollingBack
+            || t.last_rollback().is_some_and(|period| {
+                period
+                    .packages()
+                    .any(|package| !package.is_kernel() && !is_listed(package))
+            })
     }
 
     fn package_builds(&self) -> Vec<PackageBuilds<'_>> {

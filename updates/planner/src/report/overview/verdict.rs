@@ -22,7 +22,30 @@ pub(super) fn sentences(
         None if is_pending => "No action is needed yet.".to_owned(),
         None => "No action is needed.".to_owned(),
     };
-    format!("{}: {} {action}", input.cluster, fixes(input))
+    format!(
+        "{}: {}{} {action}",
+        input.cluster,
+        fixes(input),
+        skipped_checks(input)
+    )
+}
+
+/// Returns a sentence about what is not checked, after a space. Returns nothing if all checks have run.
+fn skipped_checks(input: &OverviewInput<'_>) -> String {
+    let skipped: Vec<_> = input
+        .nodes
+        .values()
+        .filter_map(|node| node.skipped_checks.as_ref())
+        .collect();
+    let Some(first) = skipped.first() else {
+        return String::new();
+    };
+
+    format!(
+        " Health checks were skipped on {} ({:.120}).",
+        pluralize(skipped.len(), "node"),
+        first.replace(char::is_control, " ")
+    )
 }
 
 fn fixes(input: &OverviewInput<'_>) -> String {

@@ -90,7 +90,7 @@ impl Cluster {
                     finish_download(&mut hosts[at].update);
                 }
                 NextStep::Act(PlanAction::RecordPeriod(period)) => {
-                    hosts[at].update.spec.add_evidence([*period])
+                    hosts[at].update.spec.add_evidence([*period]);
                 }
                 _ => {}
             }
@@ -299,7 +299,8 @@ fn a_release_applies_to_a_failure_in_progress_but_to_no_later_failure() {
         assert!(cluster.pass(&hosts).ends_with("starts"));
     }
 
-    let later = json!({ "id": "1111111111111111", "failure": failure("HealthCheckFailed") });
+    let mut later = json!({ "id": "1111111111111111", "failure": failure("HealthCheckFailed") });
+    later["failure"]["at"] = json!(now() + SignedDuration::from_secs(1));
     hosts[0] = ending(&json!({}), &["a"], &later);
     cluster.pass(&hosts);
     cluster.stored.canary.apply_release(&annotation);
@@ -702,8 +703,9 @@ fn host_problems_on_several_nodes_blame_no_version() {
 fn a_release_applies_only_to_the_suspects_with_the_version() {
     let mut cluster = Cluster::new();
     for (id, packages) in [(1, ["a", "b"]), (2, ["c", "d"]), (3, ["e", "f"])] {
-        let transaction =
+        let mut transaction =
             json!({ "id": format!("{id:016}"), "failure": failure("HealthCheckFailed") });
+        transaction["failure"]["at"] = json!(now() + SignedDuration::from_secs(id));
         cluster.pass(&[ending(&json!({}), &packages, &transaction)]);
     }
 

@@ -15,14 +15,17 @@ fn with_record(mut status: Value, fields: &Value) -> Value {
 }
 
 #[test]
-fn unknown_health_starts_no_rollback() {
+fn a_check_that_cannot_run_at_its_deadline_has_failed() {
     let status = with_record(json!({}), &json!({ "state": "Available" }));
     let fields = json!({ "deadline": now(), "baseline": Baseline::empty(now()) });
     let mut h1 = host("h1", &status)
         .in_phase("Verifying", &["a"], &fields)
         .reports("Done", &json!({}));
     h1.health = Some(Verdict::Unknown("dns".into()));
-    assert_eq!(decided(&json!({}), &[h1]), "h1 goes to Broken None");
+    assert_eq!(
+        decided(&json!({}), &[h1]),
+        "h1 goes to RollingBack Some(HealthCheckFailed)"
+    );
 }
 
 #[test]

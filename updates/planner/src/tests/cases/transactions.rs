@@ -95,7 +95,7 @@ impl Host {
             match t.phase() {
                 Phase::Installing => self = self.with_period(Change::Install),
                 Phase::Rebooting if t.periods.is_empty() => {
-                    self = self.with_period(Change::Reboot).booted(true)
+                    self = self.with_period(Change::Reboot).booted(true);
                 }
                 Phase::Rebooting => self = self.booted(true),
                 _ => {}
