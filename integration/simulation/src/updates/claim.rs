@@ -110,7 +110,8 @@ fn parse_forecast(text: &str, now: Timestamp) -> Option<Forecast> {
     match last_date {
         Some(date) if text.contains("installed starting on") => Some(Forecast::Starts(date)),
         Some(date) => {
-            let (_, clause) = text.rsplit_once(": ").unwrap();
+            let sentence = text.split(". ").next().unwrap();
+            let (_, clause) = sentence.rsplit_once(": ").unwrap();
             let (count, _) = clause.split_once(' ').unwrap();
             Some(Forecast::Completes(date, count.parse().unwrap()))
         }

@@ -170,12 +170,18 @@ pub(super) struct Judge {
     pub debts: BTreeMap<usize, Debt>,
     /// The last time at which each host was out.
     pub last_out: BTreeMap<HostId, Timestamp>,
-    /// The workloads that were ready on each host at the start of its update, until its first rollback.
+    /// The workloads that were ready on each host at the start of its update, until a trial follows.
     pub witnesses: BTreeMap<HostId, BTreeSet<usize>>,
     /// The builds that each host has installed in its last update.
     pub attempted: BTreeMap<HostId, BTreeSet<usize>>,
     /// Each build that was rolled back, with the host.
     pub rolled_back: BTreeSet<(usize, HostId)>,
+    /// The banned build for which each host is rolling back an update.
+    pub recalls: BTreeMap<HostId, usize>,
+    /// Each build that was rolled back while a `DaemonSet` failed on the host for its own reasons.
+    pub daemon_rollbacks: BTreeSet<(usize, HostId)>,
+    /// The number of times that a host has rolled back each build without an order of the controller.
+    pub guard_rollbacks: BTreeMap<usize, usize>,
     /// The start of each visible harm, by the build and the host.
     pub harm: BTreeMap<(usize, HostId), Timestamp>,
     /// The harm that has shown during a rollout or a watch. smartup only has to report any other harm.

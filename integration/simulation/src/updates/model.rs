@@ -178,6 +178,8 @@ impl Model {
             self.track_job(state.now, id, before.is_none());
             if before.is_none() {
                 self.judge_start(state, id);
+            } else if phase == Some("Checking") {
+                self.judge.witnesses.remove(&id);
             }
         }
 
@@ -353,7 +355,7 @@ impl Model {
 }
 
 /// Returns the name that a script uses for a banned build. A kernel has two packages.
-fn script_name(ban: &str) -> String {
+pub(super) fn script_name(ban: &str) -> String {
     match ban.split_once('=') {
         Some((name, version)) if name.starts_with("linux-image-") => format!("{KERNEL}={version}"),
         _ => ban.to_owned(),

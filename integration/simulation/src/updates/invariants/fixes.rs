@@ -12,9 +12,8 @@ use super::reported_status;
 use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, WEEK};
 use crate::updates::cluster::{Kind, Pod};
 use crate::updates::judge::{Invariant, Window};
-use crate::updates::model::{Host, Model};
+use crate::updates::model::{Host, Model, manager, script_name};
 use crate::updates::truth::Build;
-use crate::updates::truth::Effect;
 use crate::{HostId, NAMES, State};
 
 /// The time before a window from which a fix is due in that window.
@@ -30,7 +29,8 @@ const SUMMARY_DELAY: Duration = HOUR.saturating_mul(2);
 
 impl Model {
     /// Records the required waits while a window is open.
-    pub(super) fn track_window(&mut self, now: Timestamp) {
+    pub(super) fn track_window(&mut self, state: &State) {
+        let now = state.now;
         if !self.windows.is_open(now) {
             return;
         }
@@ -39,7 +39,8 @@ impl Model {
         let ids = || self.hosts.keys().copied();
         let stopped: Vec<_> = ids().filter(|id| self.must_wait(*id, now)).collect();
         let undrainable: Vec<_> = ids().filter(|id| self.has_protected_pod(*id)).collect();
-        let withheld = self.withheld_builds(now);
+        let mut withheld = self.withheld_builds(now);
+        withheld.extend(self.builds_held_for_a_person(state));
 
         // A search may take the window in which its fault first shows, and must pause after a long outage.
         let mut has_search =
@@ -83,39 +84,47 @@ impl Model {
             .iter()
             .filter(|(id, _)| holds(&self.hosts[id]))
             .flat_map(|(_, builds)| builds.clone())
-            .chain(self.builds_held_for_a_person())
             .collect()
     }
 
-    /// Returns the builds that wait for a person by design: a defective `DaemonSet` has made two nodes roll
-    /// them back, or they were part of two updates that only the host guard could end.
-    fn builds_held_for_a_person(&self) -> Vec<usize> {
-        let has_defective_daemon = self
-            .workloads
-            .apps
-            .iter()
-            .any(|app| app.kind == Kind::DaemonSet && app.has_defect());
-        let needs_guard = self.judge.harmful_builds.iter().any(|build| {
-            matches!(
-                self.builds[*build].bad().effect,
-                Effect::Api | Effect::NewPods
-            )
-        });
+    /// Returns the builds about which smartup has asked a person, and had to ask. A defective `DaemonSet`
+    /// has made two nodes roll them back, the host guard has rolled them back twice, or a host has been lost
+    /// with them and only the single server could try them again.
+    fn builds_held_for_a_person(&self, state: &State) -> Vec<usize> {
+        let judge = &self.judge;
+        if judge.claims.alarm.is_none() {
+            return Vec::new();
+        }
 
-        let is_held = |build: &usize| {
-            let hosts: Vec<_> = self
-                .judge
-                .rolled_back
-                .iter()
-                .filter(|(other, _)| other == build)
-                .collect();
-            let has_failed_twice = hosts.iter().any(|key| {
-                self.judge.limits.installations.get(key) > Some(&1)
-                    && !self.hosts[&key.1].has(&self.builds[*build])
+        let suspects = manager(state)["status"]["canary"]["suspects"].as_array();
+        let reported: BTreeSet<_> = suspects
+            .into_iter()
+            .flatten()
+            .filter(|suspect| suspect["trialNode"].is_null())
+            .flat_map(|suspect| suspect["versions"].as_array().unwrap())
+            .map(|version| script_name(version.as_str().unwrap()))
+            .collect();
+
+        let needs_person = |build: usize| {
+            let has_lost_a_host = judge.attempted.iter().any(|(id, builds)| {
+                builds.contains(&build)
+                    && self.hosts[id].is_out()
+                    && self.hosts[id].broken_since.is_some()
             });
-            has_defective_daemon && hosts.len() > 1 || needs_guard && has_failed_twice
+            judge
+                .daemon_rollbacks
+                .iter()
+                .filter(|(other, _)| *other == build)
+                .count()
+                > 1
+                || judge.guard_rollbacks.get(&build) > Some(&1)
+                || has_lost_a_host && self.hosts.len() == 2
         };
-        (0..self.builds.len()).filter(is_held).collect()
+        (0..self.builds.len())
+            .filter(|build| {
+                reported.contains(&self.builds[*build].to_string()) && needs_person(*build)
+            })
+            .collect()
     }
 
     /// Returns true if no update of a host is safe or possible now.

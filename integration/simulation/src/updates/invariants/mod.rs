@@ -49,6 +49,7 @@ impl Model {
             .debts
             .retain(|app, debt| workloads.ready_pods(*app) < debt.ready);
 
+        self.judge_recalls(now);
         if !self.lacks_controller {
             self.judge.last_controller = now;
         }
@@ -91,7 +92,7 @@ impl Model {
         {
             self.judge_window(state);
         }
-        self.track_window(now);
+        self.track_window(state);
     }
 
     /// Returns true for a bad build, and for each half of a bad pair.
@@ -164,25 +165,61 @@ impl Model {
             .insert(id, ready.filter_map(|(_, pod)| pod.app()).collect());
     }
 
+    /// Records the `removed` builds of a rollback, and its cause.
+    fn record_rollback(&mut self, id: HostId, removed: &[usize]) {
+        let is_ordered = self.hosts[&id].phase.as_deref() == Some("RollingBack");
+        let has_failing_daemon = self
+            .workloads
+            .app_pods_on(id)
+            .any(|(app, pod)| app.kind == Kind::DaemonSet && app.has_defect() && !pod.is_ready());
+
+        for &build in removed {
+            self.judge.rolled_back.insert((build, id));
+            if !is_ordered {
+                *self.judge.guard_rollbacks.entry(build).or_default() += 1;
+            } else if has_failing_daemon {
+                self.judge.daemon_rollbacks.insert((build, id));
+            }
+        }
+    }
+
+    /// Checks that each finished rollback that only a ban has justified has removed the banned build.
+    fn judge_recalls(&mut self, now: Timestamp) {
+        for (id, index) in self.judge.recalls.clone() {
+            let (host, build) = (&self.hosts[&id], &self.builds[index]);
+            if host.phase.is_some() {
+                continue;
+            }
+
+            self.judge.recalls.remove(&id);
+            if host.installed[&build.name] == build.version && !self.judge.troubled.contains(&id) {
+                let text = format!("{} is rolled back, but keeps {build}", NAMES[id]);
+                self.violate(now, Invariant::NoFalseBlame, "rollback", text);
+            }
+        }
+    }
+
     /// Checks a rollback on a host that had the versions `before`.
     pub(super) fn judge_rollback(&mut self, now: Timestamp, id: HostId, before: &Versions) {
         self.limit_rollback(now, id);
         let removed = self.added_builds(&self.hosts[&id].installed, before);
 
-        // A ban reaches the nodes that already have the version, together with the rest of its update.
-        let has_banned_build = self.builds.iter().any(|build| {
-            before[&build.name] == build.version && self.bans.contains(&build.to_string())
+        self.record_rollback(id, &removed);
+
+        // A ban from an experiment reaches a node that has the version, and has not booted with it.
+        let recalled = self.builds.iter().position(|build| {
+            before[&build.name] == build.version
+                && self.hosts[&id].booted[&build.name] != build.version
+                && self.bans.contains(&build.to_string())
+                && !self.is_acknowledged(build)
         });
-        if has_banned_build {
-            self.judge.troubled.insert(id);
+        self.judge.recalls.extend(recalled.map(|build| (id, build)));
+        if self.judge.recalls.contains_key(&id) {
+            return;
         }
 
-        for build in removed {
-            self.judge.rolled_back.insert((build, id));
-        }
-
-        // Only a rollback can show that a workload also fails without the update. One rollback suffices.
-        let witnesses = self.judge.witnesses.remove(&id).unwrap_or_default();
+        // Only a rollback can show that a workload also fails without the update. One job suffices.
+        let witnesses = self.judge.witnesses.get(&id).cloned().unwrap_or_default();
         let has_lost_witness = self.workloads.app_pods_on(id).any(|(app, pod)| {
             app.has_defect()
                 && !pod.is_ready()
