@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use system::{Machine, Result};
 use updates_api::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
-use updates_api::{
-    FoundUpdate, NamePattern, PackageName, UpdateImpact, advisory_name, matches_wildcard,
-};
+use updates_api::{FoundUpdate, NamePattern, PackageName, advisory_name, matches_wildcard};
 
 use crate::{PackageManager, SourcePackages};
 
@@ -104,11 +102,9 @@ fn named_builds(
 
 /// Returns true if the missing builds contain no kernel, and are newer than every installed kernel.
 fn leaves_kernel_behind(builds: &FixBuilds) -> bool {
-    let is_kernel =
-        |build: &PackageName| UpdateImpact::of_package(build.name()) == Some(UpdateImpact::Kernel);
     let has_kernel = |new: &PackageName| {
         let mut installed = builds.installed.iter();
-        is_kernel(new) || installed.any(|old| is_kernel(old) && old.cmp_version(new).is_ge())
+        new.is_kernel() || installed.any(|old| old.is_kernel() && old.cmp_version(new).is_ge())
     };
     !builds.missing.is_empty() && !builds.missing.iter().any(has_kernel)
 }

@@ -4,11 +4,11 @@ use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
 use system::{Error, Result};
+use updates_api::PackageName;
 use updates_api::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, FixBuilds, FixRequest, NodeUpdate,
     NodeUpdateStatus, Outcome, Reason, Tristate, UpdateFailure, UpdateListing,
 };
-use updates_api::{PackageName, UpdateImpact};
 
 use crate::console::shorten_names;
 use crate::updates::node_requests::describe_phase;
@@ -152,10 +152,12 @@ impl NodeProgress<'_> {
                 Some(cause) => format!("{} ({cause})", describe_phase(t)),
                 None => describe_phase(t).to_owned(),
             };
-            return match t.phase() {
-                _ if t.is_broken() => (FixState::Failed, details),
-                _ => (FixState::Pending, details),
+            let state = if t.is_broken() {
+                FixState::Failed
+            } else {
+                FixState::Pending
             };
+            return (state, details);
         }
 
         let status = self.update.and_then(|u| u.status.as_ref());
@@ -294,11 +296,9 @@ pub fn find_not_running<'a>(
 /// Returns true if the code of `requested` may be in `other`. A kernel's metapackage contains no
 /// code, and a library such as `openssl-libs` has the version of its main package.
 fn may_share_code(requested: &PackageName, other: &PackageName) -> bool {
-    let is_kernel =
-        |build: &PackageName| UpdateImpact::of_package(build.name()) == Some(UpdateImpact::Kernel);
     requested.name() == other.name()
         || requested.cmp_version(other).is_eq()
-        || (is_kernel(requested) && is_kernel(other))
+        || (requested.is_kernel() && other.is_kernel())
 }
 
 fn describe_failure(failure: &UpdateFailure) -> String {

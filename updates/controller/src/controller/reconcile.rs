@@ -13,7 +13,7 @@ use updates_api::api::{
     make_condition,
 };
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
-use updates_api::{Notice, UpdateImpact, names};
+use updates_api::{Notice, names};
 use updates_planner::node_status::{
     self, Cause, desired_specs, manager_conditions, summarize_nodes,
 };
@@ -105,7 +105,7 @@ fn withheld_kernels(spec: &UpdateManagerSpec, canary: &CanaryStatus) -> Withheld
 
     withheld
         .packages
-        .retain(|package| UpdateImpact::of_package(package.name()) == Some(UpdateImpact::Kernel));
+        .retain(updates_api::PackageName::is_kernel);
     withheld
 }
 

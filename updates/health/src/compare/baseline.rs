@@ -11,11 +11,7 @@ use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Stability, Workloa
 impl Snapshot {
     /// Returns true if a workload other than a `DaemonSet` has no ready pod.
     pub(crate) fn has_outage(&self) -> bool {
-        self.workloads.iter().any(|workload| {
-            !workload.name.is_daemon_set()
-                && workload.replicas() > 0
-                && workload.pods.iter().all(|pod| pod.unready.is_some())
-        })
+        self.workloads.iter().any(super::workloads::is_down)
     }
 
     /// Records what works in this snapshot.

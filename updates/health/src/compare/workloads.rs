@@ -206,12 +206,16 @@ pub(super) fn has_unscheduled_pod(before: &WorkloadBaseline, now: &Workload) -> 
     pods.any(|pod| pod.placement == Placement::Unscheduled && is_replacement(pod, before))
 }
 
+/// Returns true if a workload other than a `DaemonSet` has no ready pod.
+pub(super) fn is_down(workload: &Workload) -> bool {
+    !workload.name.is_daemon_set()
+        && workload.replicas() > 0
+        && workload.pods.iter().all(|pod| pod.unready.is_some())
+}
+
 /// Returns true if the pods of a workload have left the node, and no pod is ready yet.
 pub(super) fn is_down_after_eviction(before: &WorkloadBaseline, now: &Workload) -> bool {
-    !now.name.is_daemon_set()
-        && now.replicas() > 0
-        && now.pods.iter().all(|pod| pod.unready.is_some())
-        && now.local_pods().all(|pod| is_replacement(pod, before))
+    is_down(now) && now.local_pods().all(|pod| is_replacement(pod, before))
 }
 
 /// Returns true if the workload is the cluster DNS and has a ready pod. k3s spreads these pods

@@ -233,17 +233,30 @@ async fn trim_store(
     // The next update is more likely to need a rollback than the third most recent update.
     groups.insert(groups.len().min(2), current);
 
-    // Any update since the last boot can turn out to be bad at the next boot. Half of the spare space
-    // remains for later downloads.
     let pending = previous_builds(pending);
     let unbooted = &records.needed_since(&boot_id(host)?) - &pending;
     let size: u64 = store::sizes(host, &unbooted)?.values().sum();
-    let extra = size.min(crate::download_space::spare_space(host, size)? / 2);
+    let spare = crate::download_space::spare_space(host, size)?;
+
+    let (groups, extra) = rank_files(groups, unbooted, size, spare);
+    store::trim(host, &pending, &groups, CACHE_LIMIT + extra)
+}
+
+/// Returns the groups of builds by priority, and the bytes that the store may use beyond its usual limit.
+///
+/// Any update since the last boot can turn out to be bad at the next boot. The `size` bytes for these
+/// `unbooted` builds may take half of the `spare` bytes, so that later downloads still fit.
+fn rank_files(
+    mut groups: Vec<BTreeSet<PackageName>>,
+    unbooted: BTreeSet<PackageName>,
+    size: u64,
+    spare: u64,
+) -> (Vec<BTreeSet<PackageName>>, u64) {
+    let extra = size.min(spare / 2);
     if extra == size {
         groups.insert(0, unbooted);
     }
-
-    store::trim(host, &pending, &groups, CACHE_LIMIT + extra)
+    (groups, extra)
 }
 
 /// Returns the last five updates and all updates since the last good boot, starting with the oldest. Only reads files.

@@ -100,24 +100,19 @@ pub(super) fn reverse(
 
 /// Returns true if `change` installs a kernel next to the existing kernels.
 pub(super) fn adds_kernel(change: &PackageChange) -> bool {
-    change.from.is_none()
-        && UpdateImpact::of_package(change.to.name()) == Some(UpdateImpact::Kernel)
+    change.from.is_none() && change.to.is_kernel()
 }
 
 /// Returns true if rpm installs a new build of `package` next to the existing builds.
 pub(crate) fn is_rpm_kernel(package: &PackageName) -> bool {
     let name = package.name();
     name.starts_with("kernel")
-        && (name.contains("-modules")
-            || name.ends_with("-devel")
-            || UpdateImpact::of_package(name) == Some(UpdateImpact::Kernel))
+        && (name.contains("-modules") || name.ends_with("-devel") || package.is_kernel())
 }
 
 /// Returns true if the only impact of `update` is a kernel that is installed next to the running
 /// kernel. `release` is the `uname -r` of the running kernel, whose image and modules must not change.
 pub fn only_adds_kernel(update: &PackageTransaction, release: &str) -> bool {
-    let is_kernel =
-        |p: &PackageName| UpdateImpact::of_package(p.name()) == Some(UpdateImpact::Kernel);
     // Debian and Ubuntu put the release in the name of every package that has a kernel's files.
     let names_release = |p: &PackageName| {
         let stems = [
@@ -140,7 +135,7 @@ pub fn only_adds_kernel(update: &PackageTransaction, release: &str) -> bool {
 
     update.impact() == BTreeSet::from([UpdateImpact::Kernel])
         && update.changes.iter().any(adds_kernel)
-        && replaced.all(|old| !is_kernel(old) || names_release(old))
+        && replaced.all(|old| !old.is_kernel() || names_release(old))
         && !touches_running
 }
 

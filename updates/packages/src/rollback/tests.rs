@@ -201,3 +201,38 @@ fn failed_trials_do_not_displace_an_installed_update() {
     }
     assert!(all.find(&id(0)).is_ok() && all.find(&id(8)).is_ok() && all.find(&id(4)).is_err());
 }
+
+#[test]
+fn the_files_since_the_last_boot_stay_as_far_as_the_space_allows() {
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &[]);
+    let file = std::path::Path::new("/file");
+    host.fs.write(file, "0123456789").unwrap();
+    let boot: updates_api::BootId = "6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab".parse().unwrap();
+
+    let mut all = Records::default();
+    for number in 0..8 {
+        let mut record = Record::new(
+            number.to_string().repeat(16).parse().unwrap(),
+            String::new(),
+        );
+        record.installed_in = Some(boot.clone());
+        record.extend(&update(&format!("p{number}=1>p{number}=2")));
+        store::add(&host, &format!("p{number}=1").parse().unwrap(), file).unwrap();
+        all.save(&host, &record).unwrap();
+    }
+
+    for (spare, lost) in [(160, 0), (100, 3)] {
+        let (groups, extra) = rank_files(
+            all.needed_builds().collect(),
+            all.needed_since(&boot),
+            80,
+            spare,
+        );
+        store::trim(&host, &builds(""), &groups, extra).unwrap();
+
+        let states: Vec<_> = records(&host).unwrap().iter().map(|r| r.state).collect();
+        assert_eq!(states[..lost], vec![RecordState::Unavailable; lost]);
+        assert_eq!(states[lost..], vec![RecordState::Available; 8 - lost]);
+    }
+}

@@ -14,7 +14,7 @@ use crate::input::{NodeInput, PlanInput, versions};
 /// Time after a failure within which every node checks for updates, and may find the versions.
 const DISCOVERY_TIME: SignedDuration = SignedDuration::from_hours(25);
 /// Maximum number of failures. Each has messages of up to 1 KB.
-const MAX_FAILURES: usize = 64;
+const MAX_STORED_FAILURES: usize = 64;
 /// Maximum number of passes that only prove versions, and of bans.
 const MAX_ENTRIES: usize = 256;
 /// Maximum number of versions in all failures, in all proofs, and in all bans. The lists share the
@@ -194,7 +194,7 @@ fn needed_failures(
     }
 
     let size: usize = failures.iter().map(|(_, size, _)| size).sum();
-    if failures.len() > MAX_FAILURES || size > MAX_VERSIONS {
+    if failures.len() > MAX_STORED_FAILURES || size > MAX_VERSIONS {
         // Without its newest failure, a search would repeat the same trial.
         failures.reverse();
         failures
@@ -204,7 +204,7 @@ fn needed_failures(
     let mut used = 0;
     let fitting = failures
         .iter()
-        .take(MAX_FAILURES)
+        .take(MAX_STORED_FAILURES)
         .take_while(|(_, size, _)| {
             let has_room = used <= MAX_VERSIONS;
             used += size;

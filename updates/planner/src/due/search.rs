@@ -54,7 +54,7 @@ pub(super) fn next_part(
             .is_none_or(|likely| !likely.contains(&build.name))
     });
 
-    let mut groups = groups::ordered(&builds, |_| true);
+    let mut groups = groups::ordered(&builds);
     merge_inseparable(&mut groups, diagnosis);
     if divides && likely.is_none() && case.installed_kernel(node).is_none() {
         groups.truncate(first_half(&groups));
@@ -79,7 +79,7 @@ pub(crate) fn is_indivisible(
         .iter()
         .filter(|build| packages.contains(&build.name))
         .collect();
-    let mut groups = groups::ordered(&builds, |_| true);
+    let mut groups = groups::ordered(&builds);
     merge_inseparable(&mut groups, diagnosis);
 
     builds.len() == packages.len() && groups.len() == 1

@@ -17,22 +17,19 @@ pub(crate) struct Group {
     pub(crate) is_fix: bool,
 }
 
-/// Returns the groups that contain or are required by a selected build. Each group follows its
-/// dependencies, and the security fixes precede all other groups.
-pub(crate) fn ordered(builds: &[&Build], is_selected: impl Fn(&Build) -> bool) -> Vec<Group> {
+/// Divides `builds` into groups. Each group follows its dependencies, and the security fixes precede
+/// all other groups.
+pub(crate) fn ordered(builds: &[&Build]) -> Vec<Group> {
     let graph = with_groups(builds);
-    let selected = graph.spread(positions(builds, is_selected));
     let fixes = graph.spread(positions(builds, |build| build.security.is_some()));
 
     // The members of a group reach the same builds, and a dependency reaches fewer builds.
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for (at, ((build, selected), fix)) in builds.iter().zip(selected).zip(fixes).enumerate() {
-        if selected.is_some() {
-            let reached = graph.spread([(at, ())]).into_iter().enumerate();
-            let reached: Vec<_> = reached.filter_map(|(to, is)| is.map(|()| to)).collect();
-            let key = (fix.is_none(), reached.len(), reached);
-            groups.entry(key).or_default().push(build.name.clone());
-        }
+    for (at, (build, fix)) in builds.iter().zip(fixes).enumerate() {
+        let reached = graph.spread([(at, ())]).into_iter().enumerate();
+        let reached: Vec<_> = reached.filter_map(|(to, is)| is.map(|()| to)).collect();
+        let key = (fix.is_none(), reached.len(), reached);
+        groups.entry(key).or_default().push(build.name.clone());
     }
 
     let groups = groups.into_iter();
@@ -156,21 +153,14 @@ mod tests {
     fn fixes_and_dependencies_come_first() {
         let builds = builds();
         let builds: Vec<_> = builds.iter().collect();
-        let of = |is_selected: fn(&Build) -> bool| {
-            let groups = ordered(&builds, is_selected);
-            groups
-                .iter()
-                .map(|g| names(&g.packages))
-                .collect::<Vec<_>>()
-        };
+        let groups: Vec<_> = ordered(&builds)
+            .iter()
+            .map(|g| names(&g.packages))
+            .collect();
 
         assert_eq!(
-            of(|_| true),
+            groups,
             ["zlib", "curl", "bash", "libssl+openssl", "app+libnew"]
-        );
-        assert_eq!(
-            of(|build| build.name.name() == "libnew"),
-            ["libssl+openssl", "app+libnew"]
         );
     }
 

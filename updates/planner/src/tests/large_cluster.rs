@@ -120,8 +120,11 @@ impl Cluster {
         });
     }
 
-    /// Returns the next step of each node, and the duration of the planner pass.
-    fn plan(&self, spec: Option<&UpdateManagerSpec>) -> (Vec<NextStep>, Duration) {
+    fn with_input<T>(
+        &self,
+        spec: Option<&UpdateManagerSpec>,
+        read: impl FnOnce(&PlanInput<'_>) -> T,
+    ) -> T {
         let nodes: Vec<_> = self.nodes.iter().map(NodeInput::from).collect();
         let input = PlanInput {
             spec,
@@ -134,11 +137,18 @@ impl Cluster {
             alerts: &AlertState::Quiet,
         };
 
-        let start = Instant::now();
-        let plan = plan_updates(&input, now());
-        let elapsed = start.elapsed();
-        let steps = plan.nodes.into_iter().map(|(_, next)| next);
-        (steps.collect(), elapsed)
+        read(&input)
+    }
+
+    /// Returns the next step of each node, and the duration of the planner pass.
+    fn plan(&self, spec: Option<&UpdateManagerSpec>) -> (Vec<NextStep>, Duration) {
+        self.with_input(spec, |input| {
+            let start = Instant::now();
+            let plan = plan_updates(input, now());
+            let elapsed = start.elapsed();
+            let steps = plan.nodes.into_iter().map(|(_, next)| next);
+            (steps.collect(), elapsed)
+        })
     }
 
     /// Finishes the download of every node that may download, regardless of `maxConcurrent`.
@@ -291,4 +301,64 @@ fn a_request_overrides_a_blackout_but_not_a_timed_suspension() {
     cluster.edit(|spec| spec.suspension.until = end);
     let decided = cluster.decided();
     assert!(!decided.contains("starts"), "{decided}");
+}
+
+/// etcd rejects an object above 1.5 MB. The rest of that space is for the spec and for the list of nodes.
+#[test]
+fn the_evidence_of_a_point_release_on_5000_nodes_fits_into_etcd() {
+    let mut cluster = Cluster::new(6, 500, 100);
+    let release: Vec<_> = (0..500)
+        .map(|n| Version::Package(package(n).parse().unwrap()))
+        .collect();
+    let period = |node: usize, change, versions: &[Version], result| Period {
+        versions: versions.iter().cloned().collect(),
+        result,
+        ..Period::new(
+            &format!("a{node}"),
+            &format!("{node:016x}").parse().unwrap(),
+            change,
+            now(),
+        )
+    };
+    let failure =
+        json!({ "reason": "HealthCheckFailed", "message": "x".repeat(1024), "at": now() });
+
+    // Every fiftieth node fails with the whole release, and each other node passes with a part.
+    let evidence = &mut cluster.standings.canary.evidence;
+    for node in 0..5000 {
+        if node % 50 == 49 {
+            evidence.push(Period {
+                failure: serde_json::from_value(failure.clone()).unwrap(),
+                ..period(node, Change::Install, &release, PeriodResult::NetworkFailed)
+            });
+            evidence.push(period(
+                node,
+                Change::Rollback,
+                &release,
+                PeriodResult::Passed,
+            ));
+        } else {
+            evidence.push(period(
+                node,
+                Change::Install,
+                &release[node % 490..][..10],
+                PeriodResult::Passed,
+            ));
+        }
+    }
+    let all = evidence.clone();
+    assert!(json!(all).to_string().len() > 3_000_000);
+
+    let stored = cluster.with_input(cluster.spec.as_ref(), |input| {
+        plan_updates(input, now()).standings.canary
+    });
+    assert_eq!(stored.suspects[0].versions.len(), 500);
+    assert!(json!(stored).to_string().len() < 500_000);
+
+    let spec = &mut cluster.node("a5").update.as_mut().unwrap().spec;
+    spec.add_evidence(
+        all.into_iter()
+            .filter(|period| period.versions.len() == 500),
+    );
+    assert!(json!(spec).to_string().len() < 100_000);
 }

@@ -10,7 +10,7 @@ use updates_api::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, UpdateListing,
     UpdateManagerSpec, Work,
 };
-use updates_api::{FixReport, MissingFix, PackageName, PatchStatus, UpdateImpact};
+use updates_api::{FixReport, MissingFix, PackageName, PatchStatus};
 
 use self::outlook::Openings;
 use crate::diagnosis::diagnose;
@@ -396,7 +396,6 @@ impl Assessor<'_> {
 
         // A kernel that has failed can stay installed, but does not run.
         let build = &blocked.update.name;
-        let is_kernel = UpdateImpact::of_package(build.name()) == Some(UpdateImpact::Kernel);
         let mut reports = self.node.status().into_iter();
         let reboots = reports.any(|report| wants_reboot(report, self.scope));
         if self.rules.is_banned(build)
@@ -406,7 +405,7 @@ impl Assessor<'_> {
         } else if reboots {
             self.due_status()
         } else if self.rules.failure_hold(build) == Some(Permission::Suspect)
-            || is_kernel && self.rules.has_suspect_kernel()
+            || build.is_kernel() && self.rules.has_suspect_kernel()
         {
             suspect_status(self.needs_person)
         } else {
