@@ -61,6 +61,8 @@ impl OtherMaintenance {
 pub struct DrainObservation {
     /// Time when the controller observed the pods on the node.
     pub at: Timestamp,
+    /// Last time at which a pod that had waited for the move of a sibling was allowed to leave.
+    pub sibling_left_at: Option<Timestamp>,
     /// Pods that block the update of the node.
     pub blockers: Vec<PodBlocker>,
     /// Number of pods on the node that still have to be evicted or to terminate before the drain is

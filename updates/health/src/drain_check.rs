@@ -161,6 +161,11 @@ impl NodeDrain {
         self.session.outage_cause()
     }
 
+    /// Returns the value of [`DrainObservation::sibling_left_at`].
+    pub fn sibling_left_at(&self) -> Option<Timestamp> {
+        self.siblings.left_at.values().max().copied()
+    }
+
     /// Evicts the pods that can be evicted now, and returns the remaining work.
     ///
     /// # Errors
@@ -333,6 +338,7 @@ pub async fn observe_pods(
 
     Ok(DrainObservation {
         at,
+        sibling_left_at: None,
         blockers,
         left: found.left,
         ready: found.ready,
@@ -372,6 +378,7 @@ pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) ->
             let ready = progress.ready.unwrap_or(blockers.len());
             DrainObservation {
                 at,
+                sibling_left_at: None,
                 left: blockers.len().max(ready),
                 ready,
                 blockers,
@@ -379,6 +386,7 @@ pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) ->
         }
         Err(e) => DrainObservation {
             at,
+            sibling_left_at: None,
             left: 1,
             ready: 1,
             blockers: vec![PodBlocker::Unevictable(e.chain())],
@@ -515,6 +523,7 @@ mod tests {
             observation_after(Ok(DrainProgress::default()), at),
             DrainObservation {
                 at,
+                sibling_left_at: None,
                 blockers: vec![],
                 left: 0,
                 ready: 0,

@@ -31,6 +31,8 @@ pub(crate) struct SiblingWaits {
     serving: BTreeMap<WorkloadName, (BTreeSet<String>, Timestamp)>,
     /// The pods that have waited for an eviction of this drain.
     pub(crate) queued: BTreeSet<PodName>,
+    /// The time at which each `queued` pod was first allowed to leave.
+    pub(crate) left_at: BTreeMap<PodName, Timestamp>,
 }
 
 impl SiblingWaits {
@@ -97,6 +99,12 @@ impl EvictionGate for SiblingGate<'_> {
                     let message = format!("eviction of {name} waits for {owner}: {cause}");
                     postponed.insert(name, message);
                 } else if !pinned.contains(&name) {
+                    if self.waits.queued.contains(&name) {
+                        self.waits
+                            .left_at
+                            .entry(name.clone())
+                            .or_insert(self.check.now);
+                    }
                     leaving.push(name.name);
                 }
             }

@@ -61,6 +61,7 @@ pub use settings::{
 pub use transaction::disruption::{PlannedReboot, needs_drain};
 pub use transaction::period::{
     Change, InstalledUpdate, MAX_NODE_PERIODS, MIN_KEPT_UPDATES, Period, PeriodResult,
+    installed_updates,
 };
 pub use transaction::step::{DrainMode, Phase, Step};
 pub use transaction::{

@@ -59,6 +59,12 @@ pub(crate) struct Case {
 }
 
 impl Case {
+    /// Returns true if the versions can still be the cause of the failure. After a ban, or after a rollback
+    /// that did not help a workload, the remaining versions only have to pass like an ordinary update.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.candidates.is_empty() && self.failure.aftermath != Aftermath::WorkloadBroken
+    }
+
     /// Returns the earliest time of the next trial, or `None` if no trial follows.
     pub(crate) fn trial_time(&self) -> Option<Timestamp> {
         match self.ruling {
@@ -87,7 +93,8 @@ struct Failures {
     latest: BTreeMap<Version, usize>,
 }
 
-/// Returns the status of each version in `evidence`, which starts with the oldest period.
+/// Returns the status of each version in `evidence`, which starts with the oldest attempt. The periods
+/// of one attempt must be adjacent.
 pub(super) fn assign(evidence: &[Period], is_banned: impl Fn(&Version) -> bool) -> Blame {
     let mut blame = Blame::default();
     let mut failures = Failures::default();
@@ -101,13 +108,13 @@ pub(super) fn assign(evidence: &[Period], is_banned: impl Fn(&Version) -> bool) 
             Reading::Pass { versions, proves } => {
                 for version in versions {
                     // After a rollback that did not help a workload, the next node is a canary again.
-                    let is_reinstalled = failures
+                    let needs_second_canary = failures
                         .latest_of(&version)
                         .is_some_and(|f| f.aftermath == Aftermath::WorkloadBroken);
                     if failures.retried_by(first, &version).is_some() {
                         failures.latest.remove(&version);
                     }
-                    if proves && !is_reinstalled {
+                    if proves && !needs_second_canary {
                         blame.proven.insert(version);
                     }
                 }

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use updates_api::api::{AvailableUpdate, Reason, Rollbacks, UpdateTransaction, Version, Work};
+use updates_api::api::{
+    AvailableUpdate, Reason, Rollbacks, UpdateTransaction, Version, Work, installed_updates,
+};
 use updates_api::{PackageName, PatchName};
 
 use super::blame::{Case, Ruling};
 use super::evidence;
 use super::reading::Aftermath;
-use crate::input::outage::needs_remaining_servers;
+use crate::input::outage::{can_spare_server, needs_remaining_servers};
 use crate::input::{NodeInput, PlanInput, groups, listed_updates, versions};
 use crate::node_status::hold_reasons;
 
@@ -19,6 +21,8 @@ pub(crate) struct Experiment {
     pub(crate) case: Case,
     /// The only node that may install the versions. `None` if an administrator must decide.
     pub(crate) node: Option<String>,
+    /// The other nodes that have installed a version that failed after a boot, and have not booted with it.
+    pub(crate) exposed_nodes: Vec<String>,
 }
 
 impl Experiment {
@@ -32,7 +36,7 @@ impl Experiment {
     ) -> Option<Self> {
         let own = input.node(&case.failure.period.node);
         let blocked = own
-            .map(|node| case.blocked_by_bans(node, is_banned))
+            .map(|node| case.blocked_by_bans(node, &is_banned))
             .unwrap_or_default();
         case.versions.retain(|version| match version {
             Version::Package(package) => !blocked.contains(package),
@@ -44,6 +48,24 @@ impl Experiment {
             _ => true,
         });
         case.candidates = &case.candidates & &case.versions;
+
+        // A package that cannot be rolled back is never tried again without a person.
+        let mut irreversible = own
+            .map(|node| case.irreversible_candidates(node))
+            .unwrap_or_default();
+        irreversible.retain(|version| !is_banned(version));
+        if !irreversible.is_empty() {
+            case.versions.extend(irreversible);
+            case.ruling = Ruling::AskPerson;
+        }
+
+        let exposed_nodes: Vec<_> = input
+            .nodes
+            .iter()
+            .filter(|node| node.name() != case.failure.period.node && case.awaits_boot_on(node))
+            .map(|node| node.name().to_owned())
+            .collect();
+        let is_on_hosts = case.has_foreign_kernel() || !exposed_nodes.is_empty();
 
         let running = input
             .nodes
@@ -62,7 +84,7 @@ impl Experiment {
         let may_be_needed = evidence::is_fresh(&case.failure, input, now)
             || !case.versions.is_disjoint(outstanding)
             || !input.nodes.iter().all(NodeInput::has_listing)
-            || case.has_foreign_kernel()
+            || is_on_hosts
             || own.is_some_and(|node| case.installed_kernel(node).is_some());
         if case.versions.is_empty() || is_installed || !may_be_needed {
             return None;
@@ -71,11 +93,12 @@ impl Experiment {
         let node = match (case.ruling, running) {
             (Ruling::AskPerson | Ruling::Ban, _) => None,
             (_, Some(node)) => Some(node.name()),
-            (Ruling::Trial(_), None) => same_or_other_node(&case, input, now),
+            (Ruling::Trial(_), None) => same_or_other_node(&case, is_on_hosts, input, now),
             (Ruling::TrialElsewhere(_), None) => other_node(&case, input, now),
         };
         Some(Self {
             node: node.map(str::to_owned),
+            exposed_nodes,
             case,
         })
     }
@@ -89,6 +112,46 @@ impl Case {
         t.work == Work::Trial
             && t.id != self.failure.period.transaction
             && tried.any(|version| self.versions.contains(&version))
+    }
+
+    /// Returns true if the versions have failed after a boot, and `node` has had no good boot since it has
+    /// installed one of them. A package can act at boot without requesting a reboot.
+    pub(crate) fn awaits_boot_on(&self, node: &NodeInput<'_>) -> bool {
+        self.needs_boot
+            && node
+                .installed_updates()
+                .iter()
+                .any(|update| !update.has_good_boot && update.includes_any(&self.versions))
+    }
+
+    /// Returns the packages since the last good boot that `node` still had after a rollback that did not help.
+    fn irreversible_candidates(&self, node: &NodeInput<'_>) -> Vec<Version> {
+        let is_unexplained = match self.failure.aftermath {
+            Aftermath::NodeBroken | Aftermath::Inconclusive => true,
+            // The first failure of a workload stops nothing.
+            Aftermath::WorkloadBroken => self.ruling == Ruling::AskPerson,
+            _ => false,
+        };
+        let Some(rollback) = &self.failure.rollback else {
+            return Vec::new();
+        };
+        if !is_unexplained || !self.needs_boot || !rollback.result.has_failed() {
+            return Vec::new();
+        }
+
+        let current = node.transaction().into_iter().flat_map(|t| &t.periods);
+        let periods = node.evidence().iter().chain(current);
+        installed_updates(
+            periods.filter(|period| period.since < rollback.since || *period == rollback),
+        )
+        .into_iter()
+        .filter(|update| {
+            !update.has_good_boot && update.period.transaction != self.failure.period.transaction
+        })
+        .flat_map(|update| update.packages)
+        .filter(|package| !package.is_kernel())
+        .map(|package| Version::Package(package.clone()))
+        .collect()
     }
 
     /// Returns the suspect packages that are available on `node`.
@@ -177,6 +240,7 @@ impl Case {
 
 fn same_or_other_node<'a>(
     case: &'a Case,
+    is_on_hosts: bool,
     input: &PlanInput<'a>,
     now: Timestamp,
 ) -> Option<&'a str> {
@@ -185,8 +249,8 @@ fn same_or_other_node<'a>(
         return Some(own);
     }
 
-    // A suspect package that no node lacks ends by itself, but a suspect kernel does not.
-    best_node(case, |_| true, input, now).or((!case.has_foreign_kernel()).then_some(own))
+    // A suspect version that no node can install ends by itself, unless a boot would activate that version.
+    best_node(case, |_| true, input, now).or((!is_on_hosts).then_some(own))
 }
 
 fn other_node<'a>(case: &Case, input: &PlanInput<'a>, now: Timestamp) -> Option<&'a str> {
@@ -202,7 +266,7 @@ fn other_node<'a>(case: &Case, input: &PlanInput<'a>, now: Timestamp) -> Option<
         let is_safe = case.failure.aftermath != Aftermath::NodeBroken
             || !has_pods
                 && can_roll_back(case, node, input)
-                && !(node.server && needs_remaining_servers(input, now));
+                && (!node.server || can_spare_server(input, now));
         is_safe && !case.failed_nodes.contains(node.name())
     };
     best_node(case, is_allowed, input, now)
@@ -215,23 +279,14 @@ fn best_node<'a>(
     now: Timestamp,
 ) -> Option<&'a str> {
     let own = input.node(&case.failure.period.node);
-    let required = own.map(|own| case.lacking_builds(own)).unwrap_or_default();
     let group_of = |node: &NodeInput<'_>| {
         input
             .spec
             .map(|spec| spec.groups.position_of(node.node.labels))
     };
 
-    // A node that lacks only some of the versions would release the other versions untested.
     let is_able = |node: &NodeInput<'_>| {
-        let listed: BTreeSet<_> = node
-            .listed_packages()
-            .iter()
-            .map(|build| &build.name)
-            .collect();
-        required.iter().all(|build| listed.contains(&build.name))
-            && case.can_be_tried_on(node)
-            && own.is_none_or(|own| group_of(own) == group_of(node))
+        case.can_be_tried_on(node) && own.is_none_or(|own| group_of(own) == group_of(node))
     };
 
     let are_servers_needed = needs_remaining_servers(input, now);

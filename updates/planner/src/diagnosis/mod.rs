@@ -128,6 +128,9 @@ fn new_ban(case: &Case, now: Timestamp) -> Ban {
         symptom: match failure.period.result {
             _ if failure.aftermath == Aftermath::InstallFailed => Symptom::Installation,
             PeriodResult::ApplicationFailed => Symptom::Workload,
+            PeriodResult::DaemonSetFailed | PeriodResult::DriverFailed if failure.period.booted => {
+                Symptom::Startup
+            }
             _ if failure.period.booted => Symptom::Boot,
             _ => Symptom::Node,
         },

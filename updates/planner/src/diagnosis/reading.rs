@@ -1,4 +1,13 @@
 //! Reads the periods of one update attempt, without regard to any other attempt.
+//!
+//! | Periods, each with its change and its result | [`Aftermath`] |
+//! |---|---|
+//! | `Install: NetworkFailed`, `Rollback: NodePassed` | `RollbackHelped` |
+//! | `Install: NetworkFailed`, `Rollback: NetworkFailed`, `Repair: Pending` | `NodeBroken` |
+//! | `Install: NetworkFailed`, `Rollback: NetworkFailed`, `Repair: Passed` | `Inconclusive` |
+//! | `Install: Pending`, `GuardRollback: Passed` | `Inconclusive` |
+//! | `Install: DaemonSetFailed`, `Rollback: DaemonSetFailed` | `WorkloadBroken` |
+//! | `Install: NetworkFailed`, `Rollback: ChangeRefused`, `Repair: Pending` | `NotRolledBack` |
 
 use std::collections::BTreeSet;
 
@@ -217,7 +226,10 @@ pub(super) fn failure(first: &Period, periods: &[Period], aftermath: Aftermath) 
     let mut versions = match (aftermath, rollbacks().next()) {
         // The node has passed with the versions that it has kept.
         (Aftermath::RollbackHelped, _) if !removed.is_empty() => removed,
-        (Aftermath::NodeBroken, Some(newest)) => &first.versions | &newest.versions,
+        // A rollback that has not helped clears the earlier updates.
+        (Aftermath::NodeBroken | Aftermath::WorkloadBroken, Some(newest)) => {
+            &first.versions | &newest.versions
+        }
         _ => &first.versions | &removed,
     };
     for period in periods

@@ -37,7 +37,8 @@ pub(crate) struct Recall<'a> {
 impl Recall<'_> {
     /// Returns true if the next boot of the node is expected to fail.
     pub(crate) fn prevents_reboot(&self) -> bool {
-        self.ban.symptom == Symptom::Boot && self.urgency != Urgency::Never
+        matches!(self.ban.symptom, Symptom::Boot | Symptom::Startup)
+            && self.urgency != Urgency::Never
     }
 
     /// Returns the reason why the node does not roll back automatically.
@@ -88,11 +89,17 @@ pub(crate) fn recalls<'a>(
                 continue;
             };
 
+            let has_booted = node
+                .evidence()
+                .iter()
+                .any(|period| period.booted && period.since >= update.period.since);
             let urgency = match ban.symptom {
                 Symptom::Installation => Urgency::Never,
+                Symptom::Boot | Symptom::Startup if !has_booted => Urgency::InWindow,
                 _ if has_failing_workload => Urgency::Now,
                 Symptom::Node | Symptom::Boot if !update.is_verified => Urgency::InWindow,
                 Symptom::Boot if !update.has_good_boot => Urgency::InWindow,
+                Symptom::Startup if !update.has_compared_boot => Urgency::InWindow,
                 _ => Urgency::Never,
             };
             // An eviction could move the failing workload to another node with the same version.

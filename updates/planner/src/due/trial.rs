@@ -33,11 +33,14 @@ pub(crate) fn due_trial(
     rules: &UpdateFilter<'_>,
 ) -> Option<DueTrial> {
     let cases = cases_of(node, diagnosis);
+    if cases.is_empty() {
+        return None;
+    }
 
-    // After a ban, or after a rollback that did not help, the remaining versions are an ordinary update.
-    let is_searching = cases.iter().any(|case| {
-        !case.candidates.is_empty() && case.failure.aftermath != Aftermath::WorkloadBroken
-    });
+    let is_searching = diagnosis
+        .experiments
+        .iter()
+        .any(|experiment| experiment.case.is_open());
     if is_searching && recent_outage(node, rules) >= OUTAGE_BUDGET {
         return None;
     }
@@ -48,7 +51,8 @@ pub(crate) fn due_trial(
         .filter(|case| case.trial_time().is_some_and(|at| at <= rules.now))
         .find_map(|case| {
             next_trial(node, case, diagnosis, input).filter(|trial| {
-                node.name() == case.failure.period.node || would_be_due(node, trial, input, rules)
+                node.name() == case.failure.period.node
+                    || would_be_due(node, trial, diagnosis, input, rules)
             })
         })
 }
@@ -131,11 +135,15 @@ fn recent_outage(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> SignedDurati
 fn would_be_due(
     node: &NodeInput<'_>,
     trial: &DueTrial,
+    diagnosis: &Diagnosis,
     input: &PlanInput<'_>,
     rules: &UpdateFilter<'_>,
 ) -> bool {
-    let no_results = Diagnosis::default();
-    let rules = UpdateFilter::new(rules.spec, input, &no_results, rules.now);
+    let without_suspects = Diagnosis {
+        bans: diagnosis.bans.clone(),
+        ..Diagnosis::default()
+    };
+    let rules = UpdateFilter::new(rules.spec, input, &without_suspects, rules.now);
 
     node.status().is_some_and(|status| {
         let due: Vec<_> =

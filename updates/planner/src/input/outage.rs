@@ -83,13 +83,25 @@ pub(crate) fn is_set_aside(node: &NodeInput<'_>, now: Timestamp) -> bool {
     Outage::of(node, now).is_some_and(|outage| outage.is_set_aside(now))
 }
 
-/// Returns true if so many servers are `Broken` or set aside that the quorum needs all other servers.
-/// The state of etcd cannot show this, because that state is not current in every pass.
-pub(crate) fn needs_remaining_servers(input: &PlanInput<'_>, now: Timestamp) -> bool {
+/// Returns true if a majority of the servers remains after the loss of one more server. The state of
+/// etcd cannot show this, because that state is not current in every pass.
+pub(crate) fn can_spare_server(input: &PlanInput<'_>, now: Timestamp) -> bool {
     let servers = || input.nodes.iter().filter(|node| node.server);
-    let remaining = servers().filter(|node| !node.is_broken() && !is_set_aside(node, now));
-    let (remaining, total) = (remaining.count(), servers().count());
-    remaining < total && remaining.saturating_sub(1) <= total / 2
+    let remaining = servers().filter(|node| !is_lost(node, now)).count();
+    remaining.saturating_sub(1) > servers().count() / 2
+}
+
+/// Returns true if so many servers are `Broken` or set aside that the quorum needs all other servers.
+pub(crate) fn needs_remaining_servers(input: &PlanInput<'_>, now: Timestamp) -> bool {
+    input
+        .nodes
+        .iter()
+        .any(|node| node.server && is_lost(node, now))
+        && !can_spare_server(input, now)
+}
+
+fn is_lost(node: &NodeInput<'_>, now: Timestamp) -> bool {
+    node.is_broken() || is_set_aside(node, now)
 }
 
 /// The unavailable nodes of a cluster, except for the nodes that an update has taken down as planned.

@@ -310,6 +310,7 @@ impl Simulation<'_> {
 
         let observation = DrainObservation {
             at: self.now,
+            sibling_left_at: None,
             blockers: Vec::new(),
             left: 0,
             ready: 0,

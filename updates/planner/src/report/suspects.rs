@@ -4,11 +4,18 @@ use updates_api::api::{CanaryStatus, Suspect, Version, describe_versions};
 
 use crate::diagnosis::{Aftermath, Case, Diagnosis, Experiment};
 
+const MAX_LISTED_NODES: usize = 3;
+
 /// Returns the value of `status.canary`. The cases of one search appear as one suspect.
 pub(crate) fn canary_status(diagnosis: &Diagnosis) -> CanaryStatus {
     let mut suspects: Vec<Suspect> = Vec::new();
 
-    for Experiment { case, node } in diagnosis.experiments.iter().rev() {
+    for Experiment {
+        case,
+        node,
+        exposed_nodes,
+    } in diagnosis.experiments.iter().rev()
+    {
         let search = suspects.iter_mut().find(|later| {
             node.is_some()
                 && later.trial_node == *node
@@ -24,7 +31,7 @@ pub(crate) fn canary_status(diagnosis: &Diagnosis) -> CanaryStatus {
                 trial_node: node.clone(),
                 next_step: match node {
                     Some(node) => describe_trial(case, node),
-                    None => describe_decision(case),
+                    None => describe_decision(case, exposed_nodes),
                 },
             }),
         }
@@ -64,7 +71,7 @@ fn describe_trial(case: &Case, node: &str) -> String {
     }
 }
 
-fn describe_decision(case: &Case) -> String {
+fn describe_decision(case: &Case, exposed_nodes: &[String]) -> String {
     let obstacle = match case.failure.aftermath {
         Aftermath::NodeBroken if case.failure.rollback.is_some() => {
             "No node can safely run a trial"
@@ -83,6 +90,22 @@ fn describe_decision(case: &Case) -> String {
         .first()
         .map(ToString::to_string)
         .unwrap_or_default();
+
+    // The ban of an administrator would end the protection of these nodes, and leave the version installed.
+    if !exposed_nodes.is_empty() {
+        let nodes = config::shorten_list(exposed_nodes, MAX_LISTED_NODES, ", ");
+        let package = if case.versions.len() == 1 {
+            &version
+        } else {
+            "NAME=VERSION"
+        };
+        return format!(
+            "{obstacle}, and a boot would activate a suspect version on {nodes}. Before a ban, remove that \
+             version with `smartup updates rollback --package {package}`. To allow the boots instead, run \
+             `smartup updates unban {version}`"
+        );
+    }
+
     let alternative = match case.versions.first() {
         Some(Version::Kernel(_)) => "To skip the kernel, remove it from the hosts".to_owned(),
         Some(Version::Plan { .. }) => "Alternatively, change the Plan".to_owned(),

@@ -1,22 +1,16 @@
 //! The steps that decide whether a node is fit to serve: `Verifying`, `Confirming` and `Recovering`.
 
-use jiff::SignedDuration;
 use updates_api::api::{
     Change, DrainMode, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step, TrialState,
-    UpdateTransaction, Work,
+    UpdateTransaction,
 };
-use updates_api::{Fault, NodeCordon, UpdateImpact, Verdict};
+use updates_api::{Fault, NodeCordon, Verdict};
 
 use super::route::{RETURN_TO_SERVICE, Route};
 use super::timing::{HISTORY_TIMEOUT, settle_time};
 use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, route, store, wait_until};
-use crate::diagnosis::{Aftermath, Case};
-use crate::due::trial;
-use crate::input::{JobState, versions};
+use crate::input::JobState;
 use crate::plan::{NextStep, PlanAction};
-
-/// Time in which the pod network must work after a boot. BGP routes can take minutes to converge.
-const NETWORK_START_TIME: SignedDuration = SignedDuration::from_mins(5);
 
 impl ActiveUpdate<'_, '_> {
     /// Returns the next step before the uncordon.
@@ -94,6 +88,10 @@ impl ActiveUpdate<'_, '_> {
             return self.next_step(self.transaction.clone());
         }
 
+        if let Some(wait) = self.await_onset() {
+            return wait;
+        }
+
         let mut t = self.with_result(self.transaction.clone(), PeriodResult::NodePassed);
         t.next = RETURN_TO_SERVICE.to_vec();
         if self.may_precede_trial(&t) {
@@ -160,7 +158,9 @@ impl ActiveUpdate<'_, '_> {
                     Ok(until) if self.ctx.now < until => {
                         self.report_wait("the end of healthChecks.settleTime", wait_until(until))
                     }
-                    _ => self.next_step(self.with_result(t.clone(), PeriodResult::Passed)),
+                    _ => self.await_onset().unwrap_or_else(|| {
+                        self.next_step(self.with_result(t.clone(), PeriodResult::Passed))
+                    }),
                 }
             }
             _ if self.is_past_deadline() => self.on_missing_result().unwrap_or_else(|| {
@@ -176,6 +176,13 @@ impl ActiveUpdate<'_, '_> {
     /// Returns the next step for a check that keeps failing. The pods leave the node at once, and
     /// the update fails when the patience ends.
     fn on_fault(&self, fault: Fault, checks: &str) -> NextStep {
+        if let Some(t) = self.with_onset() {
+            return match ActiveUpdate::new(self.node, &t, self.ctx).on_fault(fault, checks) {
+                step @ NextStep::Act(PlanAction::SetTransaction(_)) => step,
+                _ => store(t),
+            };
+        }
+
         let t = self.transaction;
         let is_late = self.is_past_deadline()
             || [self.patience(fault), self.trial_patience(fault)]
@@ -237,75 +244,6 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    /// Returns true if a fault of untested versions has lasted longer than a start explains. If the
-    /// next trial is equally slow, the host only needs the time.
-    fn is_unexplained(&self, fault: Fault) -> bool {
-        let t = self.transaction;
-        let was_slow_before = self
-            .tried_case()
-            .is_some_and(|case| case.failure.aftermath == Aftermath::Inconclusive);
-
-        t.step == Step::Verifying
-            && t.installs()
-            && !t.has_rollback()
-            && !was_slow_before
-            && (fault == Fault::Network || !self.is_starting())
-            && self.time_in_phase() >= RESTART_TIME
-            && versions::of_transaction(t)
-                .any(|version| !self.ctx.diagnosis.proven.contains(&version))
-    }
-
-    /// Returns the case of which the transaction is a trial.
-    pub(super) fn tried_case(&self) -> Option<&Case> {
-        trial::cases_of(self.node, self.ctx.diagnosis)
-            .into_iter()
-            .rfind(|case| case.is_tried_by(self.transaction))
-    }
-
-    /// Returns true if the update restarts the host, or services on which the pods depend.
-    fn is_starting(&self) -> bool {
-        let t = self.transaction;
-        let mut impacts = t
-            .packages
-            .iter()
-            .filter_map(|p| UpdateImpact::of_package(p.name()));
-        !t.installs() && t.work != Work::Check
-            || t.rebooted()
-            || self.has_booted_since(t.periods.first())
-            || impacts.any(|impact| impact != UpdateImpact::Kernel)
-    }
-
-    /// Returns the time from the start of the phase for which a fault is tolerated, or `None` for
-    /// the timeout of the phase.
-    fn patience(&self, fault: Fault) -> Option<SignedDuration> {
-        let (t, is_starting) = (self.transaction, self.is_starting());
-        match fault {
-            Fault::Network if is_starting && t.phase() != Phase::Recovering => {
-                Some(NETWORK_START_TIME)
-            }
-            Fault::Network => Some(SignedDuration::ZERO),
-            Fault::Component | Fault::DaemonSet if !is_starting => Some(RESTART_TIME),
-            Fault::Component | Fault::DaemonSet | Fault::Driver | Fault::Application => None,
-        }
-    }
-
-    /// Returns the shorter time for which a trial tolerates the fault that it searches for. The rollback has
-    /// shown how fast the node normally passes. A trial that can lead to a ban keeps the full time.
-    fn trial_patience(&self, fault: Fault) -> Option<SignedDuration> {
-        let (t, failure) = (self.transaction, &self.tried_case()?.failure);
-        let rollback = failure.rollback.as_ref()?;
-
-        let is_known = t.step == Step::Verifying
-            && t.periods.last()?.change == Change::Install
-            && failure.aftermath == Aftermath::RollbackHelped
-            && failure.period.result == result_of(fault)
-            && rollback.node == self.node.name()
-            && (rollback.booted || !t.rebooted());
-        is_known.then_some(SignedDuration::from_secs(
-            rollback.check_seconds?.saturating_mul(2),
-        ))
-    }
-
     /// Fails the update, and starts the rollback if one is possible.
     fn on_failure(&self, fault: Fault, checks: &str) -> NextStep {
         let result = match fault {
@@ -333,13 +271,16 @@ impl ActiveUpdate<'_, '_> {
             t = self.refuse_rollback(t);
         }
 
+        if let Some(step) = self.roll_back_further(&t) {
+            return step;
+        }
+
         // The node passes its probes, so the node keeps serving the other applications.
         if matches!(fault, Fault::Application | Fault::DaemonSet) {
             t.next.retain(|step| RETURN_TO_SERVICE.contains(step));
             return self.next_step(t);
         }
-        self.roll_back_further(&t)
-            .unwrap_or_else(|| self.isolate_for_repair(t))
+        self.isolate_for_repair(t)
     }
 
     /// Returns the result of the current period so far.
@@ -374,7 +315,11 @@ impl ActiveUpdate<'_, '_> {
             period.outage_seconds =
                 is_down.then(|| self.ctx.now.duration_since(t.started_at.0).as_secs());
             if result == PeriodResult::NodePassed {
-                period.check_seconds = Some(self.time_in_phase().as_secs());
+                // A failure that has ended by itself was only a slow start.
+                period.effect_seconds = period
+                    .change
+                    .rolls_back()
+                    .then(|| self.time_in_phase().as_secs());
             }
 
             // A skipped probe proves no version.
@@ -435,7 +380,7 @@ impl ActiveUpdate<'_, '_> {
     }
 }
 
-fn result_of(fault: Fault) -> PeriodResult {
+pub(super) fn result_of(fault: Fault) -> PeriodResult {
     match fault {
         Fault::Network => PeriodResult::NetworkFailed,
         Fault::Driver => PeriodResult::DriverFailed,

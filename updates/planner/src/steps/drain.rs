@@ -129,7 +129,9 @@ impl ActiveUpdate<'_, '_> {
         }
 
         match self.evict() {
-            Some(_) if self.is_past_deadline() => self.on_drain_timeout(),
+            Some(_) if self.is_past_deadline() && !self.is_moving_siblings() => {
+                self.on_drain_timeout()
+            }
             Some(step) => self.check_during_drain().unwrap_or(step),
             None => {
                 let drained_at = self.drain_observation().map(|observation| observation.at);
@@ -138,6 +140,13 @@ impl ActiveUpdate<'_, '_> {
                 until.map_or_else(|| self.after_drain(None), wait_until)
             }
         }
+    }
+
+    /// Returns true if the pods of a workload leave one at a time, and the latest pod is within its own timeout.
+    fn is_moving_siblings(&self) -> bool {
+        self.drain_observation()
+            .and_then(|observation| observation.sibling_left_at)
+            .is_some_and(|at| self.ctx.now.duration_since(at) < self.ctx.spec.timeouts.drain.get())
     }
 
     fn on_drain_timeout(&self) -> NextStep {
@@ -242,7 +251,12 @@ impl ActiveUpdate<'_, '_> {
     pub(super) fn needs_isolation(&self) -> bool {
         self.node.cordon == NodeCordon::No
             && !self.transaction.has_remaining_pods()
-            && self.ctx.input.has_other_schedulable_node(self.node)
+            && self.has_better_node()
+    }
+
+    /// Returns true if the pods of this failing node are expected to work on another node.
+    pub(super) fn has_better_node(&self) -> bool {
+        self.ctx.input.has_other_schedulable_node(self.node) && !self.may_be_fault_of_peer()
     }
 
     /// Returns the step of an isolation at an obstacle that would abort an update.

@@ -9,6 +9,7 @@ mod checks;
 mod drain;
 mod finish;
 mod outside;
+mod patience;
 mod prepare;
 mod recheck;
 mod rollback;
@@ -199,10 +200,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             return otherwise;
         }
 
-        NextStep::Act(PlanAction::SetTransaction(Box::new(UpdateTransaction {
+        store(UpdateTransaction {
             waiting_for,
             ..self.transaction.clone()
-        })))
+        })
     }
 
     fn agent_outcome(&self) -> Outcome {

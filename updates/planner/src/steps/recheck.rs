@@ -1,7 +1,7 @@
 //! Handles the probes that cannot verify an update. Only a check that ran counts.
 
 use updates_api::WindowGate;
-use updates_api::api::{Baseline, Change, Period, PeriodResult, Reason, Version, Work};
+use updates_api::api::{Baseline, Change, Period, PeriodResult, Probe, Reason, Version, Work};
 
 use super::route::Route;
 use super::{ActiveUpdate, RESTART_TIME};
@@ -107,6 +107,18 @@ impl ActiveUpdate<'_, '_> {
 
         t.periods.push(period);
         self.next_step(t)
+    }
+
+    /// Returns true if probes fail that have never passed with the only other node, and no third node can
+    /// show which side is at fault.
+    pub(super) fn may_be_fault_of_peer(&self) -> bool {
+        self.transaction.work == Work::Check
+            && self.ctx.nodes.len() == 2
+            && self
+                .node
+                .installed_updates()
+                .iter()
+                .any(|update| update.unchecked.contains(&Probe::Pods))
     }
 
     /// Returns `period` with the unchecked versions, and with any boot since their installation.

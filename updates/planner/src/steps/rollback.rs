@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use jiff::SignedDuration;
 use updates_api::TransactionId;
 use updates_api::api::{
     Change, DrainMode, Outcome, Period, PeriodResult, Phase, Reason, Reboots, RecordState,
@@ -10,7 +11,8 @@ use updates_api::api::{
 };
 
 use super::route::Route;
-use super::{ActiveUpdate, RESTART_TIME, store};
+use super::{ActiveUpdate, RESTART_TIME, store, wait_until};
+use crate::node_status::hold_reasons;
 use crate::plan::NextStep;
 
 const NO_RECORD_MESSAGE: &str = "the host has no previous packages for this update";
@@ -265,6 +267,17 @@ impl ActiveUpdate<'_, '_> {
             return None;
         }
 
+        // The rollback has helped if a failed probe passes again, regardless of any workload.
+        let first = t.periods.first()?.result;
+        let has_helped = last.result.is_workload_failure()
+            && !first.is_workload_failure()
+            && !first.failed_after_uncordon();
+        if has_helped
+            || !hold_reasons(self.ctx.input.spec, &self.node.node, self.ctx.now).is_empty()
+        {
+            return None;
+        }
+
         let updates = self.node.spec()?.earlier_candidates(t);
         let is_possible = updates
             .iter()
@@ -322,9 +335,8 @@ impl ActiveUpdate<'_, '_> {
             .periods
             .first()
             .is_some_and(|period| period.result == PeriodResult::ApplicationFailed);
-        let drains = t.remaining_pods.is_some()
-            || t.rebooted()
-            || !has_witness && self.ctx.input.has_other_schedulable_node(self.node);
+        let drains =
+            t.remaining_pods.is_some() || t.rebooted() || !has_witness && self.has_better_node();
 
         Route {
             drain: drains.then_some(DrainMode::Isolation),
@@ -349,8 +361,48 @@ impl ActiveUpdate<'_, '_> {
         if t.rollback_request().is_none() && (self.is_on_trial() || has_fallen_back(t)) {
             self.leave_kernel(t.clone(), &message)
         } else {
-            self.fail_rollback(Reason::CommandFailed, &message)
+            self.include_later_updates(updates)
+                .unwrap_or_else(|| self.fail_rollback(Reason::CommandFailed, &message))
         }
+    }
+
+    /// Repeats the refused rollback of a banned version together with all later updates, which can depend
+    /// on that version. Their other packages are due again afterwards.
+    fn include_later_updates(&self, refused: &[TransactionId]) -> Option<NextStep> {
+        let t = self.transaction;
+        let [update] = refused else {
+            return None;
+        };
+        let is_refused =
+            self.agent_outcome() == Outcome::Failed && self.rollback_obstacle(update).is_none();
+        if t.work != Work::Rollback || t.request.is_some() || !is_refused {
+            return None;
+        }
+
+        let mut updates: Vec<_> = self
+            .node
+            .installed_updates()
+            .iter()
+            .map(|later| later.period.transaction.clone())
+            .take_while(|later| later != update)
+            .collect();
+        if updates.is_empty() {
+            return None;
+        }
+
+        // The update agent distinguishes the two steps by their start, which the API stores in seconds.
+        let earliest = t.since.0.checked_add(SignedDuration::from_secs(1)).ok()?;
+        if self.ctx.now < earliest {
+            return Some(wait_until(earliest));
+        }
+
+        updates.push(update.clone());
+        let route = Route {
+            drain: Some(DrainMode::Planned),
+            change: Some(Step::RollingBack { updates }),
+            reboot: None,
+        };
+        Some(self.follow(t.clone(), route))
     }
 
     fn after_restore(&self, updates: &[TransactionId]) -> NextStep {
@@ -471,6 +523,7 @@ impl ActiveUpdate<'_, '_> {
     pub(super) fn may_reboot_for_rollback(&self) -> bool {
         let t = self.transaction;
         t.reboot != Reboots::Never
+            && !self.may_be_fault_of_peer()
             && t.rollback_outcome() == Some(RollbackOutcome::Restored)
             && t.periods
                 .last()

@@ -111,6 +111,8 @@ choice! {
         Node = "Node",
         /// A node check fails after a boot.
         Boot = "Boot",
+        /// A `DaemonSet`, a driver or a service does not return after a boot, although the probes pass.
+        Startup = "Startup",
         /// Only a workload fails.
         Workload = "Workload",
     }

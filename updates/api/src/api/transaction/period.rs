@@ -165,9 +165,10 @@ pub struct Period {
     /// Result of the checks after the change.
     #[serde(default)]
     pub result: PeriodResult,
-    /// Seconds from the start of the node checks until they passed. Unset if they have not passed.
+    /// Seconds until the change showed its effect. For a rollback, that is the duration of the node checks
+    /// that passed. For any other change, that is the time until a check started to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub check_seconds: Option<i64>,
+    pub effect_seconds: Option<i64>,
     /// Seconds from the start of the update attempt until the result. Unset unless an application was down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage_seconds: Option<i64>,
@@ -191,7 +192,7 @@ impl Period {
             booted: false,
             boot_id: None,
             result: PeriodResult::Pending,
-            check_seconds: None,
+            effect_seconds: None,
             outage_seconds: None,
             skipped: Vec::new(),
             failure: None,
@@ -230,6 +231,9 @@ pub struct InstalledUpdate<'a> {
     pub packages: Vec<&'a PackageName>,
     /// True if the host has booted with the update, and has passed its node checks in that boot.
     pub has_good_boot: bool,
+    /// True if the controller has requested such a boot. Only then has the node been compared with its
+    /// state before the boot.
+    pub has_compared_boot: bool,
     /// True if all probes have passed since the installation.
     pub is_verified: bool,
     /// The probes that have not run since the installation.
@@ -250,12 +254,13 @@ impl InstalledUpdate<'_> {
 }
 
 /// Returns the updates that remain after the `periods` of one node, newest first.
-pub(crate) fn installed_updates<'a>(
+pub fn installed_updates<'a>(
     periods: impl DoubleEndedIterator<Item = &'a Period>,
 ) -> Vec<InstalledUpdate<'a>> {
     let mut updates = Vec::new();
     let mut removed = BTreeSet::new();
     let (mut has_passed, mut has_good_boot, mut is_verified) = (false, false, false);
+    let mut has_compared_boot = false;
     let mut unchecked = Probe::ALL.to_vec();
 
     for period in periods.rev() {
@@ -265,6 +270,9 @@ pub(crate) fn installed_updates<'a>(
             unchecked.retain(|probe| period.skipped.contains(probe));
         }
         has_good_boot |= has_passed && period.booted;
+        has_compared_boot |= period.booted
+            && period.result.has_passed()
+            && !matches!(period.change, Change::UnplannedBoot | Change::Check);
 
         if period.change.rolls_back() {
             removed.extend(period.packages());
@@ -275,6 +283,7 @@ pub(crate) fn installed_updates<'a>(
                     period,
                     packages,
                     has_good_boot,
+                    has_compared_boot,
                     is_verified,
                     unchecked: period
                         .skipped

@@ -241,12 +241,16 @@ fn describe_installations(
     cluster: &ObservedCluster,
     runs: &[(&str, &UpdateRun)],
 ) -> Option<String> {
-    // A drain can be blocked after the installation. The host then has a record for the rollback.
+    // A drain or a reboot can be held after the installation. The host then has a record for the rollback.
     let has_installed = |node: &str, run: &UpdateRun| {
         let report = cluster.updates.get(node).and_then(|u| u.status.as_ref());
         let mut records = report.into_iter().flat_map(|report| &report.rollbacks);
         run.failure.as_ref().is_none_or(|failure| {
-            (failure.reason.blocks_only_drains() || failure.reason == Reason::Deferred)
+            (failure.reason.blocks_only_drains()
+                || matches!(
+                    failure.reason,
+                    Reason::Deferred | Reason::Suspect | Reason::Banned
+                ))
                 && records.any(|r| r.transaction == run.transaction)
         })
     };

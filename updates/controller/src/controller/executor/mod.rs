@@ -1149,7 +1149,10 @@ impl NodeTransition<'_> {
                 .or_else(|| events::surge_skipped(self.node.node, &round.not_replaced))
         });
         Ok(Some((
-            drain_check::observation_after(round, at),
+            DrainObservation {
+                sibling_left_at: session.sibling_left_at(),
+                ..drain_check::observation_after(round, at)
+            },
             session,
             event,
         )))

@@ -1,7 +1,7 @@
 //! Finds the pending reboots that must not happen, or that other nodes must not wait for.
 
 use updates_api::BannedPackages;
-use updates_api::api::{InstalledUpdate, PeriodResult, Version};
+use updates_api::api::{PeriodResult, Version};
 
 use crate::diagnosis::{Aftermath, Case, Diagnosis};
 use crate::due::permission::Permission;
@@ -37,10 +37,7 @@ fn activates(node: &NodeInput<'_>, case: &Case) -> bool {
         return true;
     }
 
-    // A package can act at boot without requesting a reboot.
-    let is_unbooted =
-        |update: &InstalledUpdate<'_>| !update.has_good_boot && update.includes_any(&case.versions);
-    if case.needs_boot && node.installed_updates().iter().any(is_unbooted) {
+    if case.awaits_boot_on(node) {
         return true;
     }
 

@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 use updates_api::api::{
-    BlockCause, Change, Outcome, Reason, Tristate, UpdateFailure, UpdateListing,
+    BlockCause, Change, Outcome, PeriodResult, Reason, Tristate, UpdateFailure, UpdateListing,
 };
 use updates_api::names::POLICY_LABEL;
 use updates_api::time_format::TIME_FORMAT;
@@ -59,7 +59,17 @@ impl Assessor<'_> {
                     failure.or(t.waiting_for.as_ref())
                 };
                 let message = message.map_or("the health checks have no result", String::as_str);
-                causes.push(Cause::new(Reason::Broken, message).needs_action(true));
+                let is_ambiguous = self.input.nodes.len() == 2
+                    && t.last_rollback()
+                        .is_some_and(|period| period.result == PeriodResult::NetworkFailed);
+                let note = if is_ambiguous {
+                    " (the other node can also be the cause)"
+                } else {
+                    ""
+                };
+                causes.push(
+                    Cause::new(Reason::Broken, &format!("{message}{note}")).needs_action(true),
+                );
                 return causes;
             }
             // The administrator knows about a suspended node that is down.
@@ -221,7 +231,7 @@ impl Assessor<'_> {
 
         Cause {
             remedy: Some(format!(
-                "To remove the version now, run `smartup updates rollback {package}`.{reboots}"
+                "To remove the version now, run `smartup updates rollback --package {package}`.{reboots}"
             )),
             ..Cause::new(
                 Reason::Banned,

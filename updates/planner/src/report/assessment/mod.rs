@@ -402,6 +402,8 @@ impl Assessor<'_> {
             || reboots && self.scope.reboot_hold == Some(Permission::Banned)
         {
             self.permission_status(Permission::Banned)
+        } else if reboots && self.scope.reboot_hold == Some(Permission::Suspect) {
+            suspect_status(self.needs_person)
         } else if reboots {
             self.due_status()
         } else if self.rules.failure_hold(build) == Some(Permission::Suspect)

@@ -39,6 +39,7 @@ impl Cluster {
         let mut hosts = hosts.to_vec();
         hosts[0].drain_observation = Some(DrainObservation {
             at: now(),
+            sibling_left_at: None,
             blockers: Vec::new(),
             left: 0,
             ready: 0,

@@ -15,7 +15,13 @@ fn decide(phase: &str, health: Option<Verdict>, more: &Value) -> String {
     let h1 = host("h1", &json!({}))
         .in_phase(phase, &[], &fields)
         .reports("Done", &json!({}));
-    decided(&json!({}), &[Host { health, ..h1 }])
+    decided(
+        &json!({}),
+        &[Host {
+            health,
+            ..h1.with_onset()
+        }],
+    )
 }
 
 #[test]
@@ -35,6 +41,7 @@ fn every_kind_of_disruption_needs_a_baseline() {
             .reports("Done", &json!({}));
         let drain_observation = Some(DrainObservation {
             at: now(),
+            sibling_left_at: None,
             blockers: Vec::new(),
             left: 0,
             ready: 0,
@@ -204,7 +211,8 @@ fn only_a_boot_or_a_driver_is_a_reason_for_patience() {
         let after = |minutes| {
             let h1 = failing(fault, minutes)
                 .booted(rebooted)
-                .with_result(PeriodResult::Unsteady);
+                .with_result(PeriodResult::Unsteady)
+                .with_onset();
             decided_with_peer(Host {
                 cordon: NodeCordon::Ours,
                 ..h1
@@ -253,7 +261,9 @@ fn the_time_without_a_controller_does_not_count() {
     let h1 = Host {
         cordon: NodeCordon::Ours,
         watched: 19,
-        ..failing(Fault::Driver, 600).with_result(PeriodResult::Unsteady)
+        ..failing(Fault::Driver, 600)
+            .with_result(PeriodResult::Unsteady)
+            .with_onset()
     };
     assert_eq!(decided_with_peer(h1), "h1 CheckHealth");
 }
@@ -296,6 +306,7 @@ fn a_rollback_overrides_a_pdb_only_for_pods_that_cannot_serve() {
             ready: is_ready,
             drain_observation: Some(DrainObservation {
                 at: now(),
+                sibling_left_at: None,
                 blockers: vec![PodBlocker::Budget("db".into())],
                 left: 1,
                 ready: ready_pods,

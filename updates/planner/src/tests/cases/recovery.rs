@@ -1,7 +1,8 @@
 //! Single decisions about trial boots and rollbacks. The scenarios in integration/simulation run
 //! complete rollbacks.
 
-use updates_api::api::Reason;
+use updates_api::Fault;
+use updates_api::api::{Change, PeriodResult, Probe, Reason, Work};
 
 use super::*;
 
@@ -81,4 +82,91 @@ fn a_host_that_cannot_reboot_is_not_drained_for_a_kernel() {
             format!("h1 goes to {phase} None")
         );
     }
+}
+
+/// Returns an idle node that has passed its checks with the package `a`, and can roll that package back.
+fn updated_host(name: &'static str) -> Host {
+    let status = with_record(json!({}), &json!({ "state": "Available" }));
+    let mut node = host(name, &status).in_phase("Finalizing", &["a"], &json!({}));
+    node.update.spec.set_transaction(None);
+    node.locked = false;
+    node
+}
+
+#[test]
+fn a_failing_server_releases_the_vip_as_soon_as_another_server_is_ready() {
+    let mut h1 = host("h1", &json!({ "hasVip": true })).in_phase(
+        "Verifying",
+        &["a"],
+        &json!({ "since": now() }),
+    );
+    (h1.server, h1.cordon) = (true, NodeCordon::Ours);
+    h1.health = Some(Verdict::Failed(Fault::Driver, "csi".into()));
+
+    for (ready, phase) in [(false, "Verifying"), (true, "ReleasingVip")] {
+        let h2 = Host {
+            server: true,
+            ready,
+            ..host("h2", &json!({}))
+        };
+        let decision = decided(&json!({}), &[h1.clone(), h2]);
+        assert!(
+            decision.starts_with(&format!("h1 goes to {phase}")),
+            "{decision}"
+        );
+    }
+}
+
+#[test]
+fn a_skipped_probe_moves_no_pod_to_a_peer_that_can_be_the_cause() {
+    let mut h1 = updated_host("h1")
+        .in_phase("Verifying", &[], &json!({ "id": "1".repeat(16) }))
+        .booted(false);
+    h1.update.spec.evidence[0].skipped = vec![Probe::Pods];
+    h1.health = Some(Verdict::Failed(Fault::Network, "network/pods".into()));
+    let t = h1.transaction();
+    (t.work, t.periods[0].change, t.remaining_pods) = (Work::Check, Change::Check, None);
+    let hosts = [h1, host("h2", &json!({})), host("h3", &json!({}))];
+
+    for (count, phase) in [(2, "RollingBack"), (3, "Draining(Isolation)")] {
+        let decision = decided(&json!({}), &hosts[..count]);
+        assert!(
+            decision.starts_with(&format!("h1 goes to {phase}")),
+            "{decision}"
+        );
+    }
+}
+
+#[test]
+fn nodes_roll_back_a_banned_version_one_at_a_time_until_a_rollback_fails() {
+    let spec = serde_json::from_value(json!({ "maxUnavailable": 3 })).unwrap();
+    let ban = json!({
+        "versions": [package("a")], "node": "h0", "transaction": "2".repeat(16), "at": now(), "symptom": "Boot", "message": "",
+    });
+    let mut stored = RolloutStatuses::default();
+    stored
+        .canary
+        .bans
+        .push(serde_json::from_value(ban).unwrap());
+    let mut starts = |hosts: &[Host]| {
+        let state = (&AlertState::Quiet, &OperationState::Idle);
+        with_stored_plan(state, &stored.clone(), &spec, hosts, |plan| {
+            stored = plan.standings.clone();
+            describe_plan(plan)
+                .matches("rollback of a banned version")
+                .count()
+        })
+    };
+    let idle = [updated_host("h1"), updated_host("h2")];
+    assert_eq!(starts(&idle), 1);
+
+    let failure = json!({ "reason": "CommandFailed", "message": "dpkg failed", "at": now() });
+    let fields = json!({ "id": "1".repeat(16), "failure": failure });
+    let mut failed = updated_host("h1")
+        .in_phase("Checking", &[], &fields)
+        .with_period(Change::Rollback)
+        .with_result(PeriodResult::ChangeFailed);
+    failed.transaction().work = Work::Rollback;
+    assert_eq!(starts(&[failed, updated_host("h2")]), 0);
+    assert_eq!(starts(&idle), 0);
 }

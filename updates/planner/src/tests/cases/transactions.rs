@@ -131,6 +131,12 @@ impl Host {
         self
     }
 
+    /// Records that a check has failed at once, as the planner does with the first such verdict.
+    pub(super) fn with_onset(mut self) -> Self {
+        self.transaction().periods[0].effect_seconds = Some(0);
+        self
+    }
+
     pub(super) fn booted(mut self, booted: bool) -> Self {
         self.transaction().periods.last_mut().unwrap().booted = booted;
         self
