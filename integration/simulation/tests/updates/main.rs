@@ -180,6 +180,7 @@ scenarios! {
         one_host_crashes_twice,
         one_node_with_a_budget,
         only_server_runs_no_trial,
+        ordinary_update_behind_a_broken_node,
         outage_limit_after_two_guard_rollbacks,
         overdue_recovery_in_a_group,
         parallel_drains_take_both_replicas,

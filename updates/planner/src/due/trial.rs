@@ -50,10 +50,11 @@ pub(crate) fn due_trial(
         .into_iter()
         .filter(|case| case.trial_time().is_some_and(|at| at <= rules.now))
         .find_map(|case| {
-            next_trial(node, case, diagnosis, input).filter(|trial| {
-                node.name() == case.failure.period.node
-                    || would_be_due(node, trial, diagnosis, input, rules)
-            })
+            let trial = next_trial(node, case, diagnosis, input)?;
+            if node.name() == case.failure.period.node {
+                return Some(trial);
+            }
+            due_part(trial, case, &due_packages(node, diagnosis, input, rules))
         })
 }
 
@@ -131,23 +132,33 @@ fn recent_outage(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> SignedDurati
     SignedDuration::from_secs(seconds.sum())
 }
 
-/// Returns true if the stage delays and the approvals allow `node` to install the packages of `trial`.
-fn would_be_due(
+/// Returns the part of `trial` that a node without the failure may run, if `due` has its due packages.
+fn due_part(mut trial: DueTrial, case: &Case, due: &[PackageName]) -> Option<DueTrial> {
+    let count = trial.packages.len();
+    trial.packages.retain(|package| due.contains(package));
+
+    // The fixes behind a `Broken` node have waited for a week, and must not wait for an ordinary update too.
+    let may_be_partial =
+        case.failure.aftermath == Aftermath::NodeBroken && !trial.packages.is_empty();
+    (trial.packages.len() == count || may_be_partial).then_some(trial)
+}
+
+/// Returns the packages that the stage delays and the approvals allow on `node`, including suspect ones.
+fn due_packages(
     node: &NodeInput<'_>,
-    trial: &DueTrial,
     diagnosis: &Diagnosis,
     input: &PlanInput<'_>,
     rules: &UpdateFilter<'_>,
-) -> bool {
+) -> Vec<PackageName> {
     let without_suspects = Diagnosis {
         bans: diagnosis.bans.clone(),
         ..Diagnosis::default()
     };
     let rules = UpdateFilter::new(rules.spec, input, &without_suspects, rules.now);
 
-    node.status().is_some_and(|status| {
-        let due: Vec<_> =
-            eligibility::due_packages(status, rules.node_scope(node), &rules).collect();
-        trial.packages.iter().all(|package| due.contains(&package))
-    })
+    node.status()
+        .into_iter()
+        .flat_map(|status| eligibility::due_packages(status, rules.node_scope(node), &rules))
+        .cloned()
+        .collect()
 }
