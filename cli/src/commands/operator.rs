@@ -239,11 +239,12 @@ async fn run_agent(pod: &PodContext) -> Result<()> {
     let stop = stop_on_signal()?;
     let clients = updates_runtime::ClusterClients::in_cluster()?;
     let health = updates_agent::AgentHealth::new(&pod.version);
-    updates_runtime::health_server::serve_payload().await?;
-    health.heartbeat.serve().await?;
 
     // The pod shares the PID namespace of the host.
     let host = k3s::K3sHost::at("/proc/1/root");
+    updates_health::serve_probes(host.fs.clone()).await?;
+    health.heartbeat.serve().await?;
+
     Box::pin(updates_agent::run_agent(
         &host, clients, pod, &health, &stop,
     ))

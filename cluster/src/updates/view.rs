@@ -90,6 +90,7 @@ pub fn format_status(view: StatusView<'_>) -> String {
         .filter(|c| !has_effect || c.type_ != NODES_AVAILABLE);
     notes.extend(conditions.filter_map(unmet_condition));
     notes.extend(describe_progress(reports));
+    notes.extend(describe_watches(&status.nodes, view));
     notes.extend(describe_host_needs(reports));
 
     let has_date = status.nodes.iter().any(|node| node.next_update.is_some());
@@ -106,6 +107,28 @@ pub fn format_status(view: StatusView<'_>) -> String {
     ];
     let sections: Vec<_> = sections.into_iter().flatten().collect();
     sections.join("\n\n")
+}
+
+fn describe_watches(nodes: &[NodeStatus], view: StatusView<'_>) -> Option<String> {
+    const MAX_WATCHES: usize = 5;
+
+    let watches: Vec<_> = nodes
+        .iter()
+        .filter_map(|node| {
+            let until = view
+                .manager
+                .spec
+                .valid
+                .format_time(node.watched_until.as_ref()?.0, TIME_FORMAT);
+            Some(format!("{} until {until}", node.id))
+        })
+        .collect();
+    (view.has_controller && !watches.is_empty()).then(|| {
+        format!(
+            "Watched after the last update: {}.",
+            config::shorten_list(&watches, MAX_WATCHES, ", ")
+        )
+    })
 }
 
 /// Returns the status of the packages, or else of the live patches, unless both are up to date.

@@ -97,6 +97,7 @@ impl<'a> Server<'a> {
                 "maxUnavailable": max_unavailable,
                 "rollout": { "download": { "maxConcurrent": max_unavailable } },
                 "stageDelays": { "fast": 0, "slow": 0, "stable": 0 },
+                "healthChecks": { "watchTime": "0m" },
             },
         });
         let host = self.0;

@@ -143,7 +143,10 @@ impl<'a> Admin<'a> {
             )?
             .checked()?;
         let admin = Self { control };
-        admin.spec(&json!({ "stageDelays": { "fast": 0, "slow": 0, "stable": 0 } }))?;
+        admin.spec(&json!({
+            "stageDelays": { "fast": 0, "slow": 0, "stable": 0 },
+            "healthChecks": { "watchTime": "0m" },
+        }))?;
         admin.deploy(workload)?;
         admin.kubectl("rollout status -n default deployment web --timeout=120s")?;
         Ok(admin)

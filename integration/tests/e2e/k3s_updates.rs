@@ -245,7 +245,7 @@ fn rolls_back_and_withholds_a_broken_release(
         let manager = admin.get("updatemanager default")?;
         let evidence = manager["status"]["canary"]["evidence"].as_array();
         let failures = evidence.into_iter().flatten().filter(|period| {
-            let installs = period["change"] == "Install" || period["change"] == "InstallAlone";
+            let installs = period["change"] == "Install";
             installs && period["failure"].is_object()
         });
         Ok((failures.count() == 2).then_some(()))

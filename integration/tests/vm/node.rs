@@ -86,7 +86,7 @@ impl<'a> Node<'a> {
         self.updates(&["suspend"])?;
         let delays = json!({ "fast": 0, "slow": 0, "stable": 0 });
         self.admin
-            .spec(&json!({ "stageDelays": delays, "timeouts": null }))?;
+            .spec(&json!({ "stageDelays": delays, "timeouts": null, "healthChecks": { "watchTime": "0m" } }))?;
 
         Ok(self
             .vm

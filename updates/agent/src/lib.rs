@@ -5,6 +5,7 @@
 
 pub mod auto_updates;
 mod connection;
+mod crash;
 mod history;
 mod host;
 mod host_command;
@@ -161,6 +162,7 @@ pub async fn run_agent(
         stuck: None,
         last_action: None,
         contact_checked: None,
+        crashed_at: crash::record_run(host, true),
     };
     let mut object: Option<NodeUpdate> = None;
     // True if the watch has reported that the NodeUpdate does not exist.
@@ -239,6 +241,7 @@ pub async fn run_agent(
         }
     }
 
+    crash::record_run(host, false);
     if updates_disabled(&client, &mut changes, deleted).await {
         release_host(host).await
     } else {
@@ -621,6 +624,7 @@ struct NodeAgent {
     last_action: Option<HostAction>,
     /// The time at which the update agent last queried the API for the host guard.
     contact_checked: Option<Instant>,
+    crashed_at: Option<Timestamp>,
 }
 
 impl NodeAgent {
@@ -826,6 +830,7 @@ impl NodeAgent {
 
         let input = ReportInput {
             version: &self.pod.version,
+            crashed_at: self.crashed_at,
             observation: &observation,
             listings: self.found.as_ref(),
             report,

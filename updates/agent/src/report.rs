@@ -57,6 +57,7 @@ pub(super) struct FoundListings {
 /// The new information to merge into the `NodeUpdate` status.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReportInput<'a> {
+    pub crashed_at: Option<Timestamp>,
     /// The version of the update agent.
     pub version: &'a str,
     pub observation: &'a HostObservation,
@@ -125,6 +126,7 @@ pub(super) fn status_due(
     status.reboot_only = input.observation.is_image_based;
     report_recovery(&mut status, input);
     status.boot_id = Some(input.observation.boot.clone());
+    status.crashed_at = input.crashed_at.map(Time);
     status.has_vip = input.observation.has_vip;
     status
         .api_endpoint
@@ -346,6 +348,7 @@ mod tests {
 
     fn minimal_input(observation: &HostObservation) -> ReportInput<'_> {
         ReportInput {
+            crashed_at: None,
             version: "1",
             observation,
             listings: None,

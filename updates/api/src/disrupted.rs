@@ -143,6 +143,25 @@ impl Disrupted {
         }
     }
 
+    /// Adds the workloads whose pods `transaction` moves, unless they have an entry.
+    pub fn add_moves(&mut self, transaction: &crate::api::UpdateTransaction) {
+        for crate::api::PodMove { workload, .. } in transaction.moves.iter().flatten() {
+            let is_known = self
+                .workloads
+                .iter()
+                .any(|entry| entry.owner == workload.owner && entry.revision == workload.revision);
+            if !is_known && self.workloads.len() < Self::MAX_WORKLOADS {
+                self.workloads.push(DisruptedWorkload {
+                    transaction: transaction.id.clone(),
+                    owner: workload.owner.clone(),
+                    revision: workload.revision.clone(),
+                    ready: workload.ready(),
+                    wait: None,
+                });
+            }
+        }
+    }
+
     /// Returns the waits for workloads.
     pub fn workload_waits(&self) -> impl Iterator<Item = &RecoveryWait> {
         self.workloads.iter().filter_map(|w| w.wait.as_ref())

@@ -70,6 +70,8 @@ pub struct DrainObservation {
     pub left: usize,
     /// Number of the `left` pods that are ready. A pod whose state is unknown counts as ready.
     pub ready: usize,
+    /// The replacements of the evicted pods. Only a `Movable` drain observes them.
+    pub arrivals: Vec<crate::Arrival>,
 }
 
 /// Obstacle to the update of a node. Each variant contains a message that identifies the obstacle.

@@ -2,6 +2,7 @@
 //! does no I/O, and callers pass the current time as an argument.
 
 pub mod api;
+mod arrival;
 mod bans;
 mod builds;
 mod disrupted;
@@ -24,6 +25,7 @@ mod values;
 mod verdict;
 mod wait_reason;
 
+pub use arrival::{Arrival, ArrivalState, MoveObservation, MoveRequest, Sample, SampleResult};
 pub use bans::BanLists;
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};

@@ -19,6 +19,8 @@ pub enum Verdict {
 pub enum Fault {
     /// A network probe ran and failed.
     Network,
+    /// Another probe ran and failed. Running pods can still serve.
+    Probe,
     /// The node has lost an extended resource or a CSI driver.
     Driver,
     /// A new pod does not start or cannot be created, or the node has a new taint or a new bad condition.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::compare::is_pod_ready;
+use crate::moves::Arrivals;
 use crate::queries;
 use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
 use crate::shutdown::{check_remaining_pods, pods_on};
@@ -13,11 +14,16 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 use system::Clock;
+use tokio::time::Instant;
+use updates_api::Arrival;
+use updates_api::api::{Baseline, DrainMode};
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
 use updates_api::{DrainObservation, PodBlocker, RecoveryWait, WindowDuration, names};
 
 /// The maximum number of pods that [`describe_kept_pods`] names.
 const MAX_LISTED_PODS: usize = 5;
+/// The interval between two observations of the evicted pods.
+const ARRIVAL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
 /// `k3s` crate.
@@ -100,7 +106,8 @@ pub async fn session_rules(
         drain_rules(drain, clock).within(timeout.unsigned_abs(), elapsed.unsigned_abs());
     rules.started_at = Some(since);
     // A forced reboot would kill the pods that wait behind a blocked eviction.
-    rules.is_ordered = !spec.drain.force_reboot;
+    rules.only_movable = transaction.step.drain_mode() == Some(DrainMode::Movable);
+    rules.is_ordered = rules.only_movable || !spec.drain.force_reboot;
     // Every pod that may leave a faulty node leaves at once.
     if is_urgent(transaction) {
         rules.is_ordered = false;
@@ -141,6 +148,10 @@ pub struct NodeDrain {
     siblings: SiblingWaits,
     /// The result of [`denied_pods`] for a faulty node. Other drains do not start with such pods.
     denied: BTreeMap<PodName, String>,
+    /// `None` unless the drain evicts only the movable pods.
+    arrivals: Option<Arrivals>,
+    /// The time, the argument `have_left` and the result of the last call to [`Self::arrivals`].
+    known_arrivals: Option<(Instant, bool, Vec<Arrival>)>,
 }
 
 impl NodeDrain {
@@ -153,12 +164,50 @@ impl NodeDrain {
             released: Released::new(),
             siblings: SiblingWaits::default(),
             denied: BTreeMap::new(),
+            known_arrivals: None,
+            arrivals: rules.only_movable.then(Arrivals::default),
         }
     }
 
     /// Returns the cause of the outage if the drain fails now. See [`DrainSession::outage_cause`].
     pub fn outage_cause(&self) -> Option<&DrainFailure> {
         self.session.outage_cause()
+    }
+
+    /// Returns true if the drain keeps the pods that no other node can run.
+    pub fn is_only_movable(&self) -> bool {
+        self.arrivals.is_some()
+    }
+
+    /// Returns the value of [`DrainObservation::arrivals`]. `have_left` is true after the last eviction.
+    ///
+    /// # Errors
+    /// Fails if the API is unavailable or rejects a query.
+    pub async fn arrivals(
+        &mut self,
+        check: RecoveryCheck<'_>,
+        baseline: Option<&Baseline>,
+        have_left: bool,
+    ) -> kube::Result<Vec<Arrival>> {
+        let (Some(arrivals), Some(baseline)) = (&mut self.arrivals, baseline) else {
+            return Ok(Vec::new());
+        };
+        let movable = baseline
+            .workloads
+            .iter()
+            .filter(|before| before.owner.can_move());
+        let departures: Vec<_> = movable.map(|before| (before, check.node)).collect();
+        // A round costs two requests per workload.
+        if let Some((at, had_left, known)) = &self.known_arrivals
+            && at.elapsed() < ARRIVAL_INTERVAL
+            && *had_left == have_left
+        {
+            return Ok(known.clone());
+        }
+
+        let found = arrivals.observe(check, &departures, have_left).await?;
+        self.known_arrivals = Some((Instant::now(), have_left, found.clone()));
+        Ok(found)
     }
 
     /// Returns the value of [`DrainObservation::sibling_left_at`].
@@ -339,6 +388,7 @@ pub async fn observe_pods(
     Ok(DrainObservation {
         at,
         sibling_left_at: None,
+        arrivals: Vec::new(),
         blockers,
         left: found.left,
         ready: found.ready,
@@ -379,6 +429,7 @@ pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) ->
             DrainObservation {
                 at,
                 sibling_left_at: None,
+                arrivals: Vec::new(),
                 left: blockers.len().max(ready),
                 ready,
                 blockers,
@@ -387,6 +438,7 @@ pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) ->
         Err(e) => DrainObservation {
             at,
             sibling_left_at: None,
+            arrivals: Vec::new(),
             left: 1,
             ready: 1,
             blockers: vec![PodBlocker::Unevictable(e.chain())],
@@ -524,6 +576,7 @@ mod tests {
             DrainObservation {
                 at,
                 sibling_left_at: None,
+                arrivals: Vec::new(),
                 blockers: vec![],
                 left: 0,
                 ready: 0,

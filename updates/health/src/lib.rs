@@ -6,10 +6,14 @@
 
 pub mod compare;
 pub mod drain_check;
+pub mod moves;
+mod name_servers;
 mod network_probe;
 mod probe_evidence;
 mod probe_pods;
 mod probe_policy;
+mod probe_responder;
+mod probe_service;
 mod probe_targets;
 mod queries;
 pub mod recovery;
@@ -28,12 +32,14 @@ use k8s_openapi::api::storage::v1::CSINode;
 use kube::{Api, Client};
 use system::Clock;
 use tokio::time::Instant;
+use updates_api::SampleResult;
 use updates_api::Verdict;
 use updates_api::api::UpdateManagerSpec;
 use updates_api::api::{Baseline, Probe};
 
 pub use self::network_probe::{ProbeRequest, run_probe};
 use self::probe_pods::Prober;
+pub use self::probe_responder::serve_probes;
 
 /// The timeout for all queries of one snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,6 +63,8 @@ pub struct HealthGate {
     /// The scope of the last call, or `None` for the baseline.
     scope: Option<Scope>,
     progress: Option<ComparisonProgress>,
+    /// See [`Self::prefer_uncordon`].
+    prefers_uncordon: bool,
 }
 
 struct ComparisonProgress {
@@ -79,6 +87,7 @@ impl HealthGate {
             node: node.to_owned(),
             scope: None,
             progress: None,
+            prefers_uncordon: false,
         }
     }
 
@@ -88,6 +97,37 @@ impl HealthGate {
     pub fn with_pod_client(mut self, client: Client) -> Self {
         self.prober.pod_client = client;
         self
+    }
+
+    /// If `prefers` is true, a comparison omits the slow probes while a pod waits for the uncordon. The caller
+    /// must then compare again after the uncordon.
+    pub fn prefer_uncordon(&mut self, prefers: bool) {
+        self.prefers_uncordon = prefers;
+    }
+
+    /// Continues one sample of a watch, and returns its result as soon as that result is known. `references`
+    /// names up to three nodes without the update. Use a new gate for each sample.
+    pub async fn sample(
+        &mut self,
+        spec: &UpdateManagerSpec,
+        baseline: &Baseline,
+        references: &[String],
+    ) -> Option<SampleResult> {
+        self.enter(Some(Scope::Node));
+        self.prober.references = Some(references.to_vec());
+
+        let snapshot = match self.snapshot(spec, Some(baseline)).await {
+            Ok(snapshot) => snapshot,
+            Err(message) => return Some(SampleResult::Unknown(message)),
+        };
+        let result = compare::sample_result(
+            baseline,
+            &snapshot,
+            &self.prober.control,
+            references.len(),
+            &spec.health_checks.excluded,
+        )?;
+        (matches!(result, SampleResult::Passed(_)) || self.prober.keeps_failing()).then_some(result)
     }
 
     /// Returns the current state of the node and its workloads as a baseline.
@@ -100,6 +140,23 @@ impl HealthGate {
         let now = self.clock.now();
         let snapshot = self.snapshot(spec, None).await?;
         snapshot.to_baseline(&spec.health_checks.excluded, now)
+    }
+
+    /// Works like [`Self::record_baseline`] for a node that fails its probes now. The probes of `earlier` must
+    /// pass again.
+    ///
+    /// # Errors
+    /// Returns a description of the missing result while a query fails.
+    pub async fn renew_baseline(
+        &mut self,
+        spec: &UpdateManagerSpec,
+        earlier: &Baseline,
+    ) -> Result<Baseline, String> {
+        self.prober.probes.clear();
+        Ok(Baseline {
+            probes: earlier.probes.clone(),
+            ..self.record_baseline(spec).await?
+        })
     }
 
     /// Compares the current state with `baseline`. A failed query gives [`Verdict::Unknown`].
@@ -200,17 +257,22 @@ impl HealthGate {
         let client = &self.client;
         let node = Api::<Node>::all(client.clone()).get(&self.node).await?;
 
+        if let Some(baseline) = baseline {
+            self.prober.probes.clone_from(&baseline.probes);
+        }
         let mut excluded = spec.health_checks.excluded.iter();
         let skips_probes = excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
-            || baseline.is_some_and(|baseline| baseline.probes.is_empty());
+            || self.prober.probes.is_empty();
+
+        // While the probes of a baseline or a sample run, the other results would be discarded.
+        let is_comparison = baseline.is_some() && self.prober.references.is_none();
+
         let probes = match baseline {
-            _ if skips_probes => Some(ProbeResults::new()),
+            _ if skips_probes || is_comparison => Some(ProbeResults::new()),
             Some(_) => self.prober.latest_results(&node).await?,
             None => self.prober.baseline_results(&node).await?,
         };
-
-        // No baseline is recorded while the probes run, so the other results would be discarded.
-        if baseline.is_none() && probes.is_none() {
+        if probes.is_none() {
             return Ok(Snapshot::default());
         }
 
@@ -238,7 +300,7 @@ impl HealthGate {
             }
         };
 
-        Ok(Snapshot {
+        let mut snapshot = Snapshot {
             node: node_state(&node, csi.as_ref()),
             probes,
             has_hooks: spec.hooks.post_update_job.is_some()
@@ -248,6 +310,19 @@ impl HealthGate {
             workloads,
             failed_queries,
             resources,
-        })
+        };
+
+        if let Some(baseline) = baseline
+            && is_comparison
+            && !skips_probes
+        {
+            if self.prefers_uncordon && snapshot.has_stranded_pod(baseline) {
+                self.prober
+                    .probes
+                    .retain(|probe| !probe_pods::SLOW_PROBES.contains(probe));
+            }
+            snapshot.probes = self.prober.latest_results(&node).await?;
+        }
+        Ok(snapshot)
     }
 }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::compare::{ProbeResult, ProbeResults};
-use futures::future::select_ok;
+use futures::future::{OptionFuture, select_ok};
 use hickory_resolver::TokioResolver;
 use serde::{Deserialize, Serialize};
 use system::{Context as _, Result};
@@ -17,7 +17,10 @@ use tokio::time::Instant;
 use updates_api::api::Probe;
 
 use updates_api::names::PROBE_PORT;
-use updates_runtime::health_server::PAYLOAD_BYTES;
+use updates_runtime::probe_server;
+
+use crate::name_servers::{self, HostReport};
+use crate::probe_responder::{NAME_SERVERS_PATH, PAYLOAD_BYTES};
 
 /// The timeout of a single connection or lookup.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,12 +30,27 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The number of consecutive attempts that must succeed. A Service balances the attempts, so a
 /// single attempt could reach the only working endpoint.
 const REQUIRED_SUCCESSES: u32 = 10;
+/// The time in which the endpoint of a new Service must be published, and kube-proxy must write its rules.
+const NEW_SERVICE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time in which the update agent must check the name servers of its host.
+const HOST_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time after which an idle container exits if no controller has deleted its pod.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The work of a probe pod. The text form is JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeRequest {
-    /// Probe Services, DNS and the update agents with these addresses, from the updated node.
-    Outbound(Vec<IpAddr>),
+    /// Probe Services, DNS and other nodes, from the updated node.
+    Outbound {
+        /// The update agents of other nodes.
+        peers: Vec<IpAddr>,
+        /// The cluster IP of a new Service that selects the probe pod itself.
+        service: Option<IpAddr>,
+        /// The update agent of the same node, which knows the name servers of the host.
+        agent: Option<IpAddr>,
+    },
+    /// Keep running until the pod is deleted.
+    Idle,
     /// Probe the update agent with this address, from another node.
     Inbound(IpAddr),
 }
@@ -60,9 +78,19 @@ pub async fn run_probe(request: &ProbeRequest) -> Result<()> {
             let message = "a pod on another node cannot reach a pod on this node";
             results.insert(Probe::Inbound, reach_any(&[*agent], message).await);
         }
-        ProbeRequest::Outbound(peers) => {
+        ProbeRequest::Idle => {
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            return Ok(());
+        }
+        ProbeRequest::Outbound {
+            peers,
+            service,
+            agent,
+        } => {
             let api = api_service()?;
-            let (pods, service, dns) = tokio::join!(
+            let (new_service, name_servers, pods, service, dns) = tokio::join!(
+                OptionFuture::from(service.map(reach_new_service)),
+                OptionFuture::from(agent.map(check_name_servers)),
                 reach_any(peers, "a new pod cannot reach pods on other nodes"),
                 repeat(|| async { TcpStream::connect(api).await.map(drop) }),
                 repeat(resolve_api_service),
@@ -74,6 +102,8 @@ pub async fn run_probe(request: &ProbeRequest) -> Result<()> {
             );
             let dns = result_of(dns, "a new pod cannot resolve kubernetes.default");
             results.insert(Probe::PodStart, ProbeResult::Passed);
+            results.extend(new_service.map(|result| (Probe::NewService, result)));
+            results.extend(name_servers.into_iter().flatten());
             results.extend([(Probe::Services, service), (Probe::Dns, dns)]);
             results.extend((!peers.is_empty()).then_some((Probe::Pods, pods)));
         }
@@ -99,6 +129,73 @@ fn api_service() -> Result<SocketAddr> {
         host.parse().context(message)?,
         port.parse().context(message)?,
     ))
+}
+
+/// Connects to this pod through its own Service.
+async fn reach_new_service(service: IpAddr) -> ProbeResult {
+    let listener = match probe_server::listen(PROBE_PORT).await {
+        Ok(listener) => listener,
+        Err(error) => return ProbeResult::Unknown(error.chain()),
+    };
+
+    // A connection that starts before the rules exist never uses those rules.
+    let connect = async {
+        let mut attempts = tokio::time::interval(RETRY_DELAY);
+        let started_at = Instant::now();
+        while started_at.elapsed() < NEW_SERVICE_TIMEOUT {
+            attempts.tick().await;
+            let _ =
+                tokio::time::timeout(RETRY_DELAY, TcpStream::connect((service, PROBE_PORT))).await;
+        }
+    };
+
+    let message = "a new pod cannot connect to a new Service";
+    tokio::select! {
+        accepted = listener.accept() => result_of(accepted.map(drop), message),
+        () = connect => ProbeResult::Failed(message.into()),
+    }
+}
+
+/// Requests the result of the host from its update agent, and then queries the same servers.
+async fn check_name_servers(agent: IpAddr) -> ProbeResults {
+    let report = tokio::time::timeout(HOST_REPORT_TIMEOUT, async {
+        repeat(|| async { TcpStream::connect((agent, PROBE_PORT)).await.map(drop) }).await?;
+        host_report(agent).await
+    });
+    let HostReport { result, servers } = report
+        .await
+        .unwrap_or_else(|timeout| Err(timeout.into()))
+        .unwrap_or_else(|error| {
+            HostReport::without_servers(ProbeResult::Unknown(format!(
+                "cannot query the update agent: {error}"
+            )))
+        });
+
+    let mut results = ProbeResults::from([(Probe::HostDns, result)]);
+    if !servers.is_empty() {
+        let query = tokio::task::spawn_blocking(move || name_servers::query(&servers, "a new pod"));
+        results.insert(
+            Probe::UpstreamDns,
+            query
+                .await
+                .unwrap_or_else(|error| ProbeResult::Unknown(error.to_string())),
+        );
+    }
+    results
+}
+
+async fn host_report(agent: IpAddr) -> io::Result<HostReport> {
+    let mut stream = TcpStream::connect((agent, PROBE_PORT)).await?;
+    stream
+        .write_all(format!("GET {NAME_SERVERS_PATH} HTTP/1.0\r\n\r\n").as_bytes())
+        .await?;
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let (_, body) = response
+        .split_once("\r\n\r\n")
+        .ok_or(io::ErrorKind::InvalidData)?;
+    Ok(serde_json::from_str(body)?)
 }
 
 /// Passes if any update agent responds, because a peer can have its own problems.

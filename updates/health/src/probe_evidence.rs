@@ -23,11 +23,21 @@ pub(super) struct Circumstances {
     pub(super) dns: DnsPods,
     /// True if the observed node is an endpoint of the Service `kubernetes`.
     pub(super) runs_api: bool,
+    /// True if another node can repeat a failed probe in the next round, and has not done so in this round.
+    pub(super) awaits_control: bool,
 }
 
 impl Circumstances {
     /// Replaces the failures that have another explanation than the network of the observed node.
     pub(super) fn explain(&self, results: &mut ProbeResults) {
+        // A server outside the cluster can fail for a long time, which must not fail or delay an update.
+        results.retain(|probe, result| {
+            !probe.is_external()
+                || !matches!(result, ProbeResult::Failed(_))
+                || self.awaits_control
+                || self.control.get(probe) == Some(&ProbeResult::Passed)
+        });
+
         for (probe, result) in results {
             let ProbeResult::Failed(error) = &*result else {
                 continue;
@@ -78,7 +88,9 @@ impl FailureStreaks {
                 ProbeResult::Passed => {
                     self.0.remove(probe);
                 }
-                ProbeResult::Failed(error) if *probe != Probe::PodStart => {
+                ProbeResult::Failed(error)
+                    if !matches!(probe, Probe::PodStart | Probe::PodStop) =>
+                {
                     let (rounds, since) = self.0.entry(*probe).or_insert((0, started_at));
                     *rounds = rounds.saturating_add(1);
                     if *rounds < MIN_FAILED_ROUNDS || now - *since < MIN_FAILURE {
@@ -108,9 +120,17 @@ mod tests {
             results.into_keys().collect::<Vec<_>>()
         };
         let everywhere = |are_down, is_endpoint| Circumstances {
-            control: [Probe::Pods, Probe::Services, Probe::Dns]
-                .map(|p| (p, failed()))
-                .into(),
+            awaits_control: false,
+            control: [
+                Probe::Pods,
+                Probe::Services,
+                Probe::Dns,
+                Probe::NewService,
+                Probe::SubPath,
+                Probe::PodStop,
+            ]
+            .map(|p| (p, failed()))
+            .into(),
             dns: DnsPods {
                 are_down,
                 has_local_pod: is_endpoint,
@@ -118,7 +138,11 @@ mod tests {
             runs_api: is_endpoint,
         };
 
-        assert_eq!(counting(Circumstances::default()), Probe::ALL);
+        let first_round = Circumstances {
+            awaits_control: true,
+            ..Circumstances::default()
+        };
+        assert_eq!(counting(first_round), Probe::ALL);
         for is_dns_down in [false, true] {
             assert_eq!(counting(everywhere(is_dns_down, false)), [Probe::PodStart]);
             assert_eq!(

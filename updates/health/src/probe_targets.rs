@@ -25,17 +25,23 @@ pub(super) struct AgentPod {
     /// The pod's address, or `None` if the pod is not ready. Kubernetes also marks the pods of an
     /// unreachable node as not ready.
     pub(super) address: Option<IpAddr>,
+    /// The pod's address, even if the pod is not ready yet.
+    pub(super) pod_ip: Option<IpAddr>,
 }
 
 impl AgentPod {
     fn of(pod: &Pod) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
-        let status = pod.status.as_ref().filter(|_| is_pod_ready(pod));
+        let pod_ip = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.pod_ip.as_ref()?.parse().ok());
         Some(Self {
             node: spec.node_name.clone()?,
             image: spec.containers.first()?.image.clone()?,
             pull_secrets: spec.image_pull_secrets.clone(),
-            address: status.and_then(|status| status.pod_ip.as_ref()?.parse().ok()),
+            address: if is_pod_ready(pod) { pod_ip } else { None },
+            pod_ip,
         })
     }
 }
@@ -51,7 +57,7 @@ pub(super) async fn local_agent(client: &Client, node: &str) -> kube::Result<Opt
     Ok(pods
         .iter()
         .filter_map(AgentPod::of)
-        .max_by_key(|agent| agent.address))
+        .max_by_key(|agent| (agent.address, agent.pod_ip)))
 }
 
 /// Returns up to three update agents of other nodes than `node`. These update agents are ready,

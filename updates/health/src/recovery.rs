@@ -1,7 +1,7 @@
 //! Tracks the recovery of the workloads and resources that a drain has disrupted.
 //!
-//! A recovery is no evidence for or against an update. It only decides which pods a later drain may
-//! evict, like a `PodDisruptionBudget`.
+//! A recovery only decides which pods a later drain may evict, like a `PodDisruptionBudget`.
+//! [`crate::moves`] finds the evidence against an update.
 
 #[cfg(test)]
 mod tests;
@@ -175,12 +175,9 @@ impl RecoveryCheck<'_> {
             let mut known = transaction.baseline.iter().flat_map(|b| &b.workloads);
             known.find(|before| before.owner == *owner)
         };
-        // A drain skips DaemonSets, and nothing replaces a pod without a controller.
-        let owners = local.iter().filter(|(owner, pod)| {
-            (pod.works() || baseline(owner).is_some())
-                && !owner.is_daemon_set()
-                && owner.kind != "Pod"
-        });
+        let owners = local
+            .iter()
+            .filter(|(owner, pod)| (pod.works() || baseline(owner).is_some()) && owner.can_move());
         let (found, failed) = self.query(owners.map(|(owner, _)| owner)).await;
         if let Some(query) = failed.iter().find(|query| query.is_transient) {
             return Err(Error::failed(format!("{}: {}", query.name, query.message)));
@@ -308,7 +305,7 @@ impl RecoveryCheck<'_> {
         Ok(protected)
     }
 
-    async fn local_pods(self) -> kube::Result<queries::LocalPods> {
+    pub(crate) async fn local_pods(self) -> kube::Result<queries::LocalPods> {
         queries::local_pods(
             self.client,
             self.node,

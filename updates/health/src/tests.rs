@@ -262,7 +262,9 @@ async fn a_running_round_probes_an_update_agent_that_becomes_ready() {
         assert!(prober.latest_results(&node).await.unwrap().is_none());
 
         let requests = api.requests();
-        let created = requests.iter().filter(|r| r.starts_with("POST "));
+        let created = requests
+            .iter()
+            .filter(|r| r.starts_with("POST ") && r.contains("/pods"));
         assert_eq!(created.count(), pods);
     }
 }

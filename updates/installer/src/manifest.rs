@@ -410,6 +410,38 @@ mod tests {
     }
 
     #[test]
+    fn a_probe_service_cannot_capture_other_traffic() {
+        const NAME: &str = "smartup-probe-services";
+        assert!(
+            documents(false)
+                .iter()
+                .all(|d| d["metadata"]["name"] != NAME)
+        );
+
+        let user = format!(
+            "system:serviceaccount:{}:smartup-controller",
+            names::NAMESPACE
+        );
+        let request = json!({ "userInfo": { "username": user } });
+        for (field, value, is_admitted) in [
+            ("publishNotReadyAddresses", json!(true), true),
+            ("type", json!("NodePort"), false),
+            ("externalIPs", json!(["10.0.0.1"]), false),
+            ("ports", json!([{ "port": 53, "protocol": "TCP" }]), false),
+        ] {
+            let ports = json!([{ "port": names::PROBE_PORT, "protocol": "TCP" }]);
+            let mut spec = json!({ "type": "ClusterIP", "clusterIP": "10.43.0.9", "ports": ports });
+            spec[field] = value;
+            let service = json!({ "metadata": {}, "spec": spec });
+            assert_eq!(
+                Policy::named(NAME).admits(&request, [&Value::Null, &service]),
+                Some(is_admitted),
+                "{field}"
+            );
+        }
+    }
+
+    #[test]
     fn all_pods_use_the_local_image_and_never_pull() {
         let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
         for document in documents(false) {

@@ -15,6 +15,7 @@ mod plan;
 mod report;
 mod start;
 mod steps;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ pub use self::input::quorum_hold::{EtcdState, EtcdVoter};
 pub use self::input::{
     AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput, REQUEST_TTL,
 };
-pub use self::plan::{NextStep, PlanAction, UpdatePlan};
+pub use self::plan::{NextStep, PlanAction, UpdatePlan, WatchStep};
 pub use self::report::assessment::assess_nodes;
 pub use self::report::{overview, simulation};
 pub use self::start::estimate::estimate_duration;
@@ -57,6 +58,13 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     let mut queue = scheduler::schedule_updates(&ctx, &in_progress, &mut slots);
     queue.standings.canary = canary;
 
+    // What do the nodes show that serve again?
+    let watches = input
+        .nodes
+        .iter()
+        .filter_map(|node| Some((node.name(), watch::next_step(node, &ctx)?)))
+        .collect();
+
     // What is the user told? `assess_nodes` continues from this plan.
     UpdatePlan {
         holds: report::cluster_holds(&ctx, &queue.nodes),
@@ -69,6 +77,8 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
             .collect(),
         unlock: steps::orphaned_slots(&ctx),
         standings: queue.standings,
+        watches,
+        avoided: start::steering::avoided_nodes(&ctx, &queue.awaiting_drain),
         awaiting_drain: queue.awaiting_drain,
     }
 }

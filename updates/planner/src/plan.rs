@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use updates_api::MoveRequest;
+use updates_api::api::Watch;
 use updates_api::api::{
     DownloadRequest, Period, Reason, RolloutStatuses, UpdateBackoff, UpdateFailure,
     UpdateTransaction,
@@ -28,6 +30,25 @@ pub struct UpdatePlan<'a> {
     /// Queued nodes that will be drained for their update, and that new pods should avoid until
     /// then. Empty if no rollout is in progress, or if `drain.preferNoScheduleTaint` is false.
     pub awaiting_drain: BTreeSet<&'a str>,
+    /// Nodes that get the `PreferNoSchedule` taint. These are the nodes in `awaiting_drain`, unless pods must
+    /// move to a specific node, or away from a version that harms them.
+    pub avoided: BTreeSet<&'a str>,
+    /// Next step of each watch that has something to do, by node name.
+    pub watches: BTreeMap<&'a str, WatchStep>,
+}
+
+/// An action for a watched node. The action needs no update slot.
+#[derive(Debug, Clone, PartialEq)]
+pub enum WatchStep {
+    /// Starts or continues a sample. Contains the names of up to three nodes without the update.
+    Sample(Vec<String>),
+    /// Changes the `NodeUpdate` in one write.
+    Store {
+        /// New value of `spec.watch`.
+        watch: Option<Box<Watch>>,
+        /// Result to add to `spec.evidence`.
+        period: Option<Box<Period>>,
+    },
 }
 
 /// The planner's decision for a node: an action, a reason to wait, or nothing to do.
@@ -73,7 +94,7 @@ pub enum PlanAction {
     },
     /// Replaces the transaction of the node, which moves the update to another phase.
     SetTransaction(Box<UpdateTransaction>),
-    /// Adds a change that no transaction has caused to `spec.evidence`.
+    /// Adds a period to `spec.evidence` of the node that the period names.
     RecordPeriod(Box<Period>),
     /// Inspects the pods on the node to find pods that block the update.
     ObservePods,
@@ -89,6 +110,10 @@ pub enum PlanAction {
     Cordon,
     /// Evicts the pods that must leave the node, and observes the remaining pods.
     Evict,
+    /// Finds the pods that should move to the node.
+    ChooseMoves(MoveRequest),
+    /// Evicts the pods in `transaction.moves` after the taints are in place, and observes the replacements.
+    MovePods,
     /// Uncordons the node, and removes smartup's cordon annotation.
     Uncordon,
     /// Ends the update: removes the transaction and sets `spec.retry` in one write. After a
@@ -96,5 +121,7 @@ pub enum PlanAction {
     Finish {
         /// Backoff after a failure, or `None` if the next update needs no delay.
         retry: Option<UpdateBackoff>,
+        /// New value of `spec.watch`.
+        watch: Option<Box<Watch>>,
     },
 }

@@ -34,7 +34,7 @@ fn describe_action(action: &PlanAction) -> String {
             },
             t.failure.as_ref().map(|f| &f.reason)
         ),
-        PlanAction::Finish { retry } => {
+        PlanAction::Finish { retry, .. } => {
             format!("ends {:?}", retry.as_ref().map(|r| &r.failure.reason))
         }
         PlanAction::SetDownload(Some(request)) => {

@@ -12,7 +12,7 @@ use prometheus_client::registry::{Registry, Unit};
 use system::Result;
 use tokio::time::Instant;
 
-use updates_api::names::{METRICS_PORT, PROBE_PORT};
+use updates_api::names::METRICS_PORT;
 
 use crate::probe_server::{self, ProbeResponse};
 
@@ -21,8 +21,6 @@ use crate::probe_server::{self, ProbeResponse};
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum interval between two heartbeats of an idle main loop.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// The size of a probe's request and response. The size exceeds a jumbo frame of 9000 bytes.
-pub const PAYLOAD_BYTES: usize = 10_000;
 
 /// The liveness, readiness and metrics that an operator pod serves over HTTP.
 pub struct Heartbeat {
@@ -118,18 +116,6 @@ impl Heartbeat {
         }));
         Ok(())
     }
-}
-
-/// Starts a background task that responds to probe pods with [`PAYLOAD_BYTES`] bytes.
-///
-/// # Errors
-/// Fails if the port is in use.
-pub async fn serve_payload() -> Result<()> {
-    let listener = probe_server::listen(PROBE_PORT).await?;
-    tokio::spawn(probe_server::serve(listener, |_: &str| {
-        ProbeResponse::text(StatusCode::OK, "x".repeat(PAYLOAD_BYTES))
-    }));
-    Ok(())
 }
 
 /// Returns an empty metrics registry with the prefix `smartup_`.

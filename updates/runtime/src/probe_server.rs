@@ -77,6 +77,18 @@ pub async fn serve<F>(listener: TcpListener, respond: F)
 where
     F: Fn(&str) -> ProbeResponse + Clone + Send + Sync + 'static,
 {
+    serve_async(listener, move |path: &str| {
+        std::future::ready(respond(path))
+    })
+    .await;
+}
+
+/// Works like [`serve`], for responses that take time.
+pub async fn serve_async<F, R>(listener: TcpListener, respond: F)
+where
+    F: Fn(&str) -> R + Clone + Send + Sync + 'static,
+    R: Future<Output = ProbeResponse> + Send + 'static,
+{
     let mut recent: VecDeque<AbortHandle> = VecDeque::with_capacity(MAX_CONNECTIONS);
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -93,19 +105,23 @@ where
     }
 }
 
-async fn serve_connection<F>(stream: TcpStream, respond: F)
+async fn serve_connection<F, R>(stream: TcpStream, respond: F)
 where
-    F: Fn(&str) -> ProbeResponse + Send + Sync + 'static,
+    F: Fn(&str) -> R + Send + Sync + 'static,
+    R: Future<Output = ProbeResponse> + Send + 'static,
 {
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let reply = respond(request.uri().path());
-        let mut response = Response::new(Full::new(bytes::Bytes::from(reply.body)));
-        *response.status_mut() = reply.status;
-        response.headers_mut().insert(
-            http::header::CONTENT_TYPE,
-            HeaderValue::from_static(reply.content_type),
-        );
-        std::future::ready(Ok::<_, Infallible>(response))
+        async move {
+            let reply = reply.await;
+            let mut response = Response::new(Full::new(bytes::Bytes::from(reply.body)));
+            *response.status_mut() = reply.status;
+            response.headers_mut().insert(
+                http::header::CONTENT_TYPE,
+                HeaderValue::from_static(reply.content_type),
+            );
+            Ok::<_, Infallible>(response)
+        }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .keep_alive(false)

@@ -143,6 +143,8 @@ impl Model {
             _ if !state.serves_api(server) => state.serve_api(server, 0, request),
             ("POST", Some(namespace)) => self.create_pod(state, namespace, request),
             ("POST", _) if path.ends_with("/eviction") => self.evict_pod(state, request),
+            // The model has no kube-proxy, so a new Service shows nothing.
+            ("POST", _) if path.ends_with("/services") => status(403, "no Service is permitted"),
             // Events expire, and nothing reads them.
             ("POST", _) if path.ends_with("/events") => (201, request.body.clone()),
             ("DELETE", _) if path.contains("/pods/") => {
@@ -173,6 +175,9 @@ impl Model {
             return (201, request.body.clone());
         }
 
+        if self.hosts.values().all(|host| host.phase.is_none()) {
+            self.last_sample = state.now;
+        }
         let path = self
             .workloads
             .create_probe(namespace, &request.body, state.now);

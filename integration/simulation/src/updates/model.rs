@@ -147,6 +147,8 @@ pub(super) struct Model {
     pub upstream_status: SharedStatus,
     pub windows: Windows,
     pub forbids_rebuilds: bool,
+    /// The last time at which a watch has created a probe pod.
+    pub last_sample: Timestamp,
     /// The banned builds, in the form `name=version`.
     pub bans: BTreeSet<String>,
     /// The builds that the administrator has banned, and the packages that the administrator has excluded.
@@ -154,6 +156,16 @@ pub(super) struct Model {
 }
 
 impl Model {
+    /// Returns true if the next round of a sample can still start.
+    pub fn is_sampling(&self, now: Timestamp) -> bool {
+        let has_pod = self
+            .workloads
+            .pods
+            .iter()
+            .any(|pod| pod.app().is_none() && pod.created == self.last_sample);
+        has_pod || now < self.last_sample + std::time::Duration::from_secs(30)
+    }
+
     /// Records what a write to `path` has changed.
     pub fn observe_api(&mut self, state: &State, path: &str) {
         if path.contains("/updatemanagers/") {

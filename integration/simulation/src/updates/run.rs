@@ -379,6 +379,12 @@ impl Run {
         if model.hosts.iter().any(is_working)
             || model.workloads.has_starting_pod(state.now)
             || self.processes.has_task()
+            || model.is_sampling(state.now)
+                && state.now
+                    < self
+                        .awake_until
+                        .max(model.timeline.last_change + REACTION_TIMEOUT)
+                        + REACTION_TIMEOUT
         {
             return false;
         }
@@ -389,16 +395,22 @@ impl Run {
             waits.filter(|wait| !wait.is_null())
         };
 
+        let watch = |id: HostId| &node_update(&state, id)["spec"]["watch"];
+
         // A broken node has no deadline, unless its guard still runs.
         let is_updating = |(id, host): (&HostId, &Host)| {
             host.phase.as_ref().is_some_and(|phase| phase != "Broken")
                 || !node_update(&state, *id)["spec"]["download"].is_null()
                 || waits(*id).any(|wait| wait["announced"].is_null())
+                || !watch(*id)["failingSince"].is_null() && watch(*id)["failure"].is_null()
         };
         let has_deadline =
             model.hosts.iter().any(is_updating) || self.processes.busy_hosts().next().is_some();
         let is_unwell = model.hosts.iter().any(|(id, host)| {
-            host.phase.is_some() || !host.harmed_by.is_empty() || waits(*id).next().is_some()
+            host.phase.is_some()
+                || !host.harmed_by.is_empty()
+                || host.has_own_problem() && !watch(*id).is_null()
+                || waits(*id).next().is_some()
         });
         let patience = match (has_deadline, is_unwell) {
             (true, _) => STUCK_TIMEOUT,
@@ -542,7 +554,17 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
         .values()
         .flat_map(|host| host.onsets.values().copied());
 
-    let stops = checks.chain(waits).chain(onsets).filter(|stop| now < *stop);
+    let experiments = model
+        .hosts
+        .keys()
+        .map(|host| &node_update(state, *host)["spec"]["watch"])
+        .filter(|watch| watch["subject"] != "Update")
+        .filter_map(|watch| time(&watch["until"]));
+    let stops = checks
+        .chain(waits)
+        .chain(experiments)
+        .chain(onsets)
+        .filter(|stop| now < *stop);
     stops.fold(
         calendar::next_multiple(now, period).min(now + CHECK_INTERVAL),
         Timestamp::min,

@@ -19,6 +19,7 @@ metadata: {name: default, namespace: vz-maintenance-operator}
 spec:
   suspend: true
   stageDelays: {fast: 0, slow: 0, stable: 0}
+  healthChecks: {watchTime: 0m}
 ";
 /// A shell script that sends a GET request to the API URL `$0` as the cluster administrator.
 /// Polling with kubectl would use too much CPU time.

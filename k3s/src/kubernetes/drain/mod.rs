@@ -43,6 +43,7 @@ pub use pod_filter::{
     DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_pod_finished, is_probe_pod,
     pod_ready_condition, pod_reports_ready,
 };
+pub use quota::parse_quantity;
 pub use surge::exclusive_claim;
 
 /// The options for [`drain_node`].
@@ -909,7 +910,7 @@ impl DrainSession {
     async fn evict_round(
         &mut self,
         pods: &[Pod],
-        plan: DrainPlan<'_>,
+        mut plan: DrainPlan<'_>,
         gate: &mut impl EvictionGate,
     ) -> Result<DrainProgress> {
         self.initial_uids.get_or_insert_with(|| {
@@ -931,6 +932,14 @@ impl DrainSession {
             if !progress.awaited.is_empty() {
                 return Ok(progress);
             }
+        }
+
+        if self.rules.only_movable
+            && let Some(order) = &self.order
+        {
+            plan.evict.retain(|pod| order.leaves_early(pod));
+            plan.terminating.retain(|pod| order.leaves_early(pod));
+            progress.ready = Some(plan.ready_pods());
         }
 
         let batch = self.next_batch(&plan, &mut progress);
@@ -1064,6 +1073,20 @@ async fn evict_pods<'p>(
         .buffered(MAX_CONCURRENT_EVICTIONS)
         .collect()
         .await
+}
+
+/// Evicts one pod outside a drain, within its `PodDisruptionBudget` and with its own grace period.
+///
+/// # Errors
+/// Returns the reason why the API has not accepted the eviction.
+pub async fn request_eviction(client: &Client, pod: &Pod) -> Result<(), String> {
+    let result = evict_pod(client, pod, &DrainRules::default(), EvictionMode::Real).await;
+    match EvictionResponse::from_result(result) {
+        EvictionResponse::Evicted | EvictionResponse::Gone => Ok(()),
+        EvictionResponse::RetryLater { reason, .. } | EvictionResponse::Denied(reason) => {
+            Err(reason)
+        }
+    }
 }
 
 /// Evicts a pod, or deletes the pod if `rules.disable_eviction` is set. A UID precondition protects

@@ -43,6 +43,11 @@ impl EvictionOrder {
         }
     }
 
+    /// Returns true if `pod` leaves before the pods that no other node can run.
+    pub(super) fn leaves_early(&self, pod: &Pod) -> bool {
+        self.stage(pod) < Stage::Pinned
+    }
+
     /// Returns true if the eviction of `pod` starts an outage of its application.
     pub(super) fn starts_outage(&self, pod: &Pod) -> bool {
         self.pinned.contains(&PodName::of_pod(pod))
@@ -51,7 +56,7 @@ impl EvictionOrder {
     /// Returns the `pods` whose eviction is next. A blocked pod receives real eviction requests,
     /// because some operators move a pod only after their webhook has seen such a request.
     pub(super) fn next_batch<'p>(&self, pods: &[&'p Pod], terminating: &[&Pod]) -> Vec<&'p Pod> {
-        let is_leaving = |pod: &&Pod| self.stage(pod) < Stage::Pinned;
+        let is_leaving = |pod: &&Pod| self.leaves_early(pod);
         let current = match pods.iter().map(|pod| self.stage(pod)).min() {
             Some(Stage::Pinned) if terminating.iter().any(is_leaving) => Stage::Movable,
             // The controller that evicts itself would not see an outage without an end.

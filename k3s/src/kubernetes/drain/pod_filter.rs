@@ -93,6 +93,8 @@ pub struct DrainRules {
     /// If true (the default), the pods whose eviction is blocked at the start of the drain leave
     /// first, and the pods that no other node can run leave last. If false, all pods leave at once.
     pub is_ordered: bool,
+    /// If true, an ordered drain ends before the pods that leave last. Defaults to false.
+    pub only_movable: bool,
     /// If true, the only node of a cluster keeps the pods whose `PodDisruptionBudget` would block
     /// the drain, because no replacement can start. Defaults to false.
     pub keeps_protected_pods: bool,
@@ -138,6 +140,7 @@ impl Default for DrainRules {
             needed: Vec::new(),
             last: Vec::new(),
             is_ordered: true,
+            only_movable: false,
             keeps_protected_pods: false,
             checks_admission: true,
             admission_exempt: Vec::new(),

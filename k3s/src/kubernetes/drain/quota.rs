@@ -28,15 +28,18 @@ pub(super) fn is_freed_by_eviction(error: &str) -> bool {
 
 /// Parses a list such as `limits.cpu=500m,pods=2`.
 fn amounts(list: &str) -> Option<Vec<f64>> {
-    let amount = |entry: &str| {
-        let (_, text) = entry.split_once('=')?;
-        let mut suffixes = SUFFIXES.into_iter();
-        let scaled =
-            suffixes.find_map(|(suffix, factor)| Some((text.strip_suffix(suffix)?, factor)));
-        let (number, factor) = scaled.unwrap_or((text, 1.0));
-        Some(number.parse::<f64>().ok()? * factor)
-    };
-    list.split(',').map(amount).collect()
+    list.split(',')
+        .map(|entry| parse_quantity(entry.split_once('=')?.1))
+        .collect()
+}
+
+/// Parses a Kubernetes quantity such as `500m` or `2Gi`, in its base unit.
+pub fn parse_quantity(text: &str) -> Option<f64> {
+    let (number, factor) = SUFFIXES
+        .into_iter()
+        .find_map(|(suffix, factor)| Some((text.strip_suffix(suffix)?, factor)))
+        .unwrap_or((text, 1.0));
+    Some(number.parse::<f64>().ok()? * factor)
 }
 
 #[cfg(test)]

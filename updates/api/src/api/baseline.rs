@@ -65,6 +65,16 @@ pub struct WorkloadBaseline {
     pub newest_pod: Time,
     /// True if a pod had recently restarted or changed its readiness.
     pub flapping: bool,
+    /// Seconds that the slowest ready pod needed for its last start.
+    #[serde(default)]
+    pub startup_seconds: u32,
+}
+
+impl WorkloadBaseline {
+    /// Returns the number of ready pods on all nodes.
+    pub fn ready(&self) -> usize {
+        self.replicas.saturating_sub(self.unready)
+    }
 }
 
 impl Baseline {
@@ -104,6 +114,23 @@ choice! {
         Services = "network/services",
         /// A pod on the node resolves the name of a Service.
         Dns = "network/dns",
+        /// A pod on the node connects to a Service that was created after the update.
+        NewService = "network/new-service",
+        /// A name server of the host responds to the host.
+        HostDns = "name-servers/host",
+        /// A name server of the host responds to a pod on the node.
+        UpstreamDns = "name-servers/pod",
+        /// A container with a `subPath` mount starts on the node.
+        SubPath = "volume/subpath",
+        /// A running pod on the node terminates after its deletion.
+        PodStop = "pod-stop",
+    }
+}
+
+impl Probe {
+    /// Returns true if the target is outside the cluster. An air-gapped cluster has no such target.
+    pub fn is_external(self) -> bool {
+        matches!(self, Self::HostDns | Self::UpstreamDns)
     }
 }
 
@@ -123,6 +150,11 @@ pub struct WorkloadName {
 }
 
 impl WorkloadName {
+    /// Returns false for a `DaemonSet`, which a drain skips, and for a pod that no controller replaces.
+    pub fn can_move(&self) -> bool {
+        !self.is_daemon_set() && self.kind != "Pod"
+    }
+
     /// Returns true if the workload is a `DaemonSet`.
     pub fn is_daemon_set(&self) -> bool {
         self.kind == "DaemonSet"

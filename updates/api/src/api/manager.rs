@@ -394,8 +394,11 @@ pub struct HealthCheckSettings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub resources: Vec<ResourceCheck>,
-    /// Minimum time for which the health checks continue after the uncordon, e.g. `10m` or
-    /// `1h30m`. Defaults to no wait.
+    /// Time for which the node checks continue after an update, while the node serves. Other nodes wait for
+    /// a drained canary for at most this time. `0m` turns the watch off. Defaults to `24h`.
+    pub watch_time: super::WatchTime,
+    /// Pause between the end of a successful update and the start of the next update, e.g. `10m`. Defaults to
+    /// no pause.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "WindowDuration")]
     pub settle_time: Option<WindowDuration>,
@@ -528,6 +531,10 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub next_update: Option<Time>,
+    /// End of the watch after the last update. Unset if the node is not watched.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub watched_until: Option<Time>,
 }
 
 impl NodeStatus {

@@ -24,6 +24,7 @@ mod version;
 
 pub use crate::node_request::RollbackTarget;
 pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
+pub use canary::watch::{CanaryHold, Watch, WatchFailure, WatchSubject, WatchTime};
 pub use canary::{Ban, CanaryStatus, Suspect, Symptom, describe_versions};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
@@ -63,6 +64,7 @@ pub use transaction::period::{
     Change, InstalledUpdate, MAX_NODE_PERIODS, MIN_KEPT_UPDATES, Period, PeriodResult,
     installed_updates,
 };
+pub use transaction::pod_move::{PodMove, TestedWorkload};
 pub use transaction::step::{DrainMode, Phase, Step};
 pub use transaction::{
     AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, RebootNeed,

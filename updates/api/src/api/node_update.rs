@@ -90,6 +90,14 @@ pub struct NodeUpdateSpec {
     /// Up to 32 recent changes of the node before `transaction`, with their results, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evidence: Vec<Period>,
+    /// Checks that continue after the last update. Unset if the node is not watched.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "super::Watch")]
+    pub watch: Option<Box<super::Watch>>,
+    /// Start of the last phase of the last successful update, according to the controller's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub finished_at: Option<Time>,
     /// Backoff after a failed or deferred update. Cleared by the next successful update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "UpdateBackoff")]
@@ -129,6 +137,8 @@ impl NodeUpdateSpec {
             transaction: None,
             broken_since: None,
             evidence: Vec::new(),
+            watch: None,
+            finished_at: None,
             retry: None,
             plan_backoffs: Vec::new(),
             disrupted: Disrupted::default(),
@@ -141,6 +151,13 @@ impl NodeUpdateSpec {
         if let Some(ended) = self.transaction.take()
             && last.is_none()
         {
+            if let Some(failure) = ended.late_failure() {
+                self.evidence
+                    .retain(|period| period.transaction != failure.transaction);
+            }
+            if ended.failure.is_none() && (ended.host_modified() || ended.rebooted()) {
+                self.finished_at = Some(ended.since);
+            }
             self.add_evidence(ended.periods);
         }
 
@@ -325,6 +342,11 @@ pub struct NodeUpdateStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BootId")]
     pub boot_id: Option<BootId>,
+    /// Time at which the update agent found that the previous boot had ended without a shutdown. Unset after a
+    /// clean shutdown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub crashed_at: Option<Time>,
     /// Whether the host requires a reboot, and why.
     #[serde(default)]
     pub reboot: RebootNeed,
@@ -389,6 +411,7 @@ impl NodeUpdateStatus {
             guard_error: None,
             rollback_forecast: None,
             boot_id: None,
+            crashed_at: None,
             reboot: RebootNeed::default(),
             reboot_inhibitor: None,
             has_vip: false,

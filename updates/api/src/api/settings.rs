@@ -337,7 +337,8 @@ pub struct DrainSettings {
     pub force_reboot: bool,
     /// If true, nodes that are queued for a drain get the `PreferNoSchedule` taint
     /// `maintenance.virtuozzo.io/update-pending` during a rollout, so that evicted pods avoid those
-    /// nodes. Defaults to true.
+    /// nodes. After a pod has failed on an updated node, the taint steers that pod regardless of this
+    /// field. Defaults to true.
     pub prefer_no_schedule_taint: bool,
 }
 

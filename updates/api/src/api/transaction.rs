@@ -3,6 +3,7 @@
 
 pub(super) mod disruption;
 pub(super) mod period;
+pub(super) mod pod_move;
 pub(super) mod step;
 
 use jiff::Timestamp;
@@ -171,6 +172,9 @@ pub struct UpdateTransaction {
     /// complete drain, and unset before a drain has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_pods: Option<Vec<String>>,
+    /// Pods that the `Recovering` phase is moving. Unset until the pods are chosen, and empty afterwards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moves: Option<Vec<super::PodMove>>,
     /// Reason why the update failed or was aborted. Unset if there is no failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<UpdateFailure>,
@@ -245,6 +249,13 @@ impl UpdateTransaction {
     /// Returns the boot ID of the host at the start of the last change or reboot.
     pub fn boot_id(&self) -> Option<&BootId> {
         self.periods.last()?.boot_id.as_ref()
+    }
+
+    /// Returns the failure after an earlier update that this transaction handles.
+    pub fn late_failure(&self) -> Option<&Period> {
+        self.periods
+            .first()
+            .filter(|period| period.change.is_late())
     }
 
     /// Returns true if a drain has ended, and has left no pod.
@@ -348,7 +359,7 @@ impl UpdateTransaction {
         match (&self.plan, self.initial_request(), self.work) {
             (Some(run), ..) => Some(format!("upgrade Plan {} at {}", run.name, run.version)),
             (_, Some(request), _) => Some(request.describe()),
-            (.., Work::Rollback) => Some("rollback of a banned version".into()),
+            (.., Work::Rollback) => Some("rollback of an earlier update".into()),
             (.., Work::Check) => Some("health checks of earlier updates".into()),
             _ => None,
         }
@@ -545,10 +556,9 @@ impl UpdateRun {
             requested_at: transaction
                 .initial_request()
                 .map(|request| request.at.clone()),
-            rebooted: transaction
-                .periods
-                .iter()
-                .any(|p| p.booted && !matches!(p.change, Change::UnplannedBoot | Change::Check)),
+            rebooted: transaction.periods.iter().any(|p| {
+                p.has_boot() && !matches!(p.change, Change::UnplannedBoot | Change::Check)
+            }),
             skipped_checks: transaction.skipped_checks().map(str::to_owned),
             rollback: transaction.rollback(),
             failure: transaction.failure.clone(),

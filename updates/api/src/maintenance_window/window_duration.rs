@@ -28,6 +28,10 @@ pub struct WindowDuration(u16);
 
 impl WindowDuration {
     const MAX: u16 = 7 * 24 * 60;
+    pub(crate) const PATTERN: &str = concat!(
+        "^(([1-9][0-9]?|1[0-5][0-9]|16[0-7])h([0-5]?[0-9]m)?",
+        "|0h([1-5][0-9]|0?[1-9])m|168h(00?m)?|[1-9][0-9]{0,3}m)$"
+    );
 
     /// Returns a window duration of `N` minutes. Fails to compile unless the duration is between
     /// one minute and one week.
@@ -94,10 +98,7 @@ impl fmt::Display for WindowDuration {
 
 text_type!(
     WindowDuration,
-    pattern: concat!(
-        "^(([1-9][0-9]?|1[0-5][0-9]|16[0-7])h([0-5]?[0-9]m)?",
-        "|0h([1-5][0-9]|0?[1-9])m|168h(00?m)?|[1-9][0-9]{0,3}m)$"
-    ),
+    pattern: WindowDuration::PATTERN,
     max: 7,
     "Duration in hours and minutes, e.g. 1h30m, 45m or 2h. The maximum is 168h."
 );

@@ -107,7 +107,7 @@ fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
             let is_held = node.is_server
                 && matches!(wait.reason, Reason::ClusterUnhealthy | Reason::Deferred)
                 && (wait.until.is_none() || node.phase.is_some());
-            // The health checks are repeated during `healthChecks.settleTime`.
+            // The health checks are repeated during the delay of an upgrade Plan.
             (is_held || node.phase == Some(Phase::Recovering)).then_some(POLL_INTERVAL)
         }
         NextStep::Act(_) | NextStep::UpToDate => None,

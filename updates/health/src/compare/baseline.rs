@@ -98,17 +98,17 @@ impl Snapshot {
             faults,
             reboot_blocked: false,
             capacities: self.node.capacities.clone(),
-            workloads: workloads.filter_map(record_workload).collect(),
+            workloads: workloads
+                .filter_map(record_workload)
+                .filter(|workload| !workload.pods.is_empty())
+                .collect(),
         })
     }
 }
 
-/// Returns `None` if the workload has no working pod on the node.
-fn record_workload(workload: &Workload) -> Option<WorkloadBaseline> {
+/// Returns `None` if the workload has no pod.
+pub(crate) fn record_workload(workload: &Workload) -> Option<WorkloadBaseline> {
     let (working, broken): (Vec<_>, Vec<_>) = workload.local_pods().partition(|pod| pod.works());
-    if working.is_empty() {
-        return None;
-    }
 
     let all = || workload.pods.iter();
     Some(WorkloadBaseline {
@@ -119,6 +119,11 @@ fn record_workload(workload: &Workload) -> Option<WorkloadBaseline> {
         unready: workload.replicas().saturating_sub(workload.working_pods()),
         local_unready: broken.len(),
         newest_pod: Time(all().map(|pod| pod.created).max()?),
+        startup_seconds: all()
+            .filter(|pod| pod.works())
+            .map(|pod| pod.startup.duration_seconds)
+            .max()
+            .unwrap_or(0),
         flapping: all().any(|pod| pod.stability != Stability::Steady),
     })
 }

@@ -155,9 +155,7 @@ fn before_uncordon(
 
     // A pod that can only return to this node may provide DNS, an admission webhook, or a service
     // that a DaemonSet needs. All checks run again after the uncordon.
-    let has_stranded_pod = workloads().any(|(before, now)| {
-        workloads::has_unscheduled_pod(before, now) && !workloads::is_serving_dns(now)
-    });
+    let has_stranded_pod = snapshot.has_stranded_pod(baseline);
     if snapshot.node.cordoned && has_stranded_pod {
         findings.retain(|finding| finding.severity != Severity::Unknown);
     }
@@ -175,8 +173,17 @@ fn before_uncordon(
     findings
 }
 
+impl Snapshot {
+    /// Returns true if an evicted pod waits for the uncordon of the node.
+    pub(crate) fn has_stranded_pod(&self, baseline: &Baseline) -> bool {
+        remaining_workloads(baseline, self).any(|(before, now)| {
+            workloads::has_unscheduled_pod(before, now) && !workloads::is_serving_dns(now)
+        })
+    }
+}
+
 /// Returns the workloads of the baseline that still exist, each with its current state.
-fn remaining_workloads<'a>(
+pub(super) fn remaining_workloads<'a>(
     baseline: &'a Baseline,
     snapshot: &'a Snapshot,
 ) -> impl Iterator<Item = (&'a WorkloadBaseline, &'a Workload)> {
@@ -203,6 +210,9 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
                 ProbeResult::Passed => return None,
                 ProbeResult::Retrying(error) => Finding::waiting(probe, error),
                 ProbeResult::Unknown(error) => Finding::unknown(probe, error),
+                ProbeResult::Prevented(error) if probe.is_external() => {
+                    Finding::failed(Fault::Probe, probe, error)
+                }
                 ProbeResult::Prevented(error) if has_evicted_service => {
                     Finding::unknown(probe, error)
                 }
@@ -210,8 +220,18 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
                 ProbeResult::Failed(error) if *probe == Probe::PodStart => {
                     Finding::failed(Fault::Component, probe, error)
                 }
+                ProbeResult::Failed(error)
+                    if matches!(probe, Probe::SubPath | Probe::PodStop | Probe::HostDns) =>
+                {
+                    Finding::failed(Fault::Probe, probe, error)
+                }
                 ProbeResult::Failed(error) if has_new_policies => {
                     Finding::unknown(probe, format!("a NetworkPolicy has changed, and {error}"))
+                }
+                ProbeResult::Failed(error)
+                    if matches!(probe, Probe::NewService | Probe::UpstreamDns) =>
+                {
+                    Finding::failed(Fault::Probe, probe, error)
                 }
                 ProbeResult::Failed(error) => Finding::failed(Fault::Network, probe, error),
             })
@@ -227,7 +247,7 @@ fn check_queries(snapshot: &Snapshot, includes: fn(&WorkloadName) -> bool) -> Ve
         .collect()
 }
 
-fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
+pub(super) fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
     let faults = snapshot.node.faults.iter();
     let new_faults = faults
         .filter(|fault| !baseline.faults.contains(fault))

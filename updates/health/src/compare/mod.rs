@@ -7,15 +7,20 @@ mod baseline;
 mod comparison;
 mod finding;
 mod objects;
+mod sample;
 mod snapshot;
+mod startup;
 #[cfg(test)]
 mod tests;
 mod workloads;
 
+pub(crate) use baseline::record_workload;
 pub(crate) use comparison::describe_resources;
 pub use comparison::{Comparison, Scope};
 pub use objects::{is_pod_ready, node_state, pod_state, workload_of};
+pub(crate) use sample::sample_result;
 pub use snapshot::{
     FailedQuery, NodeState, Placement, PodState, ProbeResult, ProbeResults, ResourceFinding,
     Snapshot, Stability, Workload, WorkloadSpec,
 };
+pub use startup::{StartStage, Startup};

@@ -177,6 +177,7 @@ pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
         restarts: statuses().fold(0, |sum, c| sum.saturating_add(c.restart_count)),
         stability: stabilities.max().unwrap_or(Stability::Steady),
         detection_seconds,
+        startup: super::Startup::of(pod, spec, status),
     })
 }
 

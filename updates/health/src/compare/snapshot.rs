@@ -102,7 +102,7 @@ pub struct Workload {
 
 impl Workload {
     /// Returns the desired number of pods, or the current number for a custom owner.
-    pub(super) fn replicas(&self) -> usize {
+    pub(crate) fn replicas(&self) -> usize {
         self.spec.as_ref().map_or(self.pods.len(), |s| s.replicas)
     }
 
@@ -174,6 +174,8 @@ pub struct PodState {
     pub stability: Stability,
     /// Time that the pod's probes need to detect a failure, in seconds.
     pub detection_seconds: u32,
+    /// Progress of the start of the pod.
+    pub startup: super::Startup,
 }
 
 impl PodState {
@@ -183,7 +185,7 @@ impl PodState {
     }
 
     /// Describes why the pod does not count as ready.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let reason = match &self.unready {
             Some(reason) => reason,
             None if self.works() => "starting",

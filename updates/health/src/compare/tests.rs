@@ -16,6 +16,7 @@ fn at(second: i64) -> Timestamp {
 /// Returns a ready pod with a readiness probe that fails after 33 s.
 fn pod(name: &str, placement: Placement, created: i64) -> PodState {
     PodState {
+        startup: Startup::default(),
         name: name.into(),
         uid: format!("{name}-{created}"),
         created: at(created),
@@ -456,4 +457,64 @@ fn the_effect_of_a_pre_drain_hook_does_not_prevent_the_post_update_hook() {
     };
     assert_eq!(with_fault("taint/hook"), "Passed at 90");
     assert!(with_fault("condition/KernelDeadlock").starts_with("Failed"));
+}
+
+#[test]
+fn a_sample_fails_only_for_a_probe_without_another_explanation() {
+    use updates_api::SampleResult::{Failed, Passed, Uncompared, Unknown};
+
+    let baseline = healthy().to_baseline(&[], at(10)).unwrap();
+    let failed = ProbeResult::Failed("timed out".into());
+    let sample = |snapshot: &Snapshot, control: &ProbeResult, references| {
+        sample_result(
+            &baseline,
+            snapshot,
+            &[(Probe::Dns, control.clone())].into(),
+            references,
+            &[],
+        )
+        .unwrap()
+    };
+
+    let mut snapshot = healthy();
+    snapshot.node.capacities.clear();
+    assert!(matches!(
+        sample(&snapshot, &ProbeResult::Passed, 1),
+        Passed(Some(_))
+    ));
+
+    snapshot.probes = Some([(Probe::Dns, failed.clone())].into());
+    assert!(matches!(
+        sample(&snapshot, &ProbeResult::Passed, 1),
+        Failed(_)
+    ));
+    assert!(matches!(sample(&snapshot, &failed, 1), Unknown(_)));
+    assert!(matches!(sample(&snapshot, &failed, 0), Uncompared(_)));
+
+    snapshot.network_policies = "changed".into();
+    assert!(matches!(
+        sample(&snapshot, &ProbeResult::Passed, 1),
+        Unknown(_)
+    ));
+}
+
+#[test]
+fn a_name_server_counts_only_if_another_node_reaches_it() {
+    let failed = ProbeResult::Failed("timed out".into());
+    for (control, counts) in [
+        (Some(ProbeResult::Passed), true),
+        (Some(failed.clone()), false),
+        (None, false),
+    ] {
+        let circumstances = crate::probe_evidence::Circumstances {
+            control: control
+                .map(|result| (Probe::HostDns, result))
+                .into_iter()
+                .collect(),
+            ..Default::default()
+        };
+        let mut results = ProbeResults::from([(Probe::HostDns, failed.clone())]);
+        circumstances.explain(&mut results);
+        assert_eq!(results.get(&Probe::HostDns), counts.then_some(&failed));
+    }
 }

@@ -140,7 +140,7 @@ impl PodHistory {
         now: &Workload,
         elapsed: Duration,
     ) -> Option<Finding> {
-        let detail = now.shortfall(ready_before(before))?;
+        let detail = now.shortfall(before.ready())?;
 
         // The baseline proves nothing about another pod template, and a custom owner can have scaled
         // down. The next disruption can still cost a database its quorum.
@@ -196,7 +196,7 @@ fn failure(workload: &Workload, detail: String) -> Finding {
 /// Returns true if a workload lacks a pod that does not exist yet, or has no node yet.
 fn may_return(before: &WorkloadBaseline, now: &Workload) -> bool {
     let desired = now.spec.as_ref().map_or(usize::MAX, |spec| spec.replicas);
-    now.working_pods() < ready_before(before).min(desired)
+    now.working_pods() < before.ready().min(desired)
         && (now.pods.len() < before.replicas.min(desired) || has_unscheduled_pod(before, now))
 }
 
@@ -224,10 +224,6 @@ pub(super) fn is_serving_dns(workload: &Workload) -> bool {
     let name = &workload.name;
     (name.kind == "Deployment" && name.namespace == "kube-system" && name.name == "coredns")
         && workload.pods.iter().any(|pod| pod.unready.is_none())
-}
-
-fn ready_before(before: &WorkloadBaseline) -> usize {
-    before.replicas.saturating_sub(before.unready)
 }
 
 fn is_redeployed(before: &WorkloadBaseline, now: &Workload) -> bool {

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
+use updates_api::api::Change;
 use updates_api::api::{Period, PeriodResult, Version};
 
 use super::reading::{self, Aftermath, Failure, Reading};
@@ -28,6 +29,10 @@ const MAX_GUARD_ROLLBACKS: usize = 2;
 /// Number of failures with one version after which an administrator must decide. A search among 4,096
 /// packages needs 15.
 const MAX_FAILURES: usize = 16;
+/// Time until a failure from which each trial takes more than a typical window, together with its rollback.
+const SLOW_FAULT: SignedDuration = SignedDuration::from_mins(30);
+/// Number of trials of such a fault after which an administrator must decide.
+const MAX_SLOW_TRIALS: usize = 2;
 
 /// The consequence of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,9 +61,21 @@ pub(crate) struct Case {
     pub(crate) symptom: Option<PeriodResult>,
     /// True if the versions have last failed after a boot, so that a trial must boot too.
     pub(crate) needs_boot: bool,
+    /// The longest time that the fault has needed to appear in a watch. A trial then continues as a watch.
+    pub(crate) time_to_fail: Option<SignedDuration>,
 }
 
 impl Case {
+    /// Returns true if a search has time for only a few trials.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.time_to_fail.is_some_and(|time| time >= SLOW_FAULT)
+    }
+
+    /// Returns true if the node has failed after its update, and has not started its rollback.
+    pub(crate) fn awaits_rollback(&self) -> bool {
+        self.failure.aftermath == Aftermath::Pending && self.failure.rollback.is_none()
+    }
+
     /// Returns true if the versions can still be the cause of the failure. After a ban, or after a rollback
     /// that did not help a workload, the remaining versions only have to pass like an ordinary update.
     pub(crate) fn is_open(&self) -> bool {
@@ -91,6 +108,8 @@ pub(super) struct Blame {
 struct Failures {
     all: Vec<Failure>,
     latest: BTreeMap<Version, usize>,
+    /// The versions of each trial that has continued as a watch.
+    watched_trials: Vec<BTreeSet<Version>>,
 }
 
 /// Returns the status of each version in `evidence`, which starts with the oldest attempt. The periods
@@ -100,6 +119,10 @@ pub(super) fn assign(evidence: &[Period], is_banned: impl Fn(&Version) -> bool) 
     let mut failures = Failures::default();
 
     for (first, periods) in reading::attempts(evidence) {
+        if first.change == Change::TrialEnd {
+            failures.watched_trials.push(first.versions.clone());
+        }
+
         match reading::read(periods) {
             Reading::Failure(failure) => failures.add(*failure),
             Reading::Pass { .. } if failures.has_missed_boot(first) => {
@@ -158,7 +181,9 @@ impl Failures {
     fn retried_by(&self, period: &Period, version: &Version) -> Option<&Failure> {
         self.latest_of(version).filter(|failure| {
             failure.cause.at <= period.since
-                && (period.change.installs() || period.node == failure.period.node)
+                && (period.change.installs()
+                    || period.change == Change::TrialEnd
+                    || period.node == failure.period.node)
         })
     }
 
@@ -215,7 +240,15 @@ impl Failures {
         let symptom = related
             .iter()
             .rfind(|other| other.aftermath != Aftermath::InstallFailed);
-        Some(Case {
+        let mut case = Case {
+            time_to_fail: related
+                .iter()
+                .rev()
+                .take_while(|other| {
+                    other.period.change.is_late() || other.aftermath != Aftermath::RollbackHelped
+                })
+                .filter_map(|other| reading::time_to_fail(&other.period))
+                .max(),
             ruling: ruling(failure, &candidates, &related, |version| {
                 self.latest.contains_key(version)
             }),
@@ -228,7 +261,19 @@ impl Failures {
             failure: failure.clone(),
             versions,
             candidates,
-        })
+        };
+
+        let trials = self.watched_trials.iter().filter(|tried| {
+            related
+                .iter()
+                .any(|other| !other.versions.is_disjoint(tried))
+        });
+        let is_undecided =
+            case.is_open() && case.ruling != Ruling::Ban && failure.aftermath != Aftermath::Pending;
+        if is_undecided && case.is_slow() && trials.count() >= MAX_SLOW_TRIALS {
+            case.ruling = Ruling::AskPerson;
+        }
+        Some(case)
     }
 }
 
@@ -272,6 +317,10 @@ fn ruling(
     });
 
     let is_confirmed = match last.aftermath {
+        // A slow search does not wait for the trials of the other candidates.
+        Aftermath::RollbackHelped if last.period.change == Change::TrialEnd => {
+            last.is_indivisible() && alike().count() > 1
+        }
         Aftermath::RollbackHelped => last.is_indivisible() && cured.count() > 1,
         // Bad memory is not a bad package.
         Aftermath::InstallFailed => elsewhere().any(|other| {
@@ -290,6 +339,44 @@ fn ruling(
     if last.needed_guard()
         && alike().filter(|other| other.needed_guard()).count() >= MAX_GUARD_ROLLBACKS
     {
+        return Ruling::AskPerson;
+    }
+
+    let period = &last.period;
+    let must_stop = match last.aftermath {
+        // Other nodes roll back only while that helps.
+        Aftermath::Pending => {
+            last.rollback.is_none()
+                && period.change == Change::LateFailure
+                && related.iter().any(|other| {
+                    other.period.change.is_late()
+                        && matches!(
+                            other.aftermath,
+                            Aftermath::NodeBroken | Aftermath::NotRolledBack
+                        )
+                })
+        }
+        // The trials have released the versions before, so they cannot repeat this failure.
+        Aftermath::RollbackHelped if period.change == Change::LateFailure => {
+            alike()
+                .filter(|other| {
+                    other.period.change == Change::LateFailure && other.period.node == period.node
+                })
+                .count()
+                > 1
+        }
+        // A pod with its own volume is moved for only one failing trial.
+        Aftermath::RollbackHelped | Aftermath::Inconclusive => {
+            !period.change.is_late()
+                && period.result.has_failed()
+                && period
+                    .workload
+                    .as_ref()
+                    .is_some_and(|workload| workload.has_exclusive_volume)
+        }
+        _ => false,
+    };
+    if must_stop {
         return Ruling::AskPerson;
     }
 

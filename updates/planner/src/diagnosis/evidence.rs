@@ -45,7 +45,9 @@ pub(super) fn collect(
         // A change outside a transaction has no end that could wait for the copy.
         for (first, periods) in reading::attempts(node.evidence()) {
             let is_outside = matches!(first.change, Change::UnplannedBoot | Change::ManualRollback);
-            if is_outside && is_recent(first.since.0, now) && is_failure(periods) {
+            if is_recent(first.since.0, now)
+                && (first.change.is_late() || is_outside && is_failure(periods))
+            {
                 put(periods);
             }
         }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::input::activation;
 use jiff::Timestamp;
+use updates_api::api::WatchSubject;
 use updates_api::api::{
     AvailableUpdate, Reason, Rollbacks, UpdateTransaction, Version, Work, installed_updates,
 };
@@ -23,6 +25,8 @@ pub(crate) struct Experiment {
     pub(crate) node: Option<String>,
     /// The other nodes that have installed a version that failed after a boot, and have not booted with it.
     pub(crate) exposed_nodes: Vec<String>,
+    /// The subject and the end of a watch on `node` that is part of the experiment.
+    pub(crate) watch: Option<(WatchSubject, Timestamp)>,
 }
 
 impl Experiment {
@@ -59,6 +63,14 @@ impl Experiment {
             case.ruling = Ruling::AskPerson;
         }
 
+        let is_irreversible = |node: &NodeInput<'_>| {
+            node.transaction().is_none()
+                && activation::reversible_updates(node, &case.failure.versions, input).is_empty()
+        };
+        if case.awaits_rollback() && own.is_none_or(is_irreversible) {
+            case.ruling = Ruling::AskPerson;
+        }
+
         let exposed_nodes: Vec<_> = input
             .nodes
             .iter()
@@ -67,10 +79,9 @@ impl Experiment {
             .collect();
         let is_on_hosts = case.has_foreign_kernel() || !exposed_nodes.is_empty();
 
-        let running = input
-            .nodes
-            .iter()
-            .find(|node| node.transaction().is_some_and(|t| case.is_tried_by(t)));
+        let running = input.nodes.iter().find(|node| {
+            node.transaction().is_some_and(|t| case.is_tried_by(t)) || case.is_watched_on(node)
+        });
 
         // A repair has completed the installation, or the rollback has left the versions installed.
         let has_no_fault =
@@ -85,6 +96,9 @@ impl Experiment {
             || !case.versions.is_disjoint(outstanding)
             || !input.nodes.iter().all(NodeInput::has_listing)
             || is_on_hosts
+            || running.is_some()
+            || case.awaits_rollback()
+                && own.is_some_and(|node| activation::runs_any(node, &case.versions))
             || own.is_some_and(|node| case.installed_kernel(node).is_some());
         if case.versions.is_empty() || is_installed || !may_be_needed {
             return None;
@@ -97,6 +111,10 @@ impl Experiment {
             (Ruling::TrialElsewhere(_), None) => other_node(&case, input, now),
         };
         Some(Self {
+            watch: node
+                .and_then(|name| input.node(name)?.watch())
+                .filter(|watch| watch.subject != WatchSubject::Update && watch.failure.is_none())
+                .map(|watch| (watch.subject, watch.until.0)),
             node: node.map(str::to_owned),
             exposed_nodes,
             case,
@@ -105,6 +123,17 @@ impl Experiment {
 }
 
 impl Case {
+    /// Returns true if a trial of these versions continues as a watch on `node`.
+    fn is_watched_on(&self, node: &NodeInput<'_>) -> bool {
+        node.watch().is_some_and(|watch| {
+            watch.subject == WatchSubject::Trial
+                && node.evidence().iter().any(|period| {
+                    period.transaction == watch.transaction
+                        && !period.versions.is_disjoint(&self.failure.versions)
+                })
+        })
+    }
+
     /// Returns true if `t` is a trial of these versions that has not failed.
     pub(crate) fn is_tried_by(&self, t: &UpdateTransaction) -> bool {
         let mut tried =
@@ -245,7 +274,7 @@ fn same_or_other_node<'a>(
     now: Timestamp,
 ) -> Option<&'a str> {
     let own = case.failure.period.node.as_str();
-    if evidence::is_in_progress(&case.failure, input) {
+    if case.awaits_rollback() || evidence::is_in_progress(&case.failure, input) {
         return Some(own);
     }
 

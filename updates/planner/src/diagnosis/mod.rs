@@ -16,7 +16,7 @@ use updates_api::api::{Ban, Period, PeriodResult, Symptom, UpdateManagerSpec, Ve
 
 pub(crate) use self::blame::{Case, REPAIR_TIME, Ruling};
 pub(crate) use self::experiment::Experiment;
-pub(crate) use self::reading::Aftermath;
+pub(crate) use self::reading::{Aftermath, time_to_fail};
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::whole_seconds;
 
@@ -128,12 +128,23 @@ fn new_ban(case: &Case, now: Timestamp) -> Ban {
         symptom: match failure.period.result {
             _ if failure.aftermath == Aftermath::InstallFailed => Symptom::Installation,
             PeriodResult::ApplicationFailed => Symptom::Workload,
+            PeriodResult::FailedInService
+                if case.time_to_fail.is_some() || failure.period.workload.is_some() =>
+            {
+                Symptom::Late
+            }
             PeriodResult::DaemonSetFailed | PeriodResult::DriverFailed if failure.period.booted => {
                 Symptom::Startup
             }
             _ if failure.period.booted => Symptom::Boot,
             _ => Symptom::Node,
         },
+        workload: failure.period.result.is_workload_failure().then(|| {
+            check
+                .split_once(": ")
+                .map_or(check, |(name, _)| name)
+                .to_owned()
+        }),
         failed_rollback: None,
         message: format!("{evidence} ({check:.200})"),
     }
@@ -146,7 +157,7 @@ fn record_failed_rollbacks(bans: &mut [Ban], input: &PlanInput<'_>) {
             t.work == Work::Rollback
                 && t.request.is_none()
                 && t.host_modified()
-                && (t.failure.is_some() || t.is_broken())
+                && (t.failure.is_some() && t.late_failure().is_none() || t.is_broken())
         });
         if !has_failed {
             continue;

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 
+use jiff::SignedDuration;
 use updates_api::api::{Change, Period, PeriodResult, Reason, UpdateFailure, Version};
 
 /// What one attempt shows about its versions.
@@ -74,7 +75,7 @@ impl Failure {
     /// Returns true if no trial can divide the versions further.
     pub(super) fn is_indivisible(&self) -> bool {
         match self.period.change {
-            Change::InstallAlone => self
+            _ if self.period.indivisible => self
                 .versions
                 .iter()
                 .all(|v| matches!(v, Version::Kernel(_)) || self.period.versions.contains(v)),
@@ -82,6 +83,14 @@ impl Failure {
             _ => false,
         }
     }
+}
+
+/// Returns the time that a fault has needed to appear, if only a watch has found that fault.
+pub(crate) fn time_to_fail(period: &Period) -> Option<SignedDuration> {
+    if !period.change.is_late() {
+        return None;
+    }
+    period.effect_seconds.map(SignedDuration::from_secs)
 }
 
 /// Splits evidence into attempts. Each attempt has its first period and all of its periods.
@@ -111,7 +120,7 @@ pub(super) fn read(periods: &[Period]) -> Reading {
         .failure
         .as_ref()
         .is_none_or(|failure| failure.reason.leaves_update_installed());
-    if !is_applied || !last.result.has_passed() {
+    if !is_applied || !last.result.has_passed() || last.result == PeriodResult::Watched {
         return Reading::Nothing;
     }
 
@@ -167,7 +176,8 @@ fn aftermath(first: &Period, periods: &[Period]) -> Aftermath {
     }
     let Some(rollback) = periods.iter().rfind(|period| period.change.rolls_back()) else {
         return match reason {
-            _ if is_broken => Aftermath::NodeBroken,
+            _ if is_broken || first.change == Change::Relapse => Aftermath::NodeBroken,
+            _ if first.change.is_late() && periods.len() == 1 => Aftermath::Pending,
             Some(Reason::Crashed | Reason::InstallFailed) if !first.result.has_failed() => {
                 Aftermath::InstallFailed
             }

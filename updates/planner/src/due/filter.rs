@@ -1,5 +1,6 @@
 //! The rules of the `UpdateManager` spec, indexed for fast evaluation on thousands of nodes.
 
+pub(crate) mod canary_wait;
 mod drains;
 mod reboots;
 mod requested_fix;
@@ -14,6 +15,7 @@ use updates_api::api::{
 };
 use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
 
+use self::canary_wait::CanaryWaits;
 use self::drains::DrainHolds;
 use self::requested_fix::RequestedFix;
 use crate::diagnosis::Diagnosis;
@@ -27,6 +29,8 @@ use crate::node_status::{hold_reasons, is_agent_silent};
 /// Longest time that the replacement of a build in its repository adds to the stage delay, and to
 /// the soak times. A week includes one weekly maintenance window.
 const MAX_EXTRA_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// The default of `securityDelays` outside the `fast` stage.
+const DEFAULT_FIX_DELAY: SignedDuration = SignedDuration::from_hours(24);
 
 /// The rules of the `UpdateManager` spec that determine which updates may be installed, and when.
 pub(crate) struct UpdateFilter<'a> {
@@ -42,6 +46,7 @@ pub(crate) struct UpdateFilter<'a> {
     /// The banned versions that each node still has, by node name.
     recalls: HashMap<&'a str, Vec<Recall<'a>>>,
     pub(crate) drains: DrainHolds<'a>,
+    pub(crate) canary_waits: CanaryWaits<'a>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
     /// Update rules for the nodes that belong to no node group.
@@ -68,6 +73,12 @@ pub(crate) struct NodeScope<'h> {
     pub(crate) reboot_hold: Option<Permission>,
     /// `DrainPostponed` if the node installs only the updates that need no drain.
     drain_hold: Option<Permission>,
+    /// True if the node waits for the watch of a canary.
+    awaits_canary: bool,
+    /// End of that wait for the pending reboot of the node.
+    reboot_wait: Option<Timestamp>,
+    /// True if the node skips the default delay of security fixes.
+    starts_early: bool,
     pub(crate) fix: RequestedFix<'h>,
     /// The choice for each listed build, which a pass computes only once. `None` for a node that is
     /// not part of the input.
@@ -171,8 +182,9 @@ impl<'a> UpdateFilter<'a> {
 
         let drains = DrainHolds::new(spec, input.nodes, now);
 
-        Self {
+        let mut rules = Self {
             spec,
+            canary_waits: CanaryWaits::default(),
             banned_versions: spec.banned_versions(&diagnosis.bans),
             approved,
             canary_holds: canary_holds(spec, input, diagnosis, &reboot_holds, &drains, now),
@@ -192,7 +204,9 @@ impl<'a> UpdateFilter<'a> {
                 .map(|node| (node.name(), OnceCell::new()))
                 .collect(),
             now,
-        }
+        };
+        rules.canary_waits = CanaryWaits::new(input, &rules);
+        rules
     }
 
     pub(crate) fn recalls(&self, node: &NodeInput<'_>) -> &[Recall<'a>] {
@@ -210,6 +224,10 @@ impl<'a> UpdateFilter<'a> {
         let fix = RequestedFix::of(node, self.now).unwrap_or_default();
         NodeScope {
             drain_hold: self.drains.refusal(node, fix.is_released()),
+            awaits_canary: self.canary_waits.is_waiting(node),
+            reboot_wait: self.canary_waits.reboot_end(node),
+            starts_early: self.canary_waits.starts_early
+                && self.canary_waits.first == Some(node.name()),
             stage: node.update_stage(),
             group: self.groups.get(group).unwrap_or(&self.ungrouped),
             reboot_hold: self.reboot_holds.get(node.name()).copied(),
@@ -227,21 +245,25 @@ impl<'a> UpdateFilter<'a> {
     /// Returns the time when the delay of an update ends. The security delay starts at `fix_since`.
     fn due_at<T>(
         &self,
-        stage: UpdateStage,
+        node: NodeScope<'_>,
         item: &AvailableUpdate<T>,
         fix_since: Option<Timestamp>,
     ) -> Timestamp {
-        let delay = self.spec.stage_delays.delay_of(stage);
+        let delay = self.spec.stage_delays.delay_of(node.stage);
         let limit = delay.saturating_add(delay.min(MAX_EXTRA_DELAY));
 
         let overdue = item.behind_since.as_ref().map(|at| later(at.0, limit));
-        let as_fix = fix_since.map(|at| later(at, self.security_delays.delay_of(stage)));
+        let mut fix_delay = self.security_delays.delay_of(node.stage);
+        if node.starts_early {
+            fix_delay = (fix_delay - DEFAULT_FIX_DELAY).max(SignedDuration::ZERO);
+        }
+        let as_fix = fix_since.map(|at| later(at, fix_delay));
         let earlier = overdue.into_iter().chain(as_fix);
         earlier.fold(later(item.since.0, delay), Timestamp::min)
     }
 
-    fn too_new<T>(&self, stage: UpdateStage, item: &AvailableUpdate<T>) -> Option<Permission> {
-        let due = self.due_at(stage, item, item.fix_since());
+    fn too_new<T>(&self, node: NodeScope<'_>, item: &AvailableUpdate<T>) -> Option<Permission> {
+        let due = self.due_at(node, item, item.fix_since());
         (due > self.now).then_some(Permission::TooNew(due))
     }
 
@@ -252,7 +274,7 @@ impl<'a> UpdateFilter<'a> {
         node: NodeScope<'_>,
     ) -> Option<Permission> {
         let own_fix = item.security.as_ref().filter(|fix| !fix.inherited);
-        let due = self.due_at(node.stage, item, own_fix.map(|_| item.since.0));
+        let due = self.due_at(node, item, own_fix.map(|_| item.since.0));
         (due > self.now && !node.fix.selects(item)).then_some(Permission::TooNew(due))
     }
 
@@ -277,7 +299,7 @@ impl<'a> UpdateFilter<'a> {
     }
 
     fn soak_limit(&self, item: &AvailableUpdate<PackageName>, node: NodeScope<'_>) -> Timestamp {
-        let due = self.due_at(node.stage, item, item.fix_since());
+        let due = self.due_at(node, item, item.fix_since());
         let soak = node.group.total_soak_time();
         later(later(due, soak), MAX_EXTRA_DELAY)
     }
@@ -354,7 +376,7 @@ impl<'a> UpdateFilter<'a> {
 
         // The age is checked first, because the check needs no lookup, and most updates that a
         // slow stage lacks are still within their delay.
-        self.too_new(node.stage, item)
+        self.too_new(node, item)
             .filter(|_| !self.is_host_managed(&item.name))
             .unwrap_or_else(|| self.dependency_permission(item, node))
     }
@@ -372,8 +394,18 @@ impl<'a> UpdateFilter<'a> {
                 Permission::Soaking(_) if node.fix.is_released() => None,
                 hold => Some(hold),
             })
+            .or_else(|| self.watch_hold(&item.name, node))
             .or_else(|| node.drain_hold.filter(|_| node.drains_for(item)))
             .unwrap_or(Permission::Yes)
+    }
+
+    fn watch_hold(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
+        if !node.awaits_canary {
+            return None;
+        }
+        self.canary_waits
+            .end(&Version::Package(package.clone()))
+            .map(Permission::Soaking)
     }
 
     /// Returns the permission to install a live patch on a node.
@@ -386,7 +418,7 @@ impl<'a> UpdateFilter<'a> {
             return Permission::AfterRequestedFix;
         }
 
-        self.too_new(node.stage, item)
+        self.too_new(node, item)
             .filter(|_| !self.installs_nothing())
             .or_else(|| self.refuses_patch(item.name, node))
             .or_else(|| self.canary_hold(&Version::Patch(item.name)))
@@ -401,6 +433,7 @@ impl<'a> UpdateFilter<'a> {
         node.reboot_hold
             .or(lacks_approval.then_some(Permission::NotApproved))
             .or_else(|| node.group.reboot_hold())
+            .or(node.reboot_wait.map(Permission::Soaking))
             .or(node.drain_hold)
     }
 }

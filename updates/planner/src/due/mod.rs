@@ -9,3 +9,4 @@ pub(crate) mod recall;
 pub(crate) mod search;
 pub(crate) mod selection;
 pub(crate) mod trial;
+pub(crate) mod undo;

@@ -1,6 +1,7 @@
 //! Decides what follows from the updates that a node already has: a rollback of a version that an
 //! experiment has banned since, or probes that have not run yet.
 
+use crate::input::{activation, versions};
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Ban, Change, Probe, RecordState, Rollbacks, Symptom, Version};
 use updates_api::{PackageName, TransactionId, UpdateImpact};
@@ -78,7 +79,7 @@ pub(crate) fn recalls<'a>(
         // A host does not boot a banned kernel, so only a kernel that runs is a concern.
         let mut has_newer_kernel = false;
         for update in node.installed_updates() {
-            let runs_kernel = update.period.booted && !has_newer_kernel;
+            let runs_kernel = !has_newer_kernel && activation::runs_any(node, &ban.versions);
             has_newer_kernel |=
                 update.has_good_boot && update.packages.iter().any(|package| package.is_kernel());
             let Some(package) = update.packages.iter().find(|package| {
@@ -89,14 +90,17 @@ pub(crate) fn recalls<'a>(
                 continue;
             };
 
-            let has_booted = node
-                .evidence()
+            let has_booted = activation::has_booted_with(node, update.period);
+            let awaits_reboot = versions::awaiting_reboot(node)
                 .iter()
-                .any(|period| period.booted && period.since >= update.period.since);
+                .any(|version| ban.versions.contains(version));
             let urgency = match ban.symptom {
                 Symptom::Installation => Urgency::Never,
                 Symptom::Boot | Symptom::Startup if !has_booted => Urgency::InWindow,
                 _ if has_failing_workload => Urgency::Now,
+                // No other node is known to have had the same time and load.
+                Symptom::Late => Urgency::InWindow,
+                Symptom::Workload if awaits_reboot => Urgency::InWindow,
                 Symptom::Node | Symptom::Boot if !update.is_verified => Urgency::InWindow,
                 Symptom::Boot if !update.has_good_boot => Urgency::InWindow,
                 Symptom::Startup if !update.has_compared_boot => Urgency::InWindow,

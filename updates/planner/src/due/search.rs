@@ -48,10 +48,12 @@ pub(super) fn next_part(
                     !likely.contains(&build.name) && !contains(&diagnosis.inseparable, &build.name)
                 })
         });
+    // A slow fault leaves time for few trials, so the likely packages go first.
+    let tries_likely = divides && case.is_slow();
     builds.retain(|build| {
         likely
             .as_ref()
-            .is_none_or(|likely| !likely.contains(&build.name))
+            .is_none_or(|likely| likely.contains(&build.name) == tries_likely)
     });
 
     let mut groups = groups::ordered(&builds);

@@ -22,6 +22,8 @@ pub(crate) struct DueTrial {
     /// The release of a kernel that is still installed, and only needs a boot.
     pub(crate) kernel: Option<String>,
     pub(crate) is_drained: bool,
+    /// True if a workload must start on the node after the installation.
+    pub(crate) has_workload: bool,
     pub(crate) boots: bool,
 }
 
@@ -48,7 +50,9 @@ pub(crate) fn due_trial(
     // The oldest case has the versions that a later failure has left behind, so those go first.
     cases
         .into_iter()
-        .filter(|case| case.trial_time().is_some_and(|at| at <= rules.now))
+        .filter(|case| {
+            !case.awaits_rollback() && case.trial_time().is_some_and(|at| at <= rules.now)
+        })
         .find_map(|case| {
             let trial = next_trial(node, case, diagnosis, input)?;
             if node.name() == case.failure.period.node {
@@ -72,6 +76,7 @@ pub(crate) fn cases_of<'d>(node: &NodeInput<'_>, diagnosis: &'d Diagnosis) -> Ve
 pub(crate) fn is_drained(node: &NodeInput<'_>, case: &Case, input: &PlanInput<'_>) -> bool {
     match (case.failure.aftermath, case.symptom) {
         (Aftermath::NodeBroken, _) => true,
+        _ if case.failure.period.workload.is_some() || case.time_to_fail.is_some() => false,
         (Aftermath::WorkloadBroken, _) | (_, None) => false,
         (_, Some(symptom)) => {
             !symptom.failed_after_uncordon() && input.has_other_schedulable_node(node)
@@ -101,6 +106,7 @@ fn next_trial(
         patches,
         kernel,
         is_drained: is_drained(node, case, input),
+        has_workload: case.is_open() && case.failure.period.workload.is_some(),
         boots: case.needs_boot && case.failure.aftermath != Aftermath::WorkloadBroken,
     })
 }
@@ -123,8 +129,9 @@ fn recent_outage(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> SignedDurati
         .chunk_by(Period::is_continued_by)
         .chain(node.transaction().map(|t| t.periods.as_slice()))
         .filter(|attempt| attempt.first().is_some_and(is_recent))
-        .filter_map(|attempt| {
-            attempt
+        .flat_map(|attempt| attempt.chunk_by(|first, _| !first.change.is_late()))
+        .filter_map(|periods| {
+            periods
                 .iter()
                 .filter_map(|period| period.outage_seconds)
                 .max()

@@ -1,15 +1,18 @@
 //! Input of the planner.
 
+pub(crate) mod activation;
 pub(crate) mod graph;
 pub(crate) mod groups;
 pub(crate) mod outage;
 pub(crate) mod quorum_hold;
+pub(crate) mod rank;
 pub(crate) mod versions;
 
 use std::collections::HashSet;
 
 use config::Role;
 use jiff::{SignedDuration, Timestamp};
+use updates_api::api::Watch;
 use updates_api::api::{
     AvailableUpdate, Baseline, InstalledUpdate, Period, TrialState, UpdateListing,
 };
@@ -22,6 +25,7 @@ use updates_api::upgrade_plan::DuePlan;
 use updates_api::{
     DrainObservation, NodeCordon, NodeRequest, OtherMaintenance, SlotLease, UpdateStage,
 };
+use updates_api::{MoveObservation, Sample};
 use updates_api::{PackageName, TransactionId, Verdict};
 
 use self::quorum_hold::EtcdState;
@@ -58,6 +62,14 @@ pub struct PlanInput<'a> {
 impl<'a> PlanInput<'a> {
     pub(super) fn node(&self, name: &str) -> Option<&'a NodeInput<'a>> {
         self.nodes.iter().find(|node| node.name() == name)
+    }
+
+    pub(super) fn other_nodes<'n>(
+        &self,
+        node: &NodeInput<'n>,
+    ) -> impl Iterator<Item = &'a NodeInput<'a>> + use<'a, 'n> {
+        let name = node.name();
+        self.nodes.iter().filter(move |other| other.name() != name)
     }
 
     /// Returns true if a node other than `node` accepts new pods. A witness runs no applications.
@@ -109,6 +121,10 @@ pub struct NodeInput<'a> {
     pub health: Option<&'a Verdict>,
     /// True if those checks have found an application of the node without any ready pod.
     pub has_outage: bool,
+    /// State of the moves in the current phase.
+    pub moves: Option<&'a MoveObservation>,
+    /// Latest sample of the node's watch.
+    pub sample: Option<&'a Sample>,
     /// Latest observation of the Job that the node's current phase waits for.
     pub job: Option<&'a JobObservation>,
     /// An administrator's request for the node, from [`updates_api::names::REQUEST_ANNOTATION`]. `None`
@@ -141,6 +157,10 @@ impl<'a> NodeInput<'a> {
 
     pub(super) fn transaction(&self) -> Option<&'a UpdateTransaction> {
         self.spec()?.transaction.as_ref()
+    }
+
+    pub(super) fn watch(&self) -> Option<&'a Watch> {
+        self.spec()?.watch.as_deref()
     }
 
     /// Returns the maintenance by another tool that currently makes the node unavailable.

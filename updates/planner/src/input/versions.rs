@@ -94,7 +94,7 @@ pub(crate) fn awaiting_reboot<'a>(node: &NodeInput<'a>) -> BTreeSet<&'a Version>
                 Version::Kernel(_) => !has_release,
                 _ => !(removed.contains(version) || has_kernel && version.is_kernel()),
             }));
-        } else if period.booted {
+        } else if period.has_boot() {
             break;
         } else if period.change.rolls_back() {
             removed.extend(&period.versions);

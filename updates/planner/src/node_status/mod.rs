@@ -147,6 +147,8 @@ pub fn desired_specs<'a>(
                 download,
                 transaction,
                 broken_since: before.and_then(|b| b.broken_since.clone()),
+                watch: before.and_then(|b| b.watch.clone()),
+                finished_at: before.and_then(|b| b.finished_at.clone()),
                 evidence: before.map(|b| b.evidence.clone()).unwrap_or_default(),
                 retry,
                 plan_backoffs,
@@ -335,6 +337,11 @@ pub fn node_status(
             .ok()
             .filter(|n| *n > 0),
         next_update: assessment.next_update.and_then(whole_seconds),
+        watched_until: node
+            .update
+            .and_then(|update| update.spec.watch.as_ref())
+            .filter(|watch| watch.failure.is_none())
+            .map(|watch| watch.until.clone()),
     }
 }
 

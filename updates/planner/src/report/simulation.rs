@@ -5,6 +5,7 @@ mod forecast;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::WatchStep;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::Verdict;
@@ -15,6 +16,7 @@ use updates_api::api::{
     UpdateTransaction, needs_drain,
 };
 use updates_api::{DrainObservation, FixReport, NodeCordon, PackageName, UpdateSlot, WaitReason};
+use updates_api::{MoveObservation, Sample, SampleResult};
 
 pub use self::forecast::{PlannedUpdate, SimulatedNode, UpdateForecast};
 use crate::node_status;
@@ -44,6 +46,8 @@ impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
             baseline: None,
             health: None,
             has_outage: false,
+            moves: None,
+            sample: None,
             job: None,
             request: None,
             plan: None,
@@ -168,6 +172,7 @@ pub fn current_fixes(
 /// decision is applied.
 struct SimulatedDecision {
     acts: Vec<(usize, PlanAction)>,
+    watches: BTreeMap<String, WatchStep>,
     waiting: Vec<(String, WaitReason)>,
     unlock: Vec<u32>,
     standings: RolloutStatuses,
@@ -188,6 +193,12 @@ impl SimulatedDecision {
         Self {
             acts,
             waiting,
+            watches: decision
+                .watches
+                .into_iter()
+                .filter(|(_, step)| matches!(step, WatchStep::Store { .. }))
+                .map(|(name, step)| (name.to_owned(), step))
+                .collect(),
             unlock: decision.unlock,
             standings: decision.standings,
         }
@@ -236,6 +247,13 @@ impl Simulation<'_> {
 
     fn decide_next(&self) -> SimulatedDecision {
         let baseline = Baseline::empty(self.now);
+        let moves = MoveObservation::Chosen(Vec::new());
+        let sample = Sample {
+            started_at: self.now,
+            finished_at: self.now,
+            result: SampleResult::Passed(None),
+            load: None,
+        };
         let nodes: Vec<_> = self
             .nodes
             .iter()
@@ -243,6 +261,8 @@ impl Simulation<'_> {
                 drain_observation: self.drain_observations.get(&n.name),
                 baseline: Some(&baseline),
                 health: Some(&Verdict::Passed),
+                moves: Some(&moves),
+                sample: Some(&sample),
                 job: self.jobs.get(&n.name),
                 ..NodeInput::from(n)
             })
@@ -297,7 +317,16 @@ impl Simulation<'_> {
         for (at, action) in &decided.acts {
             self.apply_action(*at, action);
         }
-        !decided.acts.is_empty() || !decided.unlock.is_empty()
+        for node in &mut self.nodes {
+            if let (Some(WatchStep::Store { watch, period }), Some(update)) =
+                (decided.watches.get(&node.name), &mut node.update)
+            {
+                update.spec.watch.clone_from(watch);
+                update.spec.add_evidence(period.as_deref().cloned());
+            }
+        }
+
+        !decided.acts.is_empty() || !decided.watches.is_empty() || !decided.unlock.is_empty()
     }
 
     fn apply_action(&mut self, at: usize, action: &PlanAction) {
@@ -311,6 +340,7 @@ impl Simulation<'_> {
         let observation = DrainObservation {
             at: self.now,
             sibling_left_at: None,
+            arrivals: Vec::new(),
             blockers: Vec::new(),
             left: 0,
             ready: 0,
@@ -355,11 +385,17 @@ impl Simulation<'_> {
                 drop(self.jobs.insert(node.name.clone(), job));
             }
             PlanAction::RecordPeriod(period) => update.spec.add_evidence([period.as_ref().clone()]),
-            PlanAction::CheckHealth => {}
+            PlanAction::CheckHealth | PlanAction::ChooseMoves(_) => {}
+            PlanAction::MovePods => {
+                if let Some(transaction) = &mut update.spec.transaction {
+                    transaction.moves = Some(Vec::new());
+                }
+            }
             PlanAction::Cordon => node.cordon = NodeCordon::Ours,
             PlanAction::Uncordon => node.cordon = NodeCordon::No,
-            PlanAction::Finish { retry } => {
+            PlanAction::Finish { retry, watch } => {
                 update.spec = update.spec.after_update(retry.clone());
+                update.spec.watch.clone_from(watch);
                 self.drain_observations.remove(&node.name);
                 self.jobs.remove(&node.name);
 
@@ -529,6 +565,9 @@ fn simulate_host(
         Phase::ReleasingVip => status.has_vip = false,
         Phase::Confirming => status.boot = None,
         Phase::Installing => {
+            if transaction.packages.iter().any(PackageName::is_kernel) {
+                status.reboot.needed = Tristate::Yes;
+            }
             if let Some(listing) = &mut status.packages {
                 remove_installed(&mut listing.available, &transaction.packages);
             }
@@ -545,6 +584,7 @@ fn simulate_host(
                 .find(|b| Some(b) != status.boot_id.as_ref());
             status.reboot.needed = Tristate::No;
             status.reboot.kernel = None;
+            status.crashed_at = None;
             if let Some(kernel) = &transaction.kernel {
                 status.kernel.clone_from(kernel);
             }
@@ -730,8 +770,8 @@ mod tests {
         let (planned, _) = forecast(json!({ "maxUnavailable": 3 }), nodes.into());
         insta::assert_snapshot!(planned.join("\n"), @r"
         h2 21 12:00-21 13:00 1 Yes
-        h1 21 13:00-21 14:00 1 Yes
-        h3 21 13:00-21 14:00 1 Yes
+        h1 21 14:00-21 15:00 1 Yes
+        h3 21 14:00-21 15:00 1 Yes
         ");
     }
 

@@ -1,6 +1,8 @@
 //! Describes the suspect versions, and what happens to them next.
 
+use updates_api::api::WatchSubject;
 use updates_api::api::{CanaryStatus, Suspect, Version, describe_versions};
+use updates_api::time_format::in_utc;
 
 use crate::diagnosis::{Aftermath, Case, Diagnosis, Experiment};
 
@@ -14,6 +16,7 @@ pub(crate) fn canary_status(diagnosis: &Diagnosis) -> CanaryStatus {
         case,
         node,
         exposed_nodes,
+        watch,
     } in diagnosis.experiments.iter().rev()
     {
         let search = suspects.iter_mut().find(|later| {
@@ -29,9 +32,17 @@ pub(crate) fn canary_status(diagnosis: &Diagnosis) -> CanaryStatus {
                 versions: case.versions.clone(),
                 failure: case.failure.cause.clone(),
                 trial_node: node.clone(),
-                next_step: match node {
-                    Some(node) => describe_trial(case, node),
-                    None => describe_decision(case, exposed_nodes),
+                next_step: match (node, watch) {
+                    (Some(node), Some((WatchSubject::Trial, until))) => format!(
+                        "The trial on node {node} continues until {}",
+                        in_utc(*until)
+                    ),
+                    (Some(node), Some((_, until))) => format!(
+                        "A trial follows if node {node} works without the update until {}",
+                        in_utc(*until)
+                    ),
+                    (Some(node), None) => describe_trial(case, node),
+                    (None, _) => describe_decision(case, exposed_nodes),
                 },
             }),
         }
@@ -50,6 +61,9 @@ fn describe_trial(case: &Case, node: &str) -> String {
     let failed = &case.failure.period.node;
 
     match (case.failure.aftermath, case.trial_time()) {
+        _ if case.awaits_rollback() => {
+            format!("Node {failed} rolls the update back, at the latest in the next window")
+        }
         _ if case.candidates.is_empty() => {
             format!("A trial on node {node} tests the remaining versions")
         }
@@ -76,12 +90,30 @@ fn describe_decision(case: &Case, exposed_nodes: &[String]) -> String {
         Aftermath::NodeBroken if case.failure.rollback.is_some() => {
             "No node can safely run a trial"
         }
-        Aftermath::NotRolledBack | Aftermath::NodeBroken => {
+        Aftermath::NotRolledBack | Aftermath::NodeBroken | Aftermath::Pending => {
             "No automatic rollback has tested the cause"
         }
         Aftermath::WorkloadBroken => "Applications have failed twice with and without the update",
         Aftermath::Inconclusive => "The trials were inconclusive",
+        Aftermath::RollbackHelped
+            if case.time_to_fail.is_some() || case.failure.period.workload.is_some() =>
+        {
+            "The rollback helped, but the trials have not found the bad package"
+        }
         _ => "No node can safely run a trial",
+    };
+    let period = &case.failure.period;
+    let obstacle = if case.failure.rollback.is_none()
+        && period.result.failed_after_uncordon()
+        && period.packages().next().is_some()
+        && period.change != updates_api::api::Change::Relapse
+    {
+        format!(
+            "{obstacle}. To roll the update back, run `smartup updates rollback {}`",
+            period.node
+        )
+    } else {
+        obstacle.to_owned()
     };
 
     // One version releases the whole suspect.

@@ -2,40 +2,13 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use crate::input::rank::Rank;
 use updates_api::api::{Reason, Version};
-use updates_api::{NodePolicy, UpdateStage};
 
 use crate::context::PlanContext;
 use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
 use crate::input::versions;
-
-/// Position of a node in the rollout of a version. A node waits only for nodes with a lower rank,
-/// so nodes never wait for each other.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    stage: UpdateStage,
-    is_server: bool,
-}
-
-impl Rank {
-    fn of(node: &NodeInput<'_>) -> Self {
-        // The server that holds the VIP goes last, unless an administrator has chosen its stage.
-        let goes_last = node.server
-            && node.status().is_some_and(|status| status.has_vip)
-            && node
-                .spec()
-                .is_some_and(|spec| spec.requested_stage == NodePolicy::Auto);
-        Self {
-            stage: if goes_last {
-                UpdateStage::Stable
-            } else {
-                node.update_stage()
-            },
-            is_server: node.server,
-        }
-    }
-}
 
 /// The order of the nodes for each version, during one pass of the planner.
 pub(crate) struct CanaryGate<'i> {

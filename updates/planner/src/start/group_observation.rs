@@ -631,6 +631,11 @@ fn find_problem(
     ];
     if !node.ready {
         Some(("the node is not ready", true))
+    } else if node
+        .watch()
+        .is_some_and(updates_api::api::Watch::is_disturbed)
+    {
+        Some(("the node has not passed the checks of its watch", true))
     } else if is_agent_silent(status, now) {
         Some(("the update agent has stopped reporting", false))
     } else if listings.iter().any(Option::is_some) {

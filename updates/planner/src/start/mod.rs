@@ -5,3 +5,4 @@ pub(crate) mod estimate;
 mod gate;
 mod group_observation;
 pub(crate) mod scheduler;
+pub(crate) mod steering;

@@ -5,6 +5,8 @@ mod group_budget;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use crate::due::undo::{self, Undo};
+use crate::watch;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
     NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateFailure, UpdateTransaction,
@@ -53,6 +55,8 @@ enum NodeTask<'a> {
     Trial(&'a DueTrial),
     /// The rollback of a banned version, which precedes the updates.
     Recall(&'a Recall<'a>),
+    /// The response to a failure after an earlier update.
+    Undo(&'a Undo),
     /// Probes that have not verified the earlier updates.
     Check,
 }
@@ -63,6 +67,7 @@ impl NodeTask<'_> {
         match self {
             Self::Request(_) | Self::Check => true,
             Self::Recall(recall) => recall.urgency == Urgency::Now,
+            Self::Undo(undo) => undo.is_unfit,
             Self::Plan(_) | Self::Trial(_) => false,
         }
     }
@@ -130,7 +135,7 @@ impl<'a, 'i> UpdateCandidate<'a, 'i> {
         let task = self.task.and_then(|task| match task {
             NodeTask::Request(request) => Some(Version::of_request(request)),
             NodeTask::Plan(plan) => Some(Version::of_plan(&plan.run)),
-            NodeTask::Trial(_) | NodeTask::Recall(_) | NodeTask::Check => None,
+            NodeTask::Trial(_) | NodeTask::Recall(_) | NodeTask::Undo(_) | NodeTask::Check => None,
         });
         updates.into_iter().flatten().chain(task)
     }
@@ -207,20 +212,32 @@ pub(crate) fn schedule_updates<'a>(
     let fit_window = ctx.spec.rollout.fit_window;
     let fleet = fit_window.then(|| estimate::of_fleet(nodes));
 
-    let trials: Vec<_> = nodes.iter().map(|node| idle_trial(node, ctx)).collect();
+    let experiments: Vec<_> = nodes
+        .iter()
+        .map(|node| {
+            (
+                idle_trial(node, ctx),
+                undo::due(node, ctx.diagnosis, ctx.input, ctx.rules),
+            )
+        })
+        .collect();
+    let pause = pause_between_nodes(ctx);
 
     let mut next = Vec::with_capacity(nodes.len());
     let mut candidates = Vec::new();
     let mut queued = Vec::new();
-    for (at, ((node, eligibility), trial)) in
-        nodes.iter().zip(eligibilities).zip(&trials).enumerate()
+    for (at, ((node, eligibility), (trial, undo))) in nodes
+        .iter()
+        .zip(eligibilities)
+        .zip(&experiments)
+        .enumerate()
     {
         if let Some(done) = in_progress.get(node.name()) {
             next.push(done.clone());
             continue;
         }
 
-        let (status, task) = match due_work(node, eligibility, trial.as_ref(), ctx) {
+        let (status, task) = match due_work(node, eligibility, trial.as_ref(), undo.as_ref(), ctx) {
             Ok(work) => work,
             Err(reason) => {
                 if reason.as_ref().map(|wait| &wait.reason) == Some(&Reason::ClusterUnhealthy) {
@@ -248,7 +265,14 @@ pub(crate) fn schedule_updates<'a>(
             task,
             requested,
             is_fix,
-            hold: start_hold(node, task, requested, fleet, ctx).or(wave_hold),
+            hold: start_hold(node, task, requested, fleet, ctx)
+                .or(wave_hold)
+                .or_else(|| watch_hold(node, task, requested, ctx))
+                .or_else(|| match task {
+                    None | Some(NodeTask::Plan(_)) => pause.clone(),
+                    Some(NodeTask::Request(request)) if request.rollback.is_none() => pause.clone(),
+                    Some(_) => None,
+                }),
             order_hold: None,
             may_download: task.is_none()
                 && !is_wave_held
@@ -296,6 +320,35 @@ pub(crate) fn schedule_updates<'a>(
         standings,
         awaiting_drain,
     }
+}
+
+/// Returns the wait for the end of `healthChecks.settleTime` after the last update of any node.
+fn pause_between_nodes(ctx: &PlanContext<'_, '_>) -> Option<WaitReason> {
+    let pause = ctx.spec.health_checks.settle_time?.get();
+    let last = ctx
+        .input
+        .nodes
+        .iter()
+        .filter_map(|node| node.spec()?.finished_at.as_ref())
+        .max()?;
+    let until = last.0.checked_add(pause).ok()?;
+    (ctx.now < until).then(|| WaitReason::until(Reason::Queued, Some(until)))
+}
+
+/// Returns the wait of a node whose next change would hide the result of its watch.
+fn watch_hold(
+    node: &NodeInput<'_>,
+    task: Option<NodeTask<'_>>,
+    requested: bool,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<WaitReason> {
+    let until = watch::pending_decision(node, ctx.now)?;
+    let waits = match task {
+        Some(NodeTask::Trial(_)) => true,
+        None | Some(NodeTask::Plan(_)) => !requested,
+        Some(_) => false,
+    };
+    waits.then(|| WaitReason::until(Reason::WaitingForCanary, Some(until)))
 }
 
 /// Returns the `queued` nodes whose work requires a drain, if a rollout is in progress.
@@ -378,6 +431,7 @@ fn task_transaction(
     match task {
         NodeTask::Request(request) => builder(node, ctx).request(request),
         NodeTask::Recall(recall) => builder(node, ctx).rollback(recall.update, recall.drains),
+        NodeTask::Undo(undo) => builder(node, ctx).undo(undo),
         NodeTask::Check => builder(node, ctx).check(),
         NodeTask::Plan(plan) => builder(node, ctx).plan(&plan.run),
         NodeTask::Trial(trial) => builder(node, ctx).trial(trial.clone()),
@@ -417,6 +471,7 @@ fn order_candidates<'a: 'i, 'i>(
     for candidate in candidates.iter().filter(|c| c.task.is_none()) {
         let node = candidate.node;
         let is_blocked = node.server && has_broken_server
+            || watch::pending_decision(node, ctx.now).is_some_and(|until| until > ctx.now)
             || ctx.cluster_hold(node).is_some()
             || groups.hold(node, false, ctx).is_some()
             || held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
@@ -489,6 +544,7 @@ fn due_work<'a: 'i, 'i>(
     node: &NodeInput<'a>,
     eligibility: Option<Eligibility>,
     trial: Option<&'i DueTrial>,
+    undo: Option<&'i Undo>,
     ctx: &PlanContext<'_, 'i>,
 ) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'i>>), Option<WaitReason>> {
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
@@ -525,6 +581,7 @@ fn due_work<'a: 'i, 'i>(
     let task = trial.map(NodeTask::Trial).or(plan.map(NodeTask::Plan));
     let first = request
         .map(NodeTask::Request)
+        .or(undo.map(NodeTask::Undo))
         .or_else(|| follow_up(node, ctx));
     if let (Some(idle_reason), None, None) = (&idle_reason, task, first) {
         return match node.plan {
@@ -576,6 +633,10 @@ fn start_hold(
     fleet: Option<SignedDuration>,
     ctx: &PlanContext<'_, '_>,
 ) -> Option<WaitReason> {
+    if matches!(task, Some(NodeTask::Undo(undo)) if undo.is_unfit) {
+        return None;
+    }
+
     let group = ctx.rules.node_scope(node).group;
     match group.gate {
         _ if requested => {}
@@ -605,7 +666,7 @@ fn start_hold(
     let (reason, _) = match task {
         // The update that is rolled back may be the cause of the alerts and of the outages.
         Some(NodeTask::Request(request)) if request.rollback.is_some() => ctx.server_hold(node),
-        Some(NodeTask::Recall(_)) => ctx.server_hold(node),
+        Some(NodeTask::Recall(_) | NodeTask::Undo(_)) => ctx.server_hold(node),
         Some(NodeTask::Check) => None,
         _ if ctx.outages.halt.is_some() => {
             return Some(WaitReason::for_reason(Reason::ClusterUnhealthy));
@@ -758,7 +819,11 @@ impl<'i> StartBudget<'i> {
                 continue;
             }
 
-            let index = match substitute.filter(|_| candidate.has_vip() && !self.server) {
+            let index = match substitute.filter(|_| {
+                candidate.has_vip()
+                    && !self.server
+                    && !matches!(candidate.task, Some(NodeTask::Undo(_)))
+            }) {
                 Some(other) if !started.contains(&other) => {
                     passed_over = Some(index);
                     other
@@ -769,7 +834,10 @@ impl<'i> StartBudget<'i> {
                 continue;
             };
 
-            let is_recall = matches!(candidate.task, Some(NodeTask::Recall(_)));
+            let is_recall = matches!(
+                candidate.task,
+                Some(NodeTask::Recall(_) | NodeTask::Undo(_))
+            );
             if started.contains(&index)
                 || (is_recall && self.rollbacks > 0)
                 || (candidate.node.server && self.server)

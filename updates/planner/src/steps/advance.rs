@@ -74,6 +74,9 @@ impl ActiveUpdate<'_, '_> {
                     spec.host.pre_drain_command.is_some() || spec.hooks.pre_drain_job.is_some();
                 has_hook && !is_drained && cordon != NodeCordon::Ours
             }
+            Step::Draining {
+                mode: DrainMode::Movable,
+            } => !is_drained && cordon != NodeCordon::Ours && self.tests_other_nodes(),
             Step::Draining { mode } => mode == DrainMode::Rollback || !is_drained,
             Step::Confirming => self.is_timer_running(),
             // The next drain must also wait for the pods that an aborted drain has evicted.
@@ -106,18 +109,21 @@ impl ActiveUpdate<'_, '_> {
 
     /// Adds the start of the current step to the periods of `t`.
     fn record_start(&self, t: &mut UpdateTransaction) {
+        if matches!(t.phase(), Phase::RollingBack | Phase::Rebooting) {
+            t.moves = None;
+        }
+
         let change = match t.step {
             Step::Installing if t.work == Work::Reinstall => Some(Change::Reinstall),
-            Step::Installing
-                if search::is_indivisible(self.node, &t.packages, self.ctx.diagnosis) =>
-            {
-                Some(Change::InstallAlone)
-            }
+
             Step::Installing => Some(Change::Install),
             Step::RollingBack { .. } if t.periods.is_empty() && t.request.is_some() => {
                 Some(Change::ManualRollback)
             }
-            Step::RollingBack { .. } if t.periods.is_empty() => Some(Change::Rollback),
+            Step::RollingBack { .. } if t.periods.is_empty() => {
+                self.continue_failure(t);
+                Some(Change::Rollback)
+            }
             Step::Rebooting { .. } if t.periods.is_empty() => Some(Change::Reboot),
             Step::Rebooting { .. } | Step::Finalizing => None,
             _ => return,
@@ -125,6 +131,8 @@ impl ActiveUpdate<'_, '_> {
         if let Some(change) = change {
             t.periods.push(Period {
                 versions: versions::attempted(self.node, t),
+                indivisible: change == Change::Install
+                    && search::is_indivisible(self.node, &t.packages, self.ctx.diagnosis),
                 ..self.new_period(t, change)
             });
         }
@@ -136,6 +144,17 @@ impl ActiveUpdate<'_, '_> {
         if let Some(period) = t.periods.last_mut() {
             period.booted |= reboots;
             period.boot_id = self.boot_id().cloned().or(period.boot_id.take());
+        }
+    }
+
+    /// Makes the failure after an earlier update, if there is any, the first period of `t`.
+    pub(super) fn continue_failure(&self, t: &mut UpdateTransaction) {
+        if let Some(period) = crate::due::undo::open_failure(self.node, self.ctx.rules) {
+            t.failure.clone_from(&period.failure);
+            t.periods.push(Period {
+                boot_id: self.boot_id().cloned(),
+                ..period.clone()
+            });
         }
     }
 

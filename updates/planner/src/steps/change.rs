@@ -187,9 +187,7 @@ impl ActiveUpdate<'_, '_> {
         });
         let count = period.versions.len();
         period.versions.extend(deferred.cloned());
-        if period.change == Change::InstallAlone && period.versions.len() > count {
-            period.change = Change::Install;
-        }
+        period.indivisible &= period.versions.len() == count;
 
         let Some(release) = t.kernel.as_deref() else {
             return;

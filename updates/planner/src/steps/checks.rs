@@ -132,13 +132,21 @@ impl ActiveUpdate<'_, '_> {
             }
         }
 
+        if let Some(step) = self.follow_moves() {
+            return step;
+        }
+
         let is_changed = t.host_modified() || t.rebooted();
         if !is_changed && t.baseline.is_none() {
             return self.next_step(t.clone());
         }
 
         // An alert is no evidence against the update, but the next node is a canary again.
-        let alert = if t.failure.is_none() {
+        let alert = if t.failure.is_none()
+            && self
+                .tried_case()
+                .is_none_or(|case| case.failure.period.workload.is_none())
+        {
             self.ctx.alert_hold()
         } else {
             None
@@ -153,16 +161,20 @@ impl ActiveUpdate<'_, '_> {
             (Some(Verdict::Failed(fault, checks)), _) if is_changed => {
                 self.on_fault(*fault, checks)
             }
-            (Some(Verdict::Passed), None) => {
-                match t.since.0.checked_add(settle_time(t, self.ctx)) {
-                    Ok(until) if self.ctx.now < until => {
-                        self.report_wait("the end of healthChecks.settleTime", wait_until(until))
-                    }
-                    _ => self.await_onset().unwrap_or_else(|| {
+            // The fault is on another node, whose rollback needs this update slot.
+            (Some(Verdict::Failed(Fault::Network, _)), _) => self.next_step(t.clone()),
+            (Some(Verdict::Passed), None) => match t.since.0.checked_add(settle_time(t)) {
+                Ok(until) if self.ctx.now < until => self.report_wait(
+                    "the end of the delay of the upgrade Plan",
+                    wait_until(until),
+                ),
+                _ => self
+                    .choose_moves()
+                    .or_else(|| self.await_onset())
+                    .unwrap_or_else(|| {
                         self.next_step(self.with_result(t.clone(), PeriodResult::Passed))
                     }),
-                }
-            }
+            },
             _ if self.is_past_deadline() => self.on_missing_result().unwrap_or_else(|| {
                 self.next_step(self.with_result(t.clone(), PeriodResult::Incomplete))
             }),
@@ -245,7 +257,7 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Fails the update, and starts the rollback if one is possible.
-    fn on_failure(&self, fault: Fault, checks: &str) -> NextStep {
+    pub(super) fn on_failure(&self, fault: Fault, checks: &str) -> NextStep {
         let result = match fault {
             // The checks that had failed have passed, and the application does not change that.
             Fault::Application
@@ -302,11 +314,17 @@ impl ActiveUpdate<'_, '_> {
                 self.result(),
                 PeriodResult::ChangeFailed | PeriodResult::ChangeRefused
             );
+        let needs_watch = matches!(result, PeriodResult::Passed | PeriodResult::Incomplete)
+            && t.failure.is_none()
+            && self
+                .tried_case()
+                .is_some_and(|case| case.is_open() && case.time_to_fail.is_some());
+
         // The pods of a faulty node can look ready, although they serve nothing.
         let is_down = self.node.has_outage
             || t.periods
                 .iter()
-                .any(|period| period.outage_seconds.is_some())
+                .any(|period| period.outage_seconds.is_some() && !period.change.is_late())
             || t.failure.is_some() && !self.ctx.input.has_other_schedulable_node(self.node);
 
         if let Some(period) = t.periods.last_mut()
@@ -328,7 +346,9 @@ impl ActiveUpdate<'_, '_> {
                 && t.baseline
                     .as_ref()
                     .is_some_and(|baseline| !baseline.has_all_probes());
-            period.result = if is_incomplete {
+            period.result = if needs_watch {
+                PeriodResult::Watched
+            } else if is_incomplete {
                 PeriodResult::Incomplete
             } else {
                 result
@@ -384,7 +404,7 @@ pub(super) fn result_of(fault: Fault) -> PeriodResult {
     match fault {
         Fault::Network => PeriodResult::NetworkFailed,
         Fault::Driver => PeriodResult::DriverFailed,
-        Fault::Component => PeriodResult::NodeFailed,
+        Fault::Probe | Fault::Component => PeriodResult::NodeFailed,
         Fault::DaemonSet => PeriodResult::DaemonSetFailed,
         Fault::Application => PeriodResult::ApplicationFailed,
     }

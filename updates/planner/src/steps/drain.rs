@@ -76,6 +76,7 @@ impl ActiveUpdate<'_, '_> {
 
         match mode {
             DrainMode::Planned => self.on_planned_drain(),
+            DrainMode::Movable => self.on_movable_drain(),
             _ if cordons && self.node.cordon == NodeCordon::No => NextStep::Act(PlanAction::Cordon),
             DrainMode::NoEviction => self.next_step(t.clone()),
             DrainMode::Isolation => match self.evict() {
@@ -85,6 +86,38 @@ impl ActiveUpdate<'_, '_> {
             },
             DrainMode::Rollback => self.on_rollback_drain(),
         }
+    }
+
+    fn on_movable_drain(&self) -> NextStep {
+        let t = self.transaction;
+        if t.host_modified()
+            && let Some(refusal) = self.refuse_reboot()
+        {
+            return refusal;
+        }
+
+        // The next drain reports the obstacle, which must not prevent an installation before that drain.
+        let force_reboot = self.ctx.spec.drain.force_reboot;
+        let has_obstacle = self
+            .status
+            .is_some_and(|status| status.reboot_inhibitor.is_some())
+            || self.drain_observation().is_some_and(|pods| {
+                pods.blockers
+                    .iter()
+                    .any(|blocker| force_reboot || blocker.prevents_start(false))
+            });
+        if self.node.cordon == NodeCordon::No && has_obstacle {
+            return self.next_step(t.clone());
+        }
+
+        match self.await_arrivals() {
+            Some(step) if self.node.cordon != NodeCordon::No && self.is_locked() => step,
+            _ => self.on_planned_drain(),
+        }
+    }
+
+    fn keeps_pinned_pods(&self) -> bool {
+        self.transaction.step.drain_mode() == Some(DrainMode::Movable)
     }
 
     fn on_planned_drain(&self) -> NextStep {
@@ -133,6 +166,7 @@ impl ActiveUpdate<'_, '_> {
                 self.on_drain_timeout()
             }
             Some(step) => self.check_during_drain().unwrap_or(step),
+            None if self.keeps_pinned_pods() => self.after_drain(None),
             None => {
                 let drained_at = self.drain_observation().map(|observation| observation.at);
                 let until = drained_at
@@ -214,7 +248,14 @@ impl ActiveUpdate<'_, '_> {
     /// Returns the step that evicts the pods of a cordoned node, or `None` if no pod is left.
     fn evict(&self) -> Option<NextStep> {
         let delay = self.ctx.spec.drain.drain_delay;
-        if let Some(until) = self.pending_until(self.transaction.since.0, delay) {
+        let has_evicted = self
+            .node
+            .spec()
+            .and_then(|spec| spec.disrupted.resources.as_ref())
+            .is_some_and(|entry| entry.transaction == self.transaction.id);
+        let continues_drain = has_evicted && self.transaction.remaining_pods.is_none();
+        if !continues_drain && let Some(until) = self.pending_until(self.transaction.since.0, delay)
+        {
             return Some(wait_until(until));
         }
 
@@ -241,6 +282,10 @@ impl ActiveUpdate<'_, '_> {
 
     /// Ends the drain. `remaining` describes the pods that are still on the node.
     fn after_drain(&self, remaining: Option<&str>) -> NextStep {
+        if self.keeps_pinned_pods() {
+            return self.next_step(self.transaction.clone());
+        }
+
         self.next_step(UpdateTransaction {
             remaining_pods: Some(Vec::from_iter(remaining.map(truncate_message))),
             ..self.transaction.clone()

@@ -44,6 +44,7 @@ impl ActiveUpdate<'_, '_> {
         self.record_deferred_reboot().unwrap_or_else(|| {
             NextStep::Act(PlanAction::Finish {
                 retry: self.backoff(),
+                watch: crate::watch::after_transaction(self.node, t, self.ctx).map(Box::new),
             })
         })
     }
@@ -254,13 +255,23 @@ impl ActiveUpdate<'_, '_> {
     fn delayed_updates(&self) -> Option<updates_api::TransactionId> {
         let t = self.transaction;
         match &t.failure.as_ref()?.reason {
+            // Only the experience of other nodes has led to this drain, so the packages need not wait.
+            reason
+                if reason.blocks_only_drains()
+                    && t.work == Work::Install
+                    && !t.host_modified()
+                    && self.moves_pods_first() =>
+            {
+                Some(eligibility::digest_of(&[], &[]))
+            }
             Reason::DownloadFailed
             | Reason::BlockedOnHost
             | Reason::PodDisruptionBudget
             | Reason::DrainFailed => Some(eligibility::digest_of(&t.packages, &t.patches)),
             // The failed versions are suspect or banned, so only a reboot waits.
             reason
-                if matches!(t.work, Work::Install | Work::Trial | Work::Reboot)
+                if (matches!(t.work, Work::Install | Work::Trial | Work::Reboot)
+                    || t.late_failure().is_some())
                     && t.host_modified()
                     && reason.is_harmful() =>
             {

@@ -8,6 +8,7 @@ mod change;
 mod checks;
 mod drain;
 mod finish;
+mod moves;
 mod outside;
 mod patience;
 mod prepare;
@@ -272,6 +273,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     fn new_period(&self, t: &UpdateTransaction, change: Change) -> Period {
+        let attempt = t
+            .late_failure()
+            .map_or(&t.id, |failure| &failure.transaction);
         Period {
             boot_id: self.boot_id().cloned(),
             skipped: t
@@ -279,7 +283,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 .as_ref()
                 .map(|baseline| baseline.skipped_probes.clone())
                 .unwrap_or_default(),
-            ..Period::new(self.node.name(), &t.id, change, self.ctx.now)
+            ..Period::new(self.node.name(), attempt, change, self.ctx.now)
         }
     }
 

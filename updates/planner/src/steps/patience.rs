@@ -29,7 +29,7 @@ impl ActiveUpdate<'_, '_> {
             && t.installs()
             && !t.has_rollback()
             && !was_slow_before
-            && (fault == Fault::Network || !self.is_starting())
+            && (fault <= Fault::Probe || !self.is_starting())
             && self.time_in_phase() >= RESTART_TIME
             && versions::of_transaction(t)
                 .any(|version| !self.ctx.diagnosis.proven.contains(&version))
@@ -60,10 +60,11 @@ impl ActiveUpdate<'_, '_> {
     pub(super) fn patience(&self, fault: Fault) -> Option<SignedDuration> {
         let (t, is_starting) = (self.transaction, self.is_starting());
         match fault {
-            Fault::Network if is_starting && t.phase() != Phase::Recovering => {
+            Fault::Network | Fault::Probe if is_starting && t.phase() != Phase::Recovering => {
                 Some(NETWORK_START_TIME)
             }
             Fault::Network => Some(SignedDuration::ZERO),
+            Fault::Probe => Some(RESTART_TIME),
             Fault::Component | Fault::DaemonSet if !is_starting => Some(RESTART_TIME),
             Fault::Component | Fault::DaemonSet | Fault::Driver | Fault::Application => None,
         }
@@ -77,6 +78,7 @@ impl ActiveUpdate<'_, '_> {
 
         let is_known = t.step == Step::Verifying
             && t.periods.last()?.change == Change::Install
+            && !t.periods.last()?.indivisible
             && failure.aftermath == Aftermath::RollbackHelped
             && failure.period.result == result_of(fault)
             && rollback.node == self.node.name()
@@ -126,6 +128,7 @@ impl ActiveUpdate<'_, '_> {
             (Step::Verifying, timeouts.verify)
         };
         let can_still_appear = case.is_open()
+            && case.time_to_fail.is_none()
             && !period.versions.is_disjoint(&case.candidates)
             && t.step == step
             && self.exposure(period).as_secs() < failed.effect_seconds?.saturating_mul(2)

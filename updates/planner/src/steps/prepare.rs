@@ -12,6 +12,15 @@ use crate::plan::{NextStep, PlanAction};
 
 impl ActiveUpdate<'_, '_> {
     pub(super) fn on_checking(&self) -> NextStep {
+        // No pod is better off on an unfit node.
+        if self
+            .transaction
+            .steps()
+            .any(|step| step.drain_mode() == Some(DrainMode::Isolation))
+        {
+            return self.begin_disruption(self.transaction.clone());
+        }
+
         // The reboot blockers in the status are current only after the update agent has reported.
         if self.transaction.is_reboot_only() && self.agent_outcome() == Outcome::Done {
             if let Some(refusal) = self.refuse_reboot() {
@@ -178,7 +187,8 @@ impl ActiveUpdate<'_, '_> {
             .steps()
             .take_while(|step| **step != Step::Installing)
             .any(Step::evicts);
-        if !drains_first && self.progress.is_some_and(|p| p.drain_first) {
+        let needs_drain = self.progress.is_some_and(|p| p.drain_first);
+        if !drains_first && needs_drain {
             t.next.splice(..0, route::drain(DrainMode::Planned));
         }
 
@@ -186,6 +196,10 @@ impl ActiveUpdate<'_, '_> {
             && let Some(deferral) = self.defer_for_inhibitor()
         {
             return deferral;
+        }
+
+        if !drains_first && !needs_drain && self.moves_pods_first() {
+            t.next.splice(..0, route::drain(DrainMode::Movable));
         }
         self.begin_disruption(t)
     }

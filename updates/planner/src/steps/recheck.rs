@@ -74,6 +74,23 @@ impl ActiveUpdate<'_, '_> {
         let probes = recall::unchecked_probes(self.node, self.ctx.rules.recalls(self.node));
         let mut t = self.transaction.clone();
         t.baseline = self.node.baseline.cloned();
+
+        // An unfit node that cannot roll back must not serve either.
+        if crate::due::undo::due(
+            self.node,
+            self.ctx.diagnosis,
+            self.ctx.input,
+            self.ctx.rules,
+        )
+        .is_some_and(|undo| undo.is_unfit)
+        {
+            if t.baseline.is_none() {
+                return self.continue_checks();
+            }
+            self.continue_failure(&mut t);
+            return self.isolate_for_repair(t);
+        }
+
         let mut period = self.new_period(&t, Change::Check);
 
         if let Some(baseline) = &mut t.baseline

@@ -1,5 +1,6 @@
 //! Lists the steps that take a node to its goal. Every kind of transaction uses [`Route`].
 
+use crate::due::undo::Undo;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{DrainMode, PlannedReboot, Reboots, Step, UpdateTransaction, Work};
@@ -59,14 +60,15 @@ pub(super) fn drain(mode: DrainMode) -> Vec<Step> {
 
     match mode {
         // The VIP can move to the server during its drain.
-        DrainMode::Planned => vec![
-            ReleasingVip,
-            PreparingDrain,
-            Draining { mode },
-            ReleasingVip,
-        ],
+        DrainMode::Planned => [
+            drain(DrainMode::Movable),
+            vec![Draining { mode }, ReleasingVip],
+        ]
+        .concat(),
         DrainMode::NoEviction => vec![ReleasingVip, Draining { mode }, ReleasingVip],
-        DrainMode::Isolation => vec![ReleasingVip, PreparingDrain, Draining { mode }],
+        DrainMode::Movable | DrainMode::Isolation => {
+            vec![ReleasingVip, PreparingDrain, Draining { mode }]
+        }
         DrainMode::Rollback => [drain(DrainMode::Isolation), vec![Draining { mode }]].concat(),
     }
 }
@@ -97,7 +99,11 @@ impl TransactionBuilder<'_> {
         UpdateTransaction {
             work: Work::Trial,
             kernel: trial.kernel,
-            ..self.installation(trial.packages, trial.patches, trial.is_drained)
+            ..self.installation(
+                trial.packages,
+                trial.patches,
+                trial.is_drained || trial.has_workload,
+            )
         }
     }
 
@@ -119,6 +125,26 @@ impl TransactionBuilder<'_> {
             }),
             change: Some(Step::RollingBack {
                 updates: vec![update.clone()],
+            }),
+            reboot: None,
+        };
+        self.transaction(Work::Rollback, route)
+    }
+
+    /// Responds to a failure after an earlier update.
+    pub(crate) fn undo(&self, undo: &Undo) -> UpdateTransaction {
+        if undo.updates.is_empty() {
+            return self.check();
+        }
+
+        let route = Route {
+            drain: Some(if undo.is_unfit {
+                DrainMode::Isolation
+            } else {
+                DrainMode::Planned
+            }),
+            change: Some(Step::RollingBack {
+                updates: undo.updates.clone(),
             }),
             reboot: None,
         };
@@ -214,6 +240,7 @@ impl TransactionBuilder<'_> {
             waiting_for: None,
             overwritten_metadata: Vec::new(),
             remaining_pods: None,
+            moves: None,
             failure: None,
         }
     }

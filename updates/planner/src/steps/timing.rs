@@ -45,7 +45,7 @@ fn step_timeout(t: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> Option<Sign
         Step::Installing | Step::RollingBack { .. } => timeouts.install.get(),
         Step::Rebooting { .. } => timeouts.reboot.get(),
         Step::Verifying | Step::Confirming => timeouts.verify.get(),
-        Step::Recovering => timeouts.workloads.get().saturating_add(settle_time(t, ctx)),
+        Step::Recovering => timeouts.workloads.get().saturating_add(settle_time(t)),
         Step::Finalizing => HISTORY_TIMEOUT,
     })
 }
@@ -75,21 +75,14 @@ fn delay_of(delay: Option<WindowDuration>) -> SignedDuration {
     delay.map_or(SignedDuration::ZERO, WindowDuration::get)
 }
 
-/// Returns the time for which a node is observed after its update. Returns zero if the update
-/// failed or changed nothing.
-pub(super) fn settle_time(
-    transaction: &UpdateTransaction,
-    ctx: &PlanContext<'_, '_>,
-) -> SignedDuration {
-    let settles = transaction.failure.is_none() && !transaction.periods.is_empty();
-    if !settles {
-        return SignedDuration::ZERO;
+/// Returns the time for which an upgrade Plan keeps its node in `Recovering` after a success.
+pub(super) fn settle_time(t: &UpdateTransaction) -> SignedDuration {
+    match &t.plan {
+        Some(run) if t.failure.is_none() && !t.periods.is_empty() => {
+            SignedDuration::from_secs(run.settle_seconds.into())
+        }
+        _ => SignedDuration::ZERO,
     }
-    let of_plan = transaction
-        .plan
-        .as_ref()
-        .map_or(0, |run| run.settle_seconds);
-    delay_of(ctx.spec.health_checks.settle_time).max(SignedDuration::from_secs(of_plan.into()))
 }
 
 impl ActiveUpdate<'_, '_> {

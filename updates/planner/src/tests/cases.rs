@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
+use updates_api::MoveObservation;
 use updates_api::Verdict;
 use updates_api::api::Baseline;
 use updates_api::api::{
@@ -107,9 +108,13 @@ fn package(name: &str) -> String {
     format!("{name}-1-1.noarch")
 }
 
+static NO_MOVES: MoveObservation = MoveObservation::Chosen(Vec::new());
+
 impl Host {
     fn input(&self) -> NodeInput<'_> {
         NodeInput {
+            moves: Some(&NO_MOVES),
+            sample: None,
             node: node_status::StatusInput {
                 name: self.name,
                 labels: &self.labels,
@@ -211,7 +216,7 @@ fn resulting_backoff(host: Host) -> Option<updates_api::api::UpdateBackoff> {
         &spec,
         &[host],
         |plan| match plan.nodes.into_iter().next().unwrap().1 {
-            NextStep::Act(PlanAction::Finish { retry }) => retry,
+            NextStep::Act(PlanAction::Finish { retry, .. }) => retry,
             NextStep::Act(PlanAction::FailDownload { retry, .. }) => Some(retry),
             other => panic!("{other:?}"),
         },
@@ -665,6 +670,7 @@ fn drained(minutes: i64, late: bool, pods: &[&str], observed_ago: i64) -> Host {
         drain_observation: Some(DrainObservation {
             at: ago(observed_ago),
             sibling_left_at: None,
+            arrivals: Vec::new(),
             blockers: blockers.collect(),
             left: pods.len(),
             ready: pods.len(),
@@ -815,6 +821,7 @@ fn a_plan_advances_with_the_state_of_its_jobs() {
         let observation = DrainObservation {
             at: now(),
             sibling_left_at: None,
+            arrivals: Vec::new(),
             blockers: vec![],
             left: 0,
             ready: 0,
@@ -890,6 +897,7 @@ fn a_request_precedes_updates_and_drains_only_for_a_reboot() {
         let observation = DrainObservation {
             at: now(),
             sibling_left_at: None,
+            arrivals: Vec::new(),
             blockers: vec![],
             left: 0,
             ready: 0,

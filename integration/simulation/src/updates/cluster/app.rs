@@ -255,6 +255,21 @@ impl App {
         )
     }
 
+    /// Returns the path and the object of the claim. Only a `StatefulSet` has exclusive volumes.
+    pub fn claim(&self) -> Option<(String, Value)> {
+        let mode = if self.kind == Kind::StatefulSet {
+            "ReadWriteOnce"
+        } else {
+            "ReadWriteMany"
+        };
+        let path = format!(
+            "/api/v1/namespaces/{}/persistentvolumeclaims/data",
+            self.namespace
+        );
+        self.has_volume()
+            .then(|| (path, json!({ "spec": { "accessModes": [mode] } })))
+    }
+
     /// Returns the path and the object of the PDB while `healthy` pods are ready.
     pub fn budget(&self, healthy: usize) -> Option<(String, Value)> {
         let required = self.required_pods()?;

@@ -23,6 +23,9 @@ impl Workloads {
     pub fn deploy(&mut self, app: App, state: &mut State) {
         let (path, object) = app.object(self.nodes.len());
         state.cluster_mut().objects.put(&path, object);
+        if let Some((path, claim)) = app.claim() {
+            state.cluster_mut().objects.put(&path, claim);
+        }
         let (index, first_pod, started) =
             (self.apps.len(), self.pods.len(), state.now - INITIAL_AGE);
         self.apps.push(app);

@@ -177,7 +177,8 @@ impl Workloads {
             ProbeRequest::Inbound(agent) => {
                 [(Probe::Inbound, result(reaches_agent(*agent)))].into()
             }
-            ProbeRequest::Outbound(peers) => {
+            ProbeRequest::Idle => panic!("the first container of a probe pod is idle"),
+            ProbeRequest::Outbound { peers, .. } => {
                 let resolves = !self.nodes[&host].effects.contains(&Effect::Dns)
                     && self
                         .pods_with(Software::Dns)

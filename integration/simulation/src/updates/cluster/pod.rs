@@ -175,7 +175,8 @@ impl Pod {
 
     fn status(&self) -> Value {
         let Some(host) = self.host() else {
-            return json!({ "phase": "Pending" });
+            let condition = json!({ "type": "PodScheduled", "status": "False" });
+            return json!({ "phase": "Pending", "conditions": [condition] });
         };
 
         let (phase, state, changed) = match &self.shown.container {
@@ -200,6 +201,10 @@ impl Pod {
             }
         };
         let is_ready = self.shown.container.is_ready();
+        let lacks_sandbox = matches!(
+            self.shown.container,
+            Container::Waiting(_, "ContainerCreating")
+        );
         let last_state = match self.shown.container {
             Container::Waiting(at, CRASH_LOOP) => {
                 let started = at - Duration::from_secs(1);
@@ -215,6 +220,9 @@ impl Pod {
                 "type": "Ready",
                 "status": if is_ready { "True" } else { "False" },
                 "lastTransitionTime": changed,
+            }, {
+                "type": "PodReadyToStartContainers",
+                "status": if lacks_sandbox { "False" } else { "True" },
             }],
             "containerStatuses": [{
                 "name": "main",

@@ -108,9 +108,13 @@ impl Model {
 
     /// Checks the time of an action. `protects` is true if the action helps against an unfit node.
     fn judge_time(&mut self, now: Timestamp, id: HostId, action: &'static str, protects: bool) {
+        let host = &self.hosts[&id];
+        let is_unfit = self.judge.troubled.contains(&id)
+            || host.has_own_problem()
+            || !host.harmed_by.is_empty();
         let is_permitted = self.windows.is_open(now)
             || self.judge.limits.jobs.contains(&id)
-            || (protects && self.judge.troubled.contains(&id));
+            || (protects && is_unfit);
         if !is_permitted {
             let text = format!("{action} on {} outside a window", NAMES[id]);
             self.violate(now, Invariant::WindowsAreRespected, action, text);
@@ -174,6 +178,16 @@ impl Model {
 
     /// Checks the eviction or the deletion of a pod of the workload `app`.
     pub(super) fn limit_eviction(&mut self, now: Timestamp, id: HostId, app: usize) {
+        // The move of a pod from an idle host is part of the job of the host that receives the pod.
+        let receiver = self
+            .hosts
+            .iter()
+            .find(|(_, host)| host.phase.as_deref() == Some("Recovering"));
+        let id = match receiver {
+            Some((receiver, _)) if self.hosts[&id].phase.is_none() => *receiver,
+            _ => id,
+        };
+
         self.judge_time(now, id, "eviction", true);
         self.judge.limits.cost.evictions += 1;
 

@@ -194,7 +194,7 @@ impl Model {
                 !hosts.is_empty() && hosts.iter().all(|id| self.needs_repair(now, *id))
             }
             Concern::Workload => self.has_blocking_workload(),
-            Concern::Version => has_undecided_build,
+            Concern::Version => has_undecided_build || self.has_unconfirmed_ban(),
             Concern::Support | Concern::Other => {
                 let spec = &manager(state)["spec"];
                 has_overdue_fix
@@ -214,6 +214,17 @@ impl Model {
             let text = format!("a person is called for {subject}");
             self.violate(now, Invariant::AlarmsHaveACause, class, text);
         }
+    }
+
+    /// Returns true if a security fix is banned whose fault only a workload can show.
+    fn has_unconfirmed_ban(&self) -> bool {
+        self.builds.iter().any(|build| {
+            build.is_security_fix
+                && build.is_bad()
+                && build.bad().effect.needs_application()
+                && self.bans.contains(&build.to_string())
+                && !self.is_acknowledged(build)
+        })
     }
 
     /// Returns true if a person would find a fault on a host, or the traces of its outages.

@@ -1,6 +1,7 @@
 //! The evidence that concerns all nodes, and the suspects and bans that follow from it.
 
 mod suspect;
+pub(super) mod watch;
 
 use std::collections::BTreeSet;
 

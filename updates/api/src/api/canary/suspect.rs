@@ -94,6 +94,9 @@ pub struct Ban {
     /// Conditions under which the versions failed.
     #[serde(default)]
     pub symptom: Symptom,
+    /// Name of the failed check if only a workload has failed, e.g. `Deployment/shop/web`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<String>,
     /// Name of a node on which the rollback of the versions has failed. No other node then rolls back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_rollback: Option<String>,
@@ -113,6 +116,8 @@ choice! {
         Boot = "Boot",
         /// A `DaemonSet`, a driver or a service does not return after a boot, although the probes pass.
         Startup = "Startup",
+        /// A node check fails, or the host crashes, only after some time or under load.
+        Late = "Late",
         /// Only a workload fails.
         Workload = "Workload",
     }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::api::TestedWorkload;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
@@ -29,8 +30,6 @@ choice! {
         /// The controller installed the versions, or ran an upgrade Plan or a command.
         #[default]
         Install = "Install",
-        /// The controller installed versions that cannot be installed without each other.
-        InstallAlone = "InstallAlone",
         /// The controller installed earlier updates again, because their rollback did not help.
         Reinstall = "Reinstall",
         /// The controller only rebooted the host, which activated the versions.
@@ -39,6 +38,12 @@ choice! {
         UnplannedBoot = "UnplannedBoot",
         /// The controller ran probes that had not verified the earlier updates.
         Check = "Check",
+        /// The node failed with the versions after its update had ended.
+        LateFailure = "LateFailure",
+        /// The watch after a trial of the versions ended.
+        TrialEnd = "TrialEnd",
+        /// The node failed again during the watch after the rollback of the versions.
+        Relapse = "Relapse",
         /// The controller removed the versions.
         Rollback = "Rollback",
         /// The host returned from a trial boot to its previous kernel. The controller then removed the
@@ -56,9 +61,14 @@ choice! {
 }
 
 impl Change {
+    /// Returns true if nothing has changed, and the period only adds a result to an earlier change.
+    pub fn is_late(self) -> bool {
+        matches!(self, Self::LateFailure | Self::TrialEnd | Self::Relapse)
+    }
+
     /// Returns true if the change adds versions to a host.
     pub fn installs(self) -> bool {
-        matches!(self, Self::Install | Self::InstallAlone | Self::Reinstall)
+        matches!(self, Self::Install | Self::Reinstall)
     }
 
     /// Returns true if the change removes versions from a host.
@@ -82,6 +92,8 @@ choice! {
         Passed = "Passed",
         /// The node checks passed, but the host still needed a reboot to activate the versions.
         AwaitsReboot = "AwaitsReboot",
+        /// A trial has passed so far, and continues as a watch.
+        Watched = "Watched",
         /// No check failed, but some check had no result, or an alert was firing.
         Incomplete = "Incomplete",
         /// A check failed for longer than a start explains, but not until its timeout.
@@ -110,7 +122,7 @@ impl PeriodResult {
     pub fn has_passed(self) -> bool {
         matches!(
             self,
-            Self::NodePassed | Self::Passed | Self::AwaitsReboot | Self::Incomplete
+            Self::NodePassed | Self::Passed | Self::AwaitsReboot | Self::Watched | Self::Incomplete
         )
     }
 
@@ -155,7 +167,14 @@ pub struct Period {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<Version>")]
     pub versions: BTreeSet<Version>,
-    /// True if the change includes a boot.
+    /// True if the versions cannot be installed without each other.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub indivisible: bool,
+    /// Workload that was moved to the node, or that ran there during a failure. A trial repeats that load.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "TestedWorkload")]
+    pub workload: Option<Box<TestedWorkload>>,
+    /// True if the change includes a boot. For a later result, true if the host had booted with the versions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub booted: bool,
     /// Boot ID of the host at the last request of the controller. Another ID shows a boot since then.
@@ -190,6 +209,8 @@ impl Period {
             change,
             versions: BTreeSet::new(),
             booted: false,
+            indivisible: false,
+            workload: None,
             boot_id: None,
             result: PeriodResult::Pending,
             effect_seconds: None,
@@ -205,6 +226,11 @@ impl Period {
             Version::Package(package) if !package.is_k3s_update() => Some(package),
             _ => None,
         })
+    }
+
+    /// Returns true if the host has booted during this period.
+    pub fn has_boot(&self) -> bool {
+        self.booted && !self.change.is_late()
     }
 
     /// Returns true if the node still waits for its repair in this period.
@@ -269,7 +295,7 @@ pub fn installed_updates<'a>(
             is_verified |= period.skipped.is_empty() && period.result != PeriodResult::Incomplete;
             unchecked.retain(|probe| period.skipped.contains(probe));
         }
-        has_good_boot |= has_passed && period.booted;
+        has_good_boot |= has_passed && period.has_boot();
         has_compared_boot |= period.booted
             && period.result.has_passed()
             && !matches!(period.change, Change::UnplannedBoot | Change::Check);

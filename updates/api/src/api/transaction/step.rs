@@ -73,6 +73,9 @@ choice! {
         /// The node works. Any obstacle, and the end of `timeouts.drain`, abort the transaction.
         #[default]
         Planned = "Planned",
+        /// Like `Planned`, but only the pods that another node can run leave. The drain ends when their
+        /// replacements on updated nodes are ready.
+        Movable = "Movable",
         /// The pods stay. An upgrade Plan can still request a cordon.
         NoEviction = "NoEviction",
         /// The node is faulty. The drain ends after `timeouts.preDrain`, even if pods remain.

@@ -109,7 +109,9 @@ pub(super) fn due(
     };
     let is_relevant = |finding: &&Finding| match finding.reason {
         // The verdict mentions a banned fix that a node lacks.
-        Some(Reason::Banned) => is_banned_after(ban_from) || !finding.nodes.is_empty(),
+        Some(Reason::Banned) => {
+            finding.needs_action || is_banned_after(ban_from) || !finding.nodes.is_empty()
+        }
         Some(Reason::ClusterUnhealthy) => true,
         _ => is_summary || finding.needs_action,
     };

@@ -1,6 +1,7 @@
 //! The API writes for one step of a node's update. Each write is conditional on the state that the
 //! planner saw. If the state has changed, nothing is written and the planner decides again.
 
+use crate::controller::observed::ObservedCluster;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
@@ -47,6 +48,18 @@ fn write_result(error_context: impl Into<String>, result: kube::Result<()>) -> R
         Ok(()) => Ok(WriteResult::Written),
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(WriteResult::Stale),
         Err(e) => Err(write_error(error_context, &e)),
+    }
+}
+
+impl<'a> DecidedNode<'a> {
+    /// Returns `None` if the node or its `NodeUpdate` does not exist.
+    pub(super) fn of(cluster: &'a ObservedCluster, node: &'a str) -> Option<Self> {
+        let uid = &cluster.nodes.get(node)?.uid;
+        Some(Self {
+            node,
+            uid,
+            spec: &cluster.node_update_of(node, uid)?.spec,
+        })
     }
 }
 

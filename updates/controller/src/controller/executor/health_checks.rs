@@ -7,6 +7,7 @@ use futures::StreamExt as _;
 use tokio::time::Instant;
 use updates_api::Verdict;
 use updates_api::api::{Baseline, Probe, UpdateManagerSpec, UpdateTransaction};
+use updates_api::api::{Watch, Work};
 use updates_health::HealthGate;
 use updates_health::compare::Scope;
 use updates_runtime::ClusterClients;
@@ -65,22 +66,21 @@ impl HealthChecks {
         &mut self,
         clients: &ClusterClients,
         spec: &UpdateManagerSpec,
-        nodes: Vec<(&str, &UpdateTransaction)>,
+        nodes: Vec<(&str, &UpdateTransaction, Option<&Watch>)>,
         beat: impl Fn(),
     ) -> bool {
         let passed_before = self.passed_nodes();
-        let checks = nodes.into_iter().map(|(node, transaction)| {
+        let checks = nodes.into_iter().map(|(node, transaction, watch)| {
             let gate = match self.0.remove(node) {
                 Some(check) => check.gate,
-                None => HealthGate::new(
-                    clients.request_client.clone(),
-                    clients.clock.clone(),
-                    node,
-                    None,
-                )
-                .with_pod_client(clients.watch_client.clone()),
+                None => new_gate(clients, node),
             };
-            async move { (node.to_owned(), observe_node(gate, spec, transaction).await) }
+            async move {
+                (
+                    node.to_owned(),
+                    observe_node(gate, spec, transaction, watch).await,
+                )
+            }
         });
 
         let checks = futures::stream::iter(checks).buffer_unordered(super::MAX_CONCURRENT_NODES);
@@ -98,10 +98,21 @@ impl HealthChecks {
     }
 }
 
+pub(super) fn new_gate(clients: &ClusterClients, node: &str) -> HealthGate {
+    HealthGate::new(
+        clients.request_client.clone(),
+        clients.clock.clone(),
+        node,
+        None,
+    )
+    .with_pod_client(clients.watch_client.clone())
+}
+
 async fn observe_node(
     mut gate: HealthGate,
     spec: &UpdateManagerSpec,
     transaction: &UpdateTransaction,
+    watch: Option<&Watch>,
 ) -> NodeCheck {
     let scope = if transaction.phase() == updates_api::api::Phase::Recovering {
         Scope::Workloads
@@ -110,9 +121,14 @@ async fn observe_node(
     } else {
         Scope::Node
     };
+    // An experiment, and a node that has failed a check, need all probes before the uncordon.
+    let is_first_attempt = transaction.work != Work::Trial
+        && matches!(transaction.periods.as_slice(), [period] if period.effect_seconds.is_none());
+    gate.prefer_uncordon(scope == Scope::Node && is_first_attempt && transaction.failure.is_none());
+
     let (baseline, verdict) = match &transaction.baseline {
         Some(baseline) => (None, Some(gate.compare(spec, baseline, scope).await)),
-        None => match gate.record_baseline(spec).await {
+        None => match record_baseline(&mut gate, spec, transaction, watch).await {
             Ok(baseline) => match pod_start_failure(&baseline, spec, transaction) {
                 Some(message) => (None, Some(Verdict::Unknown(message))),
                 None => (Some(baseline), None),
@@ -126,6 +142,26 @@ async fn observe_node(
         at: Instant::now(),
         baseline,
         verdict,
+    }
+}
+
+/// The response to a failed watch requires the probes that had passed before the update.
+async fn record_baseline(
+    gate: &mut HealthGate,
+    spec: &UpdateManagerSpec,
+    transaction: &UpdateTransaction,
+    watch: Option<&Watch>,
+) -> Result<Baseline, String> {
+    match (transaction.work, watch) {
+        (
+            Work::Rollback | Work::Check,
+            Some(Watch {
+                failure: Some(_),
+                baseline: Some(earlier),
+                ..
+            }),
+        ) if transaction.request.is_none() => gate.renew_baseline(spec, earlier).await,
+        _ => gate.record_baseline(spec).await,
     }
 }
 
@@ -195,7 +231,7 @@ mod tests {
         let (client, spec) = (api.client(), UpdateManagerSpec::default());
         let mut checks = HealthChecks::default();
         for is_new in [true, false] {
-            let nodes = vec![("h1", &transaction)];
+            let nodes = vec![("h1", &transaction, None)];
             assert_eq!(
                 checks
                     .observe(
@@ -214,7 +250,7 @@ mod tests {
         let mut recovering = transaction.clone();
         recovering.step = updates_api::api::Step::Recovering;
         api.fail("GET", "/api/v1/nodes/h1", 500);
-        let nodes = vec![("h1", &recovering), ("h2", &transaction)];
+        let nodes = vec![("h1", &recovering, None), ("h2", &transaction, None)];
         assert!(
             checks
                 .observe(

@@ -12,6 +12,7 @@ mod events;
 mod health_checks;
 mod hook_jobs;
 mod metadata_changes;
+mod moves;
 mod notifier;
 mod notify;
 mod notify_url;
@@ -19,6 +20,7 @@ mod phase_entry;
 mod plan_jobs;
 mod recoveries;
 mod stall_detector;
+mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,10 +33,12 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{Clock, Error, Result};
 use tokio::time::Instant;
+use updates_api::PodBlocker;
 use updates_api::api::{
     DownloadRequest, DrainSettings, NodeUpdateSpec, Period, Phase, Reason, RolloutStatuses,
     UpdateBackoff, UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
+use updates_api::api::{DrainMode, Step, Watch};
 use updates_api::names::UPDATE_CORDON_REASON;
 use updates_api::upgrade_plan::{
     DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label,
@@ -42,6 +46,7 @@ use updates_api::upgrade_plan::{
 use updates_api::{DrainObservation, FailedDrain, NodeRequest, TransactionId, UpdateSlot, names};
 use updates_health::drain_check::{self, NodeDrain};
 use updates_health::recovery::{EarlierDrains, RecoveryCheck};
+use updates_planner::WatchStep;
 use updates_planner::{
     AlertState, EtcdState, JobObservation, NextStep, OperationState, PlanAction, PlanInput,
     UpdatePlan, assess_nodes, node_status, plan_updates,
@@ -85,8 +90,10 @@ pub(super) struct Executor {
     job_observations: BTreeMap<String, JobObservation>,
     /// The transaction ID, the phase and the start of the phase to which the cached observations
     /// belong, by node name.
-    observed_phases: BTreeMap<String, (TransactionId, Phase, Timestamp)>,
+    observed_phases: BTreeMap<String, (TransactionId, Step, Timestamp)>,
     health: HealthChecks,
+    moves: moves::Moves,
+    watches: watches::Watches,
     stalls: StallDetector,
     drains: BTreeMap<String, (TransactionId, NodeDrain)>,
     /// The expiry time and the cached health of the etcd members. `None` if no result is cached.
@@ -112,6 +119,7 @@ pub(super) struct NodeDecisions {
     /// The notices about k3s releases and the end of support. The reconcile pass adds the notices.
     pub(super) notices: Vec<updates_api::Notice>,
     unlock: Vec<u32>,
+    watches: BTreeMap<String, WatchStep>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
     taints: Vec<(String, bool)>,
     /// The nodes whose maintenance conditions must change, with the new conditions.
@@ -135,6 +143,8 @@ impl NodeDecisions {
             standings,
             outages,
             awaiting_drain,
+            avoided,
+            watches,
             holds: _,
         } = decision;
 
@@ -151,7 +161,7 @@ impl NodeDecisions {
         let conditions = cluster.nodes.iter().filter_map(conditions).collect();
 
         let taint = |(name, node): (&String, &Arc<NodeView>)| {
-            let pending = awaiting_drain.contains(name.as_str());
+            let pending = avoided.contains(name.as_str());
             (pending != node.awaits_drain && !is_undrained(cluster, name))
                 .then(|| (name.clone(), pending))
         };
@@ -166,6 +176,10 @@ impl NodeDecisions {
             webhook,
             outages,
             notices: Vec::new(),
+            watches: watches
+                .into_iter()
+                .map(|(name, step)| (name.to_owned(), step))
+                .collect(),
             unlock,
             conditions,
             taints: cluster.nodes.iter().filter_map(taint).collect(),
@@ -176,17 +190,24 @@ impl NodeDecisions {
     fn health_checks<'a>(
         &'a self,
         cluster: &'a ObservedCluster,
-    ) -> Vec<(&'a str, &'a UpdateTransaction)> {
+    ) -> Vec<(&'a str, &'a UpdateTransaction, Option<&'a Watch>)> {
         let nodes = self.nodes.iter();
         nodes
             .filter(|(_, next)| matches!(next, NextStep::Act(PlanAction::CheckHealth)))
-            .filter_map(|(name, _)| Some((name.as_str(), transaction_of(cluster, name)?)))
+            .filter_map(|(name, _)| {
+                Some((
+                    name.as_str(),
+                    transaction_of(cluster, name)?,
+                    watches::watch_of(cluster, name),
+                ))
+            })
             .collect()
     }
 
     /// Returns true if the planner's decisions require no action on any node or update slot.
     pub(super) fn is_idle(&self) -> bool {
         self.unlock.is_empty()
+            && self.watches.is_empty()
             && self.taints.is_empty()
             && self.conditions.is_empty()
             && !self
@@ -305,6 +326,8 @@ fn input_nodes<'c>(
         baseline: executor.health.baseline(name),
         health: executor.health.verdict(name),
         has_outage: executor.health.has_outage(name),
+        moves: executor.moves.observation(name),
+        sample: executor.watches.latest(name),
         job: executor.job_observations.get(name),
         request: node.request.as_ref(),
         plan: plans.get(name.as_str()),
@@ -364,6 +387,8 @@ impl Executor {
             job_observations: BTreeMap::new(),
             observed_phases: BTreeMap::new(),
             health: HealthChecks::default(),
+            moves: moves::Moves::default(),
+            watches: watches::Watches::default(),
             stalls: StallDetector::default(),
             drains: BTreeMap::new(),
             etcd: None,
@@ -383,8 +408,12 @@ impl Executor {
         now: Timestamp,
     ) -> NodeDecisions {
         self.forget_earlier_phases(cluster);
-        self.drains.retain(|name, (id, _)| {
-            transaction_of(cluster, name).is_some_and(|t| t.id == *id && t.step.evicts())
+        self.drains.retain(|name, (id, drain)| {
+            transaction_of(cluster, name).is_some_and(|t| {
+                t.id == *id
+                    && t.step.evicts()
+                    && drain.is_only_movable() == (t.step.drain_mode() == Some(DrainMode::Movable))
+            })
         });
         self.stalls.observe_nodes(cluster, Instant::now());
 
@@ -471,7 +500,7 @@ impl Executor {
                 name.clone(),
                 (
                     transaction.id.clone(),
-                    transaction.phase(),
+                    transaction.step.clone(),
                     transaction.since.0,
                 ),
             ))
@@ -482,7 +511,24 @@ impl Executor {
             |name: &String| current.contains_key(name) && current.get(name) == before.get(name);
         self.drain_observations.retain(|name, _| is_unchanged(name));
         self.job_observations.retain(|name, _| is_unchanged(name));
-        self.health.retain(is_unchanged);
+        self.moves.retain(|name| {
+            if is_unchanged(name) {
+                transaction_of(cluster, name)
+            } else {
+                None
+            }
+        });
+        self.watches.retain(cluster);
+
+        // The checks start again after pods have moved.
+        let is_moving = |name: &str| {
+            transaction_of(cluster, name).is_some_and(|t| {
+                t.step == Step::Recovering
+                    && t.moves.as_ref().is_some_and(|moves| !moves.is_empty())
+            })
+        };
+        self.health
+            .retain(|name| is_unchanged(name) && !is_moving(name));
     }
 
     /// Queries whether a smartup operation is in progress on the cluster.
@@ -620,6 +666,22 @@ impl Executor {
                 clock,
                 now,
             };
+            // The scheduler must know the taints before a replacement exists.
+            let moves_pods = matches!(action, PlanAction::ChooseMoves(_))
+                || *action == PlanAction::MovePods && decided.taints.is_empty();
+            if moves_pods && let Some(transaction) = &update.spec.transaction {
+                let moved = self
+                    .moves
+                    .advance(
+                        step.recovery_check(patient_client),
+                        transaction,
+                        action,
+                        &step.earlier_drains(),
+                    )
+                    .await;
+                executed.keep_failure(moved);
+            }
+
             // The drain session must outlive other actions, such as a write of `waitingFor`.
             let evicts = matches!(action, PlanAction::Evict);
             steps.push((step, evicts.then(|| self.drains.remove(name)).flatten()));
@@ -663,6 +725,16 @@ impl Executor {
             beat();
         }
 
+        self.watches
+            .advance(
+                &self.clients,
+                cluster,
+                &decided.watches,
+                &mut executed,
+                &beat,
+            )
+            .await;
+
         let checked = decided.health_checks(cluster);
         executed.has_new_result |= self
             .health
@@ -680,11 +752,9 @@ impl Executor {
         executed: &mut ExecutionResult,
     ) {
         let checks = nodes.into_iter().filter_map(|node| {
-            let uid = &cluster.nodes.get(node)?.uid;
-            let spec = &cluster.node_update_of(node, uid)?.spec;
             Some(recoveries::check(
                 &self.clients.request_client,
-                api_writes::DecidedNode { node, uid, spec },
+                api_writes::DecidedNode::of(cluster, node)?,
                 spec_of(cluster)?,
                 self.clients.clock.now(),
             ))
@@ -821,6 +891,7 @@ impl NodeTransition<'_> {
         // A second trial continues the drain of the update that the trial replaces.
         if let (Some(before), Some(after)) = (&spec.transaction, &transaction) {
             spec.disrupted.transfer(&before.id, &after.id);
+            spec.disrupted.add_moves(after);
 
             let has_failed = before.failure.is_none()
                 && after
@@ -922,9 +993,11 @@ impl NodeTransition<'_> {
         client: &kube::Client,
         period: &Period,
     ) -> Result<Option<UpdateEvent>> {
-        let mut after = self.node.spec.clone();
-        after.add_evidence([period.clone()]);
-        api_writes::write_spec(client, self.node, &after).await?;
+        if let Some(node) = api_writes::DecidedNode::of(self.cluster, &period.node) {
+            let mut after = node.spec.clone();
+            after.add_evidence([period.clone()]);
+            api_writes::write_spec(client, node, &after).await?;
+        }
         Ok(None)
     }
 
@@ -1013,7 +1086,7 @@ impl NodeTransition<'_> {
                 }
             }
             (PlanAction::Evict, Some(transaction)) => {
-                match self.evict_pods(client, transaction, drain).await {
+                match Box::pin(self.evict_pods(client, transaction, drain)).await {
                     Ok(None) => Ok(None),
                     Ok(Some((found, session, event))) => {
                         observation = Some(found);
@@ -1066,12 +1139,19 @@ impl NodeTransition<'_> {
             (PlanAction::SetTransaction(after), Some(before)) => {
                 self.change_phase(client, before, after).await
             }
-            (PlanAction::Finish { retry }, Some(transaction)) => {
-                self.finish_update(client, transaction, retry.clone()).await
+            (PlanAction::Finish { retry, watch }, Some(transaction)) => {
+                self.finish_update(client, transaction, retry.clone(), watch.clone())
+                    .await
             }
             // Reacquiring a slot only creates the Lease, which `take_slots` has already done.
-            // `HealthChecks` runs the health checks.
-            (PlanAction::ReacquireSlot { .. } | PlanAction::CheckHealth, _)
+            // `HealthChecks` runs the health checks, and `Moves` the moves.
+            (
+                PlanAction::ReacquireSlot { .. }
+                | PlanAction::CheckHealth
+                | PlanAction::ChooseMoves(_)
+                | PlanAction::MovePods,
+                _,
+            )
             | (
                 PlanAction::Evict
                 | PlanAction::RunJob(_)
@@ -1148,14 +1228,29 @@ impl NodeTransition<'_> {
             events::jobs_evicted(self.node.node, &round.evicted_jobs)
                 .or_else(|| events::surge_skipped(self.node.node, &round.not_replaced))
         });
-        Ok(Some((
-            DrainObservation {
-                sibling_left_at: session.sibling_left_at(),
-                ..drain_check::observation_after(round, at)
-            },
-            session,
-            event,
-        )))
+        let mut observation = DrainObservation {
+            sibling_left_at: session.sibling_left_at(),
+            ..drain_check::observation_after(round, at)
+        };
+        match session
+            .arrivals(
+                self.recovery_check(client),
+                transaction.baseline.as_ref(),
+                observation.left == 0,
+            )
+            .await
+        {
+            Ok(arrivals) => observation.arrivals = arrivals,
+            Err(error) => {
+                let message = format!(
+                    "cannot check the evicted pods: {}",
+                    k3s::describe_api_error(&error)
+                );
+                observation.blockers.push(PodBlocker::Transient(message));
+                observation.left += 1;
+            }
+        }
+        Ok(Some((observation, session, event)))
     }
 
     async fn change_phase(
@@ -1237,6 +1332,7 @@ impl NodeTransition<'_> {
         client: &kube::Client,
         transaction: &UpdateTransaction,
         retry: Option<UpdateBackoff>,
+        watch: Option<Box<Watch>>,
     ) -> Result<Option<UpdateEvent>> {
         // A user may have uncordoned the node without removing the cordon annotation.
         k3s::uncordon_for(
@@ -1268,6 +1364,7 @@ impl NodeTransition<'_> {
 
         // The next node must see the waits when the update slot becomes free.
         let mut after = self.node.spec.after_update(retry);
+        after.watch = watch;
         if spec_of(self.cluster).is_some() {
             after.disrupted = self
                 .recovery_check(client)

@@ -117,6 +117,7 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
         .map(|(name, action)| (name, NextStep::Act(action)))
         .collect();
     NodeDecisions {
+        watches: BTreeMap::new(),
         assessments: BTreeMap::new(),
         webhook: WebhookStatus::default(),
         nodes,
@@ -164,7 +165,13 @@ async fn rejected_node_metadata_does_not_block_an_update() {
     });
     let decisions = decisions([
         ("h1".to_owned(), start(0)),
-        ("h2".to_owned(), PlanAction::Finish { retry: None }),
+        (
+            "h2".to_owned(),
+            PlanAction::Finish {
+                watch: None,
+                retry: None,
+            },
+        ),
     ]);
     let result = new_executor(&api)
         .execute_decisions(&cluster, &[], &decisions, now(), || ())

@@ -16,7 +16,7 @@ use crate::node_status::{Cause, Hold, NodeAssessment, Outlook, is_agent_silent};
 /// The time after which a node that is not ready needs an administrator. A manual reboot takes less.
 const UNREADY_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
 /// The time for which a cause that often ends by itself must last. A reboot may take 20 minutes.
-const GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(30);
+pub(super) const GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(30);
 /// The time for which another cluster operation, such as an upgrade, may hold up updates.
 const OPERATION_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(3);
 /// The number of attempts after which a deferral needs an administrator. With the delays of
@@ -42,6 +42,7 @@ impl Assessor<'_> {
     ) -> Vec<Cause> {
         let mut causes = Vec::from_iter(self.hold_cause(assessment));
         causes.extend(self.overdue_recovery());
+        causes.extend(self.unconfirmed_ban(packages));
 
         match self.node.transaction() {
             Some(t) if self.node.is_broken() => {
@@ -90,6 +91,7 @@ impl Assessor<'_> {
                 return causes;
             }
             None => {
+                causes.extend(self.watch_cause());
                 causes.extend(self.check_cause(assessment));
                 causes.extend(self.status_cause(packages, assessment));
                 causes.extend(self.cluster_cause(assessment));
@@ -243,8 +245,14 @@ impl Assessor<'_> {
 
     fn overdue_recovery(&self) -> Option<Cause> {
         let waits = self.node.spec()?.disrupted.waits();
-        let overdue = waits.filter(|wait| wait.is_overdue(self.rules.now));
-        let messages: Vec<_> = overdue.map(|wait| wait.message.as_str()).collect();
+        let overdue: Vec<_> = waits
+            .filter(|wait| wait.is_overdue(self.rules.now))
+            .collect();
+        let connection = overdue
+            .iter()
+            .find_map(|wait| self.connection(wait))
+            .unwrap_or_default();
+        let messages: Vec<_> = overdue.iter().map(|wait| wait.message.as_str()).collect();
         let workloads = Some(config::shorten_list(&messages, MAX_LISTED, "; "));
 
         let message = format!(
@@ -252,11 +260,10 @@ impl Assessor<'_> {
             workloads.filter(|_| !messages.is_empty())?
         );
         Some(Cause {
-            remedy: Some(
-                "Repair the workload, which `kubectl get pods -A` shows. To stop waiting, add its \
+            remedy: Some(format!(
+                "{connection}Repair the workload, which `kubectl get pods -A` shows. To stop waiting, add its \
                  name to `healthChecks.excluded`."
-                    .into(),
-            ),
+            )),
             // An application can also just be slow.
             grace_period: Some(GRACE_PERIOD),
             ..Cause::new(Reason::PodDisruptionBudget, &message)

@@ -2,6 +2,7 @@
 
 mod causes;
 mod outlook;
+mod updates;
 
 use std::collections::{BTreeMap, BTreeSet};
 

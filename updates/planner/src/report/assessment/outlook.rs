@@ -16,7 +16,11 @@ const LIVE_PATCH: &str = "live patch";
 
 /// The state of the maintenance windows, by group and time. Most nodes wait for the same times.
 #[derive(Default)]
-pub(super) struct Openings(RefCell<BTreeMap<(usize, Timestamp), WindowGate>>);
+pub(super) struct Openings {
+    gates: RefCell<BTreeMap<(usize, Timestamp), WindowGate>>,
+    /// The windows that follow the update of a canary.
+    awaited: RefCell<BTreeMap<(usize, Timestamp), Option<Timestamp>>>,
+}
 
 impl Assessor<'_> {
     /// Sets the fixes and the time of the next update in `assessment`.
@@ -50,8 +54,17 @@ impl Assessor<'_> {
                 Permission::Banned => Outlook::Banned,
                 Permission::HostManaged => Outlook::HostManaged,
                 _ if is_stuck(self.scope.drains_for(build)) => Outlook::HeldUp,
+                _ if build.name.is_kernel()
+                    && self.needs_person
+                    && self.scope.reboot_hold == Some(Permission::Suspect) =>
+                {
+                    Outlook::HeldUp
+                }
                 Permission::WaitingForUpstream => {
                     Outlook::Later.max(self.outlook(&self.permission_status(permission)))
+                }
+                Permission::Yes | Permission::TooNew(_) if !self.rules.is_proven(&build.name) => {
+                    self.after_canary(self.outlook(&self.permission_status(permission)))
                 }
                 _ => self.outlook(&self.permission_status(permission)),
             };
@@ -138,10 +151,36 @@ impl Assessor<'_> {
         }
     }
 
+    /// Returns the latest outlook of an untested fix. Any installation can turn out to need a reboot, and the
+    /// other nodes then wait for the canary's watch.
+    fn after_canary(&self, own: Outlook) -> Outlook {
+        let (waits, now) = (&self.rules.canary_waits, self.rules.now);
+        if waits.first.is_none_or(|first| first == self.node.name())
+            || self.node.has_fresh_request(now)
+            || self.scope.fix.is_released()
+        {
+            return own;
+        }
+
+        let start = match (own, self.scope.group.gate) {
+            (_, WindowGate::Closed(Some(opens))) if waits.starts_early => opens,
+            (Outlook::At(at), _) if !waits.starts_early => at,
+            _ => now,
+        };
+        let group = self.rules.spec.groups.position_of(self.node.node.labels);
+        let opens = *self
+            .openings
+            .awaited
+            .borrow_mut()
+            .entry((group, start))
+            .or_insert_with(|| self.rules.awaited_window(self.scope.group, start));
+        opens.map_or(own, |opens| own.max(Outlook::At(opens)))
+    }
+
     fn gate_at(&self, at: Timestamp) -> WindowGate {
         let spec = self.rules.spec;
         let group = spec.groups.position_of(self.node.node.labels);
-        let mut known = self.openings.0.borrow_mut();
+        let mut known = self.openings.gates.borrow_mut();
         *known
             .entry((group, at))
             .or_insert_with(|| window_gate(self.scope.group.windows, &spec.blackouts, at))

@@ -40,6 +40,7 @@ impl Cluster {
         hosts[0].drain_observation = Some(DrainObservation {
             at: now(),
             sibling_left_at: None,
+            arrivals: Vec::new(),
             blockers: Vec::new(),
             left: 0,
             ready: 0,
@@ -62,7 +63,7 @@ impl Cluster {
                 }
                 NextStep::Act(PlanAction::Cordon) => host.cordon = NodeCordon::Ours,
                 NextStep::Act(PlanAction::Uncordon) => host.cordon = NodeCordon::No,
-                NextStep::Act(PlanAction::Finish { retry }) => {
+                NextStep::Act(PlanAction::Finish { retry, .. }) => {
                     return host.update.spec.after_update(retry).evidence;
                 }
                 _ => {}

@@ -38,6 +38,7 @@ fn drained(host: Host) -> Host {
     let observation = DrainObservation {
         at: now(),
         sibling_left_at: None,
+        arrivals: Vec::new(),
         blockers: Vec::new(),
         left: 0,
         ready: 0,
@@ -293,6 +294,7 @@ fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
         h1.drain_observation = blocker.map(|blocker| DrainObservation {
             at: now(),
             sibling_left_at: None,
+            arrivals: Vec::new(),
             blockers: vec![blocker("n/db".into())],
             left: 1,
             ready: 1,
@@ -399,6 +401,7 @@ fn installed_kernel_gets_its_trial_after_a_blocked_drain() {
     blocked.drain_observation = Some(DrainObservation {
         at: now(),
         sibling_left_at: None,
+        arrivals: Vec::new(),
         blockers: vec![PodBlocker::Budget("web".into())],
         left: 1,
         ready: 1,

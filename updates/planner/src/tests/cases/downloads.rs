@@ -257,7 +257,7 @@ fn a_ban_applies_to_downloads_before_it_is_stored() {
             &["kernel"],
             &json!({ "id": id, "failure": failure }),
         );
-        host.transaction().periods[0].change = Change::InstallAlone;
+        host.transaction().periods[0].indivisible = true;
         host.with_result(PeriodResult::NodeFailed)
             .with_period(Change::Rollback)
             .with_result(PeriodResult::Passed)

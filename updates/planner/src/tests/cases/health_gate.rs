@@ -42,6 +42,7 @@ fn every_kind_of_disruption_needs_a_baseline() {
         let drain_observation = Some(DrainObservation {
             at: now(),
             sibling_left_at: None,
+            arrivals: Vec::new(),
             blockers: Vec::new(),
             left: 0,
             ready: 0,
@@ -129,21 +130,16 @@ fn an_aborted_drain_waits_for_the_evicted_pods() {
 }
 
 #[test]
-fn the_checks_continue_during_the_settle_time() {
-    let fields = json!({ "waitingFor": "the end of healthChecks.settleTime" });
-    let decide = |settle: &str, health| {
-        let h1 = host("h1", &json!({})).in_phase("Recovering", &[], &fields);
-        decided(
-            &json!({ "healthChecks": { "settleTime": settle } }),
-            &[Host { health, ..h1 }],
-        )
-    };
-    assert_eq!(decide("2h", Some(Verdict::Passed)), "h1 Updating");
-    assert_eq!(decide("1h", None), "h1 CheckHealth");
-    assert_eq!(
-        decide("1h", Some(Verdict::Passed)),
-        "h1 goes to Finalizing None"
-    );
+fn the_next_node_waits_for_the_settle_time() {
+    let mut h1 = host("h1", &json!({}));
+    h1.update.spec.finished_at =
+        serde_json::from_value(json!(now() - SignedDuration::from_hours(1))).unwrap();
+    let hosts = [h1, host("h2", &json!({ "reboot": { "needed": "yes" } }))];
+    let decide =
+        |settle: &str| decided(&json!({ "healthChecks": { "settleTime": settle } }), &hosts);
+
+    assert!(decide("2h").contains("h2 Queued"), "{}", decide("2h"));
+    assert!(decide("1h").contains("h2 starts"), "{}", decide("1h"));
 }
 
 #[test]
@@ -307,6 +303,7 @@ fn a_rollback_overrides_a_pdb_only_for_pods_that_cannot_serve() {
             drain_observation: Some(DrainObservation {
                 at: now(),
                 sibling_left_at: None,
+                arrivals: Vec::new(),
                 blockers: vec![PodBlocker::Budget("db".into())],
                 left: 1,
                 ready: ready_pods,

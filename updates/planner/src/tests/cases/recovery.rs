@@ -153,7 +153,7 @@ fn nodes_roll_back_a_banned_version_one_at_a_time_until_a_rollback_fails() {
         with_stored_plan(state, &stored.clone(), &spec, hosts, |plan| {
             stored = plan.standings.clone();
             describe_plan(plan)
-                .matches("rollback of a banned version")
+                .matches("rollback of an earlier update")
                 .count()
         })
     };

@@ -1,6 +1,7 @@
 //! Puts a test node in the middle of a transaction.
 
 use k3s_fake_api::apply_merge_patch;
+use updates_api::api::DrainMode;
 use updates_api::api::{Phase, Reboots, Step};
 
 use super::*;
@@ -64,6 +65,7 @@ impl Host {
             (.., Drain::BeforeInstallation) => UpdateTransaction {
                 work: t.work,
                 ..builder.trial(DueTrial {
+                    has_workload: false,
                     packages,
                     patches,
                     kernel: None,
@@ -82,6 +84,11 @@ impl Host {
 
     /// Completes the steps before `phase`, and records their periods.
     pub(super) fn skip_to(mut self, phase: &str) -> Self {
+        // The planner skips this drain while no other node has the update.
+        self.transaction()
+            .next
+            .retain(|step| step.drain_mode() != Some(DrainMode::Movable));
+
         while self.transaction().phase().as_str() != phase {
             let t = self.transaction();
             match t.step {

@@ -1,0 +1,51 @@
+//! The pods that an update moves to test a node, or to bring them back to their old node.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::api::{WorkloadBaseline, WorkloadName};
+
+/// A workload with which a node was tested.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TestedWorkload {
+    /// Owner of the pods.
+    pub owner: WorkloadName,
+    /// Digest of the pod template. A workload with another digest is no evidence.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<String>,
+    /// True if the pod has a volume that only one node can mount.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_exclusive_volume: bool,
+}
+
+/// The eviction of one pod whose replacement should start on a given node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PodMove {
+    /// State of the workload before the eviction.
+    pub workload: WorkloadBaseline,
+    /// UID of the pod. No other pod is evicted, even if the replacement starts on another node.
+    pub uid: String,
+    /// Name of the pod's node.
+    pub from: String,
+    /// Name of the node for the replacement. If it equals `from`, the pod is only observed.
+    pub to: String,
+    /// True if the pod has a volume that only one node can mount.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_exclusive_volume: bool,
+    /// Failure of a pod that returns to its old node. Unset for any other move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+}
+
+impl PodMove {
+    /// Returns the identity under which the evidence records the workload.
+    pub fn tested_workload(&self) -> TestedWorkload {
+        TestedWorkload {
+            owner: self.workload.owner.clone(),
+            revision: self.workload.revision.clone(),
+            has_exclusive_volume: self.has_exclusive_volume,
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Decides what one sample of a watch shows. A node that serves changes for many reasons, so only the
+//! probes count against its update.
+
+use updates_api::api::{Baseline, Probe};
+use updates_api::{CheckPattern, SampleResult};
+
+use super::comparison::{check_node, remaining_workloads};
+use super::finding::{self, Finding};
+use super::{ProbeResult, ProbeResults, Snapshot, workloads};
+
+/// The conditions under which the kubelet rejects, evicts or starves a probe pod.
+const PRESSURES: [&str; 3] = [
+    "condition/DiskPressure",
+    "condition/MemoryPressure",
+    "condition/PIDPressure",
+];
+
+/// Returns `None` while a failure needs more rounds. `control` has the results of another node, and
+/// `references` is the number of known nodes without the update.
+pub(crate) fn sample_result(
+    baseline: &Baseline,
+    snapshot: &Snapshot,
+    control: &ProbeResults,
+    references: usize,
+    excluded: &[CheckPattern],
+) -> Option<SampleResult> {
+    let is_explained = |probe: Probe| {
+        let uses_network = !matches!(
+            probe,
+            Probe::PodStart | Probe::PodStop | Probe::SubPath | Probe::HostDns
+        );
+        uses_network && snapshot.network_policies != baseline.network_policies
+            || PRESSURES
+                .iter()
+                .any(|condition| snapshot.node.faults.contains(*condition))
+    };
+
+    let (mut failed, mut uncompared, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
+    let mut is_retrying = false;
+    for (probe, result) in snapshot.probes.as_ref()? {
+        // The pod network between other nodes involves two of them.
+        let (other, required) = match probe {
+            Probe::Pods | Probe::Inbound => (control.get(&Probe::Pods), 2),
+            _ => (control.get(probe), 1),
+        };
+        let passes_elsewhere = other == Some(&ProbeResult::Passed);
+
+        let (findings, error) = match result {
+            ProbeResult::Passed => continue,
+            ProbeResult::Retrying(_) => {
+                is_retrying = true;
+                continue;
+            }
+            ProbeResult::Failed(error) if is_explained(*probe) => (&mut unknown, error),
+            ProbeResult::Failed(error) if passes_elsewhere => (&mut failed, error),
+            ProbeResult::Prevented(error) if passes_elsewhere && probe.is_external() => {
+                (&mut failed, error)
+            }
+            ProbeResult::Failed(error) if references < required => (&mut uncompared, error),
+            ProbeResult::Failed(error)
+            | ProbeResult::Prevented(error)
+            | ProbeResult::Unknown(error) => (&mut unknown, error),
+        };
+        findings.push(Finding::unknown(probe, error));
+    }
+
+    let mut reported = check_node(baseline, snapshot);
+    reported.extend(
+        remaining_workloads(baseline, snapshot)
+            .filter_map(|(before, now)| workloads::check_ready(before, now)),
+    );
+
+    let describe = |mut findings: Vec<Finding>| {
+        findings.retain(|finding| !finding.is_excluded(excluded));
+        (!findings.is_empty()).then(|| finding::describe(&findings))
+    };
+    Some(
+        match (describe(failed), describe(uncompared), describe(unknown)) {
+            (Some(checks), ..) => SampleResult::Failed(checks),
+            (None, Some(checks), _) => SampleResult::Uncompared(checks),
+            _ if is_retrying => return None,
+            (None, None, Some(checks)) => SampleResult::Unknown(checks),
+            (None, None, None) => SampleResult::Passed(describe(reported)),
+        },
+    )
+}

@@ -1,0 +1,238 @@
+//! Follows the replacements of evicted pods.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::{Api, Client, ResourceExt as _};
+use updates_api::api::{PodMove, WorkloadBaseline};
+use updates_api::{Arrival, ArrivalState};
+
+use super::patience::{Preparation, Progress, Replacement, SCHEDULING_TIMEOUT, StartTimes};
+use super::{find_pod, query};
+use crate::compare::{PodState, StartStage, Workload};
+use crate::recovery::RecoveryCheck;
+
+/// The gap between two observations after which all pods get their time again.
+const MAX_GAP: SignedDuration = SignedDuration::from_mins(1);
+/// The first minor version whose kubelet reports the sandbox before the image pull (kubernetes#134660).
+const REPORTS_SANDBOX_FIRST: u32 = 36;
+
+/// A workload before an eviction, and the name of the node that the pod has left.
+pub(crate) type Departure<'a> = (&'a WorkloadBaseline, &'a str);
+
+/// The observations of one drain, or of one set of moves.
+#[derive(Debug, Default)]
+pub(crate) struct Arrivals {
+    times: StartTimes,
+    observed_at: Option<Timestamp>,
+    /// The time since which no old pod has been left.
+    left_at: Option<Timestamp>,
+}
+
+impl Arrivals {
+    /// Returns the replacements. `have_left` is false while an old pod exists. A workload that is deleted,
+    /// changed or excluded has no entry.
+    pub(crate) async fn observe(
+        &mut self,
+        check: RecoveryCheck<'_>,
+        departures: &[Departure<'_>],
+        have_left: bool,
+    ) -> kube::Result<Vec<Arrival>> {
+        let found = query(check, departures.iter().map(|(before, _)| &before.owner)).await?;
+
+        let now = check.now;
+        if self
+            .observed_at
+            .is_some_and(|at| now.duration_since(at) > MAX_GAP)
+        {
+            *self = Self::default();
+        }
+        self.observed_at = Some(now);
+        self.left_at = have_left.then(|| self.left_at.unwrap_or(now));
+
+        let (mut arrivals, mut replacements, mut origins) = (Vec::new(), Vec::new(), Vec::new());
+        for workload in &found {
+            let Some(&(before, home)) = departures.iter().find(|(before, _)| {
+                before.owner == workload.name && before.revision.as_ref() == workload.revision()
+            }) else {
+                continue;
+            };
+
+            // A standby never becomes ready.
+            let has_recovered = workload.shortfall(before.ready()).is_none();
+            if !has_recovered && workload.pods.len() < before.ready() {
+                arrivals.push(self.missing_pod(workload, now));
+            }
+            for pod in &workload.pods {
+                if pod.created > before.newest_pod.0 && (pod.works() || !has_recovered) {
+                    let preparation = preparation(check.client, workload, pod, home).await?;
+                    replacements.push(Replacement {
+                        pod,
+                        before,
+                        preparation,
+                        is_down: workload.working_pods() == 0,
+                    });
+                    origins.push((workload, home));
+                }
+            }
+        }
+
+        let progress = self
+            .times
+            .observe(&replacements, check.spec.timeouts.workloads.get(), now);
+        for ((Replacement { pod, before, .. }, (workload, home)), progress) in
+            replacements.into_iter().zip(origins).zip(progress)
+        {
+            let message = format!("{}: {}", workload.name, pod.describe());
+            let state = match (progress, &pod.node) {
+                (Progress::Starting, _) => ArrivalState::Starting(message),
+                (Progress::Ready(at), _) => ArrivalState::Ready(at),
+                (Progress::Untested, _) | (Progress::Failed, None) => {
+                    ArrivalState::Untested(message)
+                }
+                (Progress::Failed, Some(node)) => {
+                    let newest = workload
+                        .pods
+                        .iter()
+                        .map(|pod| pod.created)
+                        .fold(pod.created, Timestamp::max);
+                    let has_exclusive_volume =
+                        match find_pod(check.client, &workload.name, node, &pod.uid).await? {
+                            Some(object) => {
+                                k3s::exclusive_claim(check.client, &object).await?.is_some()
+                            }
+                            None => false,
+                        };
+                    ArrivalState::Failed(Box::new(PodMove {
+                        workload: WorkloadBaseline {
+                            newest_pod: Time(newest),
+                            ..before.clone()
+                        },
+                        uid: pod.uid.clone(),
+                        from: node.clone(),
+                        to: home.to_owned(),
+                        has_exclusive_volume,
+                        failure: Some(message),
+                    }))
+                }
+            };
+            arrivals.push(Arrival {
+                workload: workload.name.clone(),
+                node: pod.node.clone(),
+                state,
+            });
+        }
+        Ok(arrivals)
+    }
+
+    fn missing_pod(&self, workload: &Workload, now: Timestamp) -> Arrival {
+        let message = format!("{}: a pod has not been replaced", workload.name);
+        let is_late = self
+            .left_at
+            .is_some_and(|at| now.duration_since(at) >= SCHEDULING_TIMEOUT);
+        Arrival {
+            workload: workload.name.clone(),
+            node: None,
+            state: if is_late {
+                ArrivalState::Untested(message)
+            } else {
+                ArrivalState::Starting(message)
+            },
+        }
+    }
+}
+
+/// The kubelet reports the errors of mounts only in Events, which the controller must not read. This function
+/// therefore looks for each harmless reason why a pod can lack its sandbox.
+async fn preparation(
+    client: &Client,
+    workload: &Workload,
+    pod: &PodState,
+    home: &str,
+) -> kube::Result<Preparation> {
+    let (StartStage::Preparing, Some(node)) = (pod.startup.stage, &pod.node) else {
+        return Ok(Preparation::Quick);
+    };
+    let nodes = Api::<Node>::all(client.clone());
+    let (Some(object), Some(node)) = (
+        find_pod(client, &workload.name, node, &pod.uid).await?,
+        nodes.get_opt(node).await?,
+    ) else {
+        return Ok(Preparation::Slow);
+    };
+
+    if let Some(claim) = k3s::exclusive_claim(client, &object).await? {
+        let is_detaching = node.name_any() != home
+            && is_attached(client, &workload.name.namespace, claim, home).await?;
+        return Ok(if is_detaching {
+            Preparation::Detaching
+        } else {
+            Preparation::Slow
+        });
+    }
+
+    let changes_owner = pod.startup.has_writable_volume
+        && object
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.security_context.as_ref()?.fs_group)
+            .is_some();
+    Ok(if changes_owner || may_be_pulling(&object, &node) {
+        Preparation::Slow
+    } else {
+        Preparation::Quick
+    })
+}
+
+/// Returns true if the CSI volume of `claim` is attached to `node`.
+async fn is_attached(
+    client: &Client,
+    namespace: &str,
+    claim: &str,
+    node: &str,
+) -> kube::Result<bool> {
+    let claim = Api::<PersistentVolumeClaim>::namespaced(client.clone(), namespace)
+        .get_opt(claim)
+        .await?;
+    let Some(volume) = claim.and_then(|claim| claim.spec?.volume_name) else {
+        return Ok(false);
+    };
+    let volume = Api::<PersistentVolume>::all(client.clone())
+        .get_opt(&volume)
+        .await?;
+    let Some(csi) = volume.and_then(|volume| volume.spec?.csi) else {
+        return Ok(false);
+    };
+
+    let name = format!("kubernetes.io/csi/{}^{}", csi.driver, csi.volume_handle);
+    let node = Api::<Node>::all(client.clone()).get_opt(node).await?;
+    Ok(node
+        .and_then(|node| node.status?.volumes_attached)
+        .is_some_and(|volumes| volumes.iter().any(|volume| volume.name == name)))
+}
+
+fn may_be_pulling(pod: &Pod, node: &Node) -> bool {
+    let (Some(spec), Some(status)) = (&pod.spec, &node.status) else {
+        return true;
+    };
+    let minor = status
+        .node_info
+        .as_ref()
+        .and_then(|info| info.kubelet_version.split('.').nth(1)?.parse::<u32>().ok());
+    let is_present = |image: &String| {
+        status
+            .images
+            .iter()
+            .flatten()
+            .flat_map(|known| known.names.iter().flatten())
+            .any(|name| name == image || name.ends_with(&format!("/{image}")))
+    };
+
+    minor.is_none_or(|minor| minor < REPORTS_SANDBOX_FIRST)
+        && !spec
+            .containers
+            .iter()
+            .chain(spec.init_containers.iter().flatten())
+            .filter_map(|container| container.image.as_ref())
+            .all(is_present)
+}

@@ -1,0 +1,155 @@
+//! Moves pods to a node and back, and follows the replacements. A move is an ordinary eviction, and the
+//! caller steers the replacement with taints. No workload is changed.
+
+mod arrivals;
+mod choice;
+mod patience;
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
+use kube::Client;
+use kube::api::{Api, ListParams};
+use updates_api::api::{PodMove, WorkloadName};
+use updates_api::{Arrival, ArrivalState};
+
+pub(crate) use self::arrivals::Arrivals;
+pub use self::choice::{choose_moves, find_load};
+use crate::compare::Workload;
+use crate::recovery::RecoveryCheck;
+
+/// The time for which a refused eviction is retried. The status of a PDB lags behind its pods.
+const EVICTION_TIMEOUT: SignedDuration = SignedDuration::from_secs(30);
+
+/// The progress of one set of moves. A new session resumes from the state of the cluster.
+#[derive(Debug)]
+pub struct MoveSession {
+    started_at: Timestamp,
+    arrivals: Arrivals,
+}
+
+impl MoveSession {
+    /// Creates a session. Nothing is changed until the first call to [`Self::advance`].
+    pub fn new(now: Timestamp) -> Self {
+        Self {
+            started_at: now,
+            arrivals: Arrivals::default(),
+        }
+    }
+
+    /// Evicts the pods that still exist, and returns the state of each move.
+    ///
+    /// # Errors
+    /// Fails if the API is unavailable or rejects a query.
+    pub async fn advance(
+        &mut self,
+        check: RecoveryCheck<'_>,
+        moves: &[PodMove],
+    ) -> kube::Result<Vec<Arrival>> {
+        let mut remaining = Vec::new();
+        for pod_move in moves {
+            if let Some(state) = self.evict(check, pod_move).await? {
+                remaining.push(Arrival {
+                    workload: pod_move.workload.owner.clone(),
+                    node: None,
+                    state,
+                });
+            }
+        }
+
+        let have_left = remaining
+            .iter()
+            .all(|old| matches!(old.state, ArrivalState::Stayed(_)));
+        let departures: Vec<_> = moves
+            .iter()
+            .map(|m| (&m.workload, m.from.as_str()))
+            .collect();
+        let mut arrivals = self.arrivals.observe(check, &departures, have_left).await?;
+
+        // A Deployment does not wait for the termination of the old pod.
+        remaining.retain(|old| {
+            !arrivals
+                .iter()
+                .any(|new| new.workload == old.workload && new.node.is_some())
+        });
+        arrivals.extend(remaining);
+        Ok(arrivals)
+    }
+
+    /// Returns `None` if the old pod is gone, or is meant to stay.
+    async fn evict(
+        &self,
+        check: RecoveryCheck<'_>,
+        pod_move: &PodMove,
+    ) -> kube::Result<Option<ArrivalState>> {
+        let owner = &pod_move.workload.owner;
+        if pod_move.from == pod_move.to {
+            return Ok(None);
+        }
+        let Some(pod) = find_pod(check.client, owner, &pod_move.from, &pod_move.uid).await? else {
+            return Ok(None);
+        };
+
+        let result = if pod.metadata.deletion_timestamp.is_some() {
+            Ok(())
+        } else if pod_move.has_exclusive_volume && has_other_failure(check, pod_move).await {
+            Err("another member is not ready".to_owned())
+        } else {
+            k3s::request_eviction(check.client, &pod).await
+        };
+        let (detail, timeout) = match result {
+            Ok(()) => (
+                "the evicted pod is terminating".to_owned(),
+                check.spec.timeouts.drain.get(),
+            ),
+            Err(reason) => (format!("cannot evict the pod: {reason}"), EVICTION_TIMEOUT),
+        };
+
+        let message = format!("{owner}: {detail}");
+        Ok(Some(
+            if check.now.duration_since(self.started_at) < timeout {
+                ArrivalState::Starting(message)
+            } else {
+                ArrivalState::Stayed(message)
+            },
+        ))
+    }
+}
+
+/// Returns true unless all other members of a store are known to work.
+async fn has_other_failure(check: RecoveryCheck<'_>, pod_move: &PodMove) -> bool {
+    let (found, _) = check.query(std::iter::once(&pod_move.workload.owner)).await;
+    found.first().is_none_or(|store| {
+        let others = store
+            .pods
+            .iter()
+            .filter(|pod| pod.uid != pod_move.uid && pod.works());
+        others.count() + 1 < store.replicas()
+    })
+}
+
+/// The controller can only list the pods of workloads.
+async fn find_pod(
+    client: &Client,
+    owner: &WorkloadName,
+    node: &str,
+    uid: &str,
+) -> kube::Result<Option<Pod>> {
+    let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+    let pods = Api::<Pod>::namespaced(client.clone(), &owner.namespace)
+        .list(&on_node)
+        .await?;
+    Ok(pods
+        .into_iter()
+        .find(|pod| pod.metadata.uid.as_deref() == Some(uid)))
+}
+
+async fn query(
+    check: RecoveryCheck<'_>,
+    owners: impl Iterator<Item = &WorkloadName>,
+) -> kube::Result<Vec<Workload>> {
+    let (found, failed) = check.query(owners).await;
+    match failed.into_iter().find(|query| query.is_transient) {
+        Some(query) => Err(kube::Error::Service(query.message.into())),
+        None => Ok(found),
+    }
+}

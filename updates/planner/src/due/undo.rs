@@ -1,0 +1,77 @@
+//! Decides when a node rolls back an update that has failed after its end.
+
+use updates_api::TransactionId;
+use updates_api::api::{Change, Period, PeriodResult, Version, WatchFailure};
+
+use super::filter::UpdateFilter;
+use crate::diagnosis::{Diagnosis, Ruling};
+use crate::input::{NodeInput, PlanInput, activation};
+
+/// The response to a failure after the end of an update.
+#[derive(Debug, Clone)]
+pub(crate) struct Undo {
+    /// The updates to roll back, newest first. If there are none, the node only waits for a repair.
+    pub(crate) updates: Vec<TransactionId>,
+    /// True if the pods must leave the node at once, even outside a window.
+    pub(crate) is_unfit: bool,
+}
+
+/// Returns the failure after an earlier update that no transaction has handled, and no administrator has released.
+pub(crate) fn open_failure<'a>(
+    node: &NodeInput<'a>,
+    rules: &UpdateFilter<'_>,
+) -> Option<&'a Period> {
+    let attempt = node
+        .evidence()
+        .chunk_by(Period::is_continued_by)
+        .rfind(|attempt| attempt.first().is_some_and(|first| first.change.is_late()))?;
+    let [period] = attempt else { return None };
+
+    let is_withheld = |version: &Version| {
+        rules.is_suspect(version)
+            || matches!(version, Version::Package(package) if rules.is_banned(package))
+    };
+    let is_open = period.failure.is_some()
+        && period.versions.iter().any(is_withheld)
+        && (period.change == Change::Relapse || activation::runs_any(node, &period.versions));
+    is_open.then_some(period)
+}
+
+/// Returns the response that is due on `node`, regardless of maintenance windows.
+pub(crate) fn due(
+    node: &NodeInput<'_>,
+    diagnosis: &Diagnosis,
+    input: &PlanInput<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Option<Undo> {
+    let failure = open_failure(node, rules)?;
+    let is_delayed =
+        node.spec()?.retry.as_ref().is_some_and(|retry| {
+            retry.failure.at >= failure.since && rules.now < retry.not_before.0
+        });
+    if is_delayed {
+        return None;
+    }
+
+    let is_unfit = match node.watch().and_then(|watch| watch.failure) {
+        Some(WatchFailure::Unfit) => true,
+        // A node that works after its rollback is the missing comparison.
+        Some(WatchFailure::Uncompared) => {
+            failure.result.has_failed()
+                && diagnosis.evidence.iter().any(|period| {
+                    period.change == Change::Rollback
+                        && period.result == PeriodResult::Passed
+                        && period.node != node.name()
+                        && !period.versions.is_disjoint(&failure.versions)
+                })
+        }
+        None => false,
+    };
+    let needs_person = diagnosis.experiments.iter().any(|experiment| {
+        experiment.case.ruling == Ruling::AskPerson
+            && !experiment.case.versions.is_disjoint(&failure.versions)
+    });
+
+    let updates = activation::reversible_updates(node, &failure.versions, input);
+    (is_unfit || !needs_person && !updates.is_empty()).then_some(Undo { updates, is_unfit })
+}

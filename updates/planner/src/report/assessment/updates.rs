@@ -1,0 +1,124 @@
+//! Reports what the earlier updates of a node show, and how they are connected to failing workloads.
+
+use std::collections::BTreeSet;
+
+use updates_api::RecoveryWait;
+use updates_api::api::{Change, PeriodResult, Reason, Version, WatchFailure, describe_versions};
+use updates_api::time_format::TIME_FORMAT;
+
+use super::{Assessor, PackageBuilds};
+use crate::due::permission::Permission;
+use crate::due::undo;
+use crate::input::activation;
+use crate::node_status::Cause;
+
+impl Assessor<'_> {
+    /// Returns a failure after the last update, or the checks that do not pass during its watch.
+    pub(super) fn watch_cause(&self) -> Option<Cause> {
+        let name = self.node.name();
+        let last = self
+            .node
+            .evidence()
+            .iter()
+            .rfind(|period| period.change.is_late());
+        if let Some(period) = last
+            && period.change == Change::Relapse
+            && period
+                .versions
+                .iter()
+                .any(|version| self.rules.is_suspect(version))
+        {
+            let message = format!(
+                "the node also fails without the update: {}",
+                period.failure.as_ref()?.message
+            );
+            return Some(Cause::new(Reason::Broken, &message).needs_action(true));
+        }
+
+        let watch = self.node.watch()?;
+        if let Some(period) = undo::open_failure(self.node, self.rules)
+            && period.result == PeriodResult::FailedInService
+        {
+            let message = format!(
+                "the node fails with {}: {}",
+                describe_versions(&period.versions),
+                period.failure.as_ref()?.message
+            );
+            let starts_soon = watch.failure == Some(WatchFailure::Unfit)
+                || !matches!(self.scope.group.gate, updates_api::WindowGate::Closed(_));
+            return Some(Cause {
+                remedy: Some(format!(
+                    "To roll the update back now, run `smartup updates rollback {name}`."
+                )),
+                since: Some(period.since.0),
+                grace_period: Some(if starts_soon {
+                    super::causes::GRACE_PERIOD
+                } else {
+                    jiff::SignedDuration::ZERO
+                }),
+                ..Cause::new(Reason::HealthCheckFailed, &message)
+            });
+        }
+
+        let message = format!(
+            "A check does not pass on {name} during the watch after its update ({})",
+            watch.message.as_ref()?
+        );
+        Some(Cause {
+            remedy: Some(format!(
+                "If the update is the cause, run `smartup updates rollback {name}`."
+            )),
+            ..Cause::new(None, &message)
+        })
+    }
+
+    /// Returns a sentence that names the last update of a node on which the workload of `wait` fails.
+    pub(super) fn connection(&self, wait: &RecoveryWait) -> Option<String> {
+        let nodes = wait.failing.iter().filter_map(|name| self.input.node(name));
+        let update = nodes
+            .filter_map(|node| activation::of_node(node).into_iter().next())
+            .max_by_key(|update| &update.period.since)?;
+
+        let (name, versions) = (
+            &update.period.node,
+            update
+                .versions
+                .into_iter()
+                .cloned()
+                .collect::<BTreeSet<_>>(),
+        );
+        Some(format!(
+            "The workload fails on {name}, which got {} on {}. If that update is the cause, run `smartup updates rollback {name}`. ",
+            describe_versions(&versions),
+            self.rules
+                .spec
+                .format_time(update.period.since.0, TIME_FORMAT)
+        ))
+    }
+
+    /// Returns a missing security fix against which a workload is the only evidence. A tenant can fake a failure.
+    pub(super) fn unconfirmed_ban(&self, packages: &[PackageBuilds<'_>]) -> Option<Cause> {
+        let fixes = packages
+            .iter()
+            .filter(|package| package.fix == Some(Permission::Banned))
+            .flat_map(|package| package.builds);
+        fixes.filter(|build| build.security.is_some() && build.installed.is_some()).find_map(|build| {
+            let package = &build.name;
+            let ban = self.input.standings.canary.bans.iter().find(|ban| ban.versions.contains(&Version::Package(package.clone())))?;
+            let workload = ban.workload.as_ref()?;
+
+            let confirmed = self.rules.spec.blocked_packages(&[]);
+            if ban.versions.iter().any(|version| matches!(version, Version::Package(other) if confirmed.includes(other))) {
+                return None;
+            }
+            Some(Cause {
+                remedy: Some(format!(
+                    "To confirm the ban, run `smartup updates ban {package}`. To install the fix anyway, add {workload} to \
+                     `healthChecks.excluded`, and run `smartup updates unban {package}`."
+                )),
+                is_of_cluster: true,
+                ..Cause::new(Reason::Banned, &format!("{workload} is the only evidence against the security fix {package}")).needs_action(true)
+            })
+        })
+    }
+}

@@ -1,0 +1,407 @@
+//! Keeps checking the nodes that serve again after an update. A watch only adds periods to the evidence.
+
+mod outages;
+mod start;
+
+use std::collections::BTreeSet;
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::api::{
+    Change, DrainMode, Period, PeriodResult, Reason, UpdateFailure, Version, Watch, WatchFailure,
+    WatchSubject,
+};
+use updates_api::{ArrivalState, Sample, SampleResult};
+
+pub(crate) use self::start::after_transaction;
+use crate::context::PlanContext;
+use crate::due::eligibility::transaction_id;
+use crate::due::undo;
+use crate::input::NodeInput;
+use crate::input::activation::{self, Activation};
+use crate::plan::WatchStep;
+
+/// The interval between two samples is a tenth of the age of the watch, within these limits.
+const MIN_SAMPLE_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
+const MAX_SAMPLE_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
+/// The time for which a probe must fail while it passes on another node. A service restarts within 90 s.
+const FAILURE_TIME: SignedDuration = SignedDuration::from_mins(2);
+/// The time for which a probe must fail without a comparison, or after a boot.
+const LONG_FAILURE_TIME: SignedDuration = SignedDuration::from_mins(5);
+/// The time for which an experiment or a canary waits for a sample with a result.
+const RESULT_TIMEOUT: SignedDuration = SignedDuration::from_hours(24);
+/// The number of nodes without the update that a sample can compare with.
+const MAX_REFERENCES: usize = 3;
+
+const END: WatchStep = WatchStep::Store {
+    watch: None,
+    period: None,
+};
+
+/// Returns the next step of the watch of `node`, or `None` if nothing is due.
+pub(crate) fn next_step(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Option<WatchStep> {
+    let watch = node.watch()?;
+    if node.transaction().is_some()
+        || ctx.input.spec.is_none()
+        || undo::open_failure(node, ctx.rules).is_some()
+    {
+        return None;
+    }
+
+    let watched = Watched { node, watch, ctx };
+    if watched.is_obsolete() {
+        return Some(END);
+    }
+    if !node.ready {
+        return watched.on_unready();
+    }
+    watched
+        .on_boot()
+        .or_else(|| watched.on_sample())
+        .or_else(|| watched.request_sample())
+}
+
+/// Returns the expected end of a watch that must decide before the next update or trial of `node`.
+pub(crate) fn pending_decision(node: &NodeInput<'_>, now: Timestamp) -> Option<Timestamp> {
+    let watch = node.watch().filter(|watch| watch.failure.is_none())?;
+    if watch.subject != WatchSubject::Update {
+        return Some(watch.until.0);
+    }
+
+    let hold_end = watch
+        .hold
+        .as_ref()
+        .map(|hold| &hold.until)
+        .filter(|until| until.0 <= now);
+    watch.failing_since.as_ref().or(hold_end).map(|time| time.0)
+}
+
+/// A watched node during one pass of the planner.
+struct Watched<'w> {
+    node: &'w NodeInput<'w>,
+    watch: &'w Watch,
+    ctx: &'w PlanContext<'w, 'w>,
+}
+
+fn store(watch: Watch) -> WatchStep {
+    WatchStep::Store {
+        watch: Some(Box::new(watch)),
+        period: None,
+    }
+}
+
+impl Watched<'_> {
+    /// Returns the first period of the attempt that has started the watch.
+    fn period(&self) -> Option<&Period> {
+        self.node
+            .evidence()
+            .iter()
+            .find(|period| period.transaction == self.watch.transaction)
+    }
+
+    /// Returns the updates whose watch has not ended, newest first.
+    fn activations(&self) -> Vec<Activation<'_>> {
+        let length = start::length(self.node, self.ctx);
+        let mut activations = activation::of_node(self.node);
+        activations.retain(|Activation { period, .. }| {
+            period.transaction == self.watch.transaction
+                || self.watch.subject == WatchSubject::Update
+                    && self.ctx.now.duration_since(period.since.0) < length
+        });
+        activations
+    }
+
+    fn versions(&self) -> BTreeSet<Version> {
+        match self.watch.subject {
+            WatchSubject::Rollback => self
+                .period()
+                .map(|period| period.versions.clone())
+                .unwrap_or_default(),
+            _ => self
+                .activations()
+                .into_iter()
+                .flat_map(|activation| activation.versions)
+                .cloned()
+                .collect(),
+        }
+    }
+
+    /// Returns the other nodes that run none of the watched versions.
+    fn nodes_without_update(&self) -> impl Iterator<Item = &NodeInput<'_>> {
+        let versions = self.versions();
+        self.ctx
+            .input
+            .other_nodes(self.node)
+            .filter(move |other| !activation::runs_any(other, &versions))
+    }
+
+    fn is_obsolete(&self) -> bool {
+        let (watch, ctx) = (self.watch, self.ctx);
+        if watch.failure.is_some() {
+            return true;
+        }
+        if watch.subject != WatchSubject::Update {
+            let versions = self.versions();
+            return !ctx.diagnosis.experiments.iter().any(|experiment| {
+                experiment.node.is_some()
+                    && experiment.case.is_open()
+                    && !experiment.case.versions.is_disjoint(&versions)
+            });
+        }
+
+        // The setting can have changed since the start.
+        let (length, start) = (
+            start::length(self.node, ctx),
+            watch.outage_at.as_ref().unwrap_or(&watch.since),
+        );
+        let is_over = watch.until.0 <= ctx.now || ctx.now.duration_since(start.0) >= length;
+        let awaits_sample = if self.node.ready {
+            pending_decision(self.node, ctx.now).is_some()
+        } else {
+            // A short watch must not release the versions of a canary that has died.
+            watch.hold.is_some()
+                && !length.is_zero()
+                && ctx.now.duration_since(start.0) < RESULT_TIMEOUT
+        };
+        let has_rolled_back = self
+            .node
+            .evidence()
+            .last()
+            .is_some_and(|period| period.change.rolls_back());
+        is_over && !awaits_sample || has_rolled_back && self.activations().is_empty()
+    }
+
+    /// Returns the latest sample, unless the node has changed since its start.
+    fn sample(&self) -> Option<&Sample> {
+        let changed_at = self.watch.down_since.as_ref().unwrap_or(&self.watch.since);
+        self.node
+            .sample
+            .filter(|sample| sample.started_at >= changed_at.0)
+    }
+
+    fn request_sample(&self) -> Option<WatchStep> {
+        let (watch, now) = (self.watch, self.ctx.now);
+        watch.baseline.as_ref()?;
+
+        let interval = (now.duration_since(watch.since.0) / 10)
+            .clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
+        let last = self
+            .sample()
+            .map_or(watch.since.0, |sample| sample.started_at);
+
+        // A fault can need the pods that another drain has just moved here.
+        let arrivals = self
+            .ctx
+            .input
+            .nodes
+            .iter()
+            .filter_map(|other| other.drain_observation)
+            .flat_map(|drain| &drain.arrivals);
+        let arrivals = arrivals.filter_map(|arrival| match arrival.state {
+            ArrivalState::Ready(at) if arrival.node.as_deref() == Some(self.node.name()) => {
+                Some(at)
+            }
+            _ => None,
+        });
+        let is_awaited = arrivals
+            .chain(pending_decision(self.node, now))
+            .any(|at| last < at && at <= now);
+
+        (is_awaited || watch.is_disturbed() || now.duration_since(last) >= interval).then(|| {
+            let references = self
+                .nodes_without_update()
+                .filter(|other| other.ready && !may_be_faulty(other));
+            WatchStep::Sample(
+                references
+                    .take(MAX_REFERENCES)
+                    .map(|other| other.name().to_owned())
+                    .collect(),
+            )
+        })
+    }
+
+    fn on_sample(&self) -> Option<WatchStep> {
+        let mut watch = self.watch.clone();
+        if watch.baseline.is_none() {
+            return watch.down_since.take().map(|_| store(watch));
+        }
+
+        let sample = self.sample()?;
+        let (failure, message) = match &sample.result {
+            SampleResult::Passed(message) => (None, message.as_ref()),
+            SampleResult::Failed(checks) => (Some(WatchFailure::Unfit), Some(checks)),
+            SampleResult::Uncompared(checks)
+                if !self.ctx.input.other_nodes(self.node).any(may_be_faulty) =>
+            {
+                (Some(WatchFailure::Uncompared), Some(checks))
+            }
+            SampleResult::Uncompared(checks) | SampleResult::Unknown(checks) => {
+                (None, Some(checks))
+            }
+        };
+        watch.message = message.cloned();
+
+        if let (Some(failure), Some(checks)) = (failure, message) {
+            let since = watch.failing_since.get_or_insert(Time(sample.started_at)).0;
+            if sample.finished_at.duration_since(since) >= self.patience(failure, since) {
+                return self.fail(failure, PeriodResult::FailedInService, checks, since);
+            }
+        } else if self.hides_failure(sample) {
+            return None;
+        } else if watch.down_since.is_some() {
+            return self.count_outage("the node was not ready");
+        } else if let Some(end) = self.end_experiment(sample) {
+            return Some(end);
+        } else {
+            watch.failing_since = None;
+            watch.hold.take_if(|hold| hold.until.0 <= sample.started_at);
+        }
+        (watch != *self.watch).then(|| store(watch))
+    }
+
+    /// Returns true if a sample without a result follows a recent failure, which only a pass refutes.
+    fn hides_failure(&self, sample: &Sample) -> bool {
+        matches!(sample.result, SampleResult::Unknown(_))
+            && self
+                .watch
+                .failing_since
+                .as_ref()
+                .is_some_and(|since| self.ctx.now.duration_since(since.0) < LONG_FAILURE_TIME * 2)
+    }
+
+    fn patience(&self, failure: WatchFailure, since: Timestamp) -> SignedDuration {
+        let is_starting = self.node.evidence().last().is_some_and(|period| {
+            period.change == Change::UnplannedBoot
+                && since.duration_since(period.since.0) < LONG_FAILURE_TIME
+        });
+        if is_starting || failure == WatchFailure::Uncompared {
+            LONG_FAILURE_TIME
+        } else {
+            FAILURE_TIME
+        }
+    }
+
+    /// Ends the watch of a trial or a rollback with a `sample` in which no probe has failed.
+    fn end_experiment(&self, sample: &Sample) -> Option<WatchStep> {
+        let overtime = sample.started_at.duration_since(self.watch.until.0);
+        match (self.watch.subject, &sample.result) {
+            (WatchSubject::Update, _) => None,
+            _ if overtime.is_negative() => None,
+            (WatchSubject::Trial, SampleResult::Passed(_)) => Some(WatchStep::Store {
+                watch: None,
+                period: Some(Box::new(Period {
+                    result: PeriodResult::Passed,
+                    ..self.new_period(Change::TrialEnd, self.period()?.versions.clone())
+                })),
+            }),
+            (WatchSubject::Rollback, SampleResult::Passed(_)) => Some(END),
+            _ if overtime < RESULT_TIMEOUT => None,
+            _ => self.fail(
+                WatchFailure::Uncompared,
+                PeriodResult::Unsteady,
+                "the checks had no result for a day",
+                self.watch.since.0,
+            ),
+        }
+    }
+
+    /// Ends the watch with a failure that has started at `since`.
+    fn fail(
+        &self,
+        kind: WatchFailure,
+        result: PeriodResult,
+        message: &str,
+        since: Timestamp,
+    ) -> Option<WatchStep> {
+        let (own, activations) = (self.period()?, self.activations());
+        let (change, versions) = match self.watch.subject {
+            WatchSubject::Update => (Change::LateFailure, self.versions()),
+            WatchSubject::Trial => (Change::TrialEnd, self.versions()),
+            WatchSubject::Rollback => self.remaining_candidates(),
+        };
+
+        // The oldest of several updates can have needed all the time since its installation.
+        let oldest = activations
+            .last()
+            .map_or(own, |activation| activation.period);
+        let start = if oldest == own {
+            &self.watch.since
+        } else {
+            &oldest.since
+        };
+        let period = Period {
+            result,
+            booted: activation::has_booted_with(self.node, oldest),
+            indivisible: change == Change::TrialEnd && own.indivisible,
+            workload: self
+                .node
+                .sample
+                .and_then(|sample| sample.load.clone())
+                .map(Box::new),
+            effect_seconds: Some(since.duration_since(start.0).max(FAILURE_TIME).as_secs()),
+            failure: Some(UpdateFailure {
+                reason: Reason::HealthCheckFailed,
+                message: message.to_owned(),
+                at: Time(self.ctx.now),
+            }),
+            ..self.new_period(change, versions)
+        };
+
+        let watch = Watch {
+            failure: Some(kind),
+            hold: None,
+            ..self.watch.clone()
+        };
+        Some(WatchStep::Store {
+            watch: Some(Box::new(watch)),
+            period: Some(Box::new(period)),
+        })
+    }
+
+    /// Returns what a failure after a rollback counts against: the earlier updates of the same boot, or else
+    /// all versions that the node has rolled back without success.
+    fn remaining_candidates(&self) -> (Change, BTreeSet<Version>) {
+        let mut versions = self.versions();
+        let earlier = activation::first_booted_with(self.node, &versions);
+        if !earlier.is_empty() {
+            return (Change::LateFailure, earlier);
+        }
+
+        for experiment in &self.ctx.diagnosis.experiments {
+            if experiment.case.failure.period.node == self.node.name() {
+                versions.extend(experiment.case.versions.iter().cloned());
+            }
+        }
+        (Change::Relapse, versions)
+    }
+
+    fn new_period(&self, change: Change, versions: BTreeSet<Version>) -> Period {
+        let now = self.ctx.now;
+        let packages: Vec<_> = self
+            .period()
+            .into_iter()
+            .flat_map(Period::packages)
+            .cloned()
+            .collect();
+        Period {
+            versions,
+            boot_id: self
+                .node
+                .evidence()
+                .last()
+                .and_then(|period| period.boot_id.clone()),
+            ..Period::new(
+                self.node.name(),
+                &transaction_id(self.node, &packages, &[], now),
+                change,
+                now,
+            )
+        }
+    }
+}
+
+/// Returns true if the update in progress on `node` can make the probes of other nodes fail.
+fn may_be_faulty(node: &NodeInput<'_>) -> bool {
+    node.transaction()
+        .is_some_and(|t| !t.periods.is_empty() && t.step.drain_mode() != Some(DrainMode::Movable))
+}

@@ -1,0 +1,114 @@
+//! Counts the crashes of a watched node, and the periods in which the node was not ready.
+
+use crate::node_status::{Hold, hold_reasons};
+use jiff::SignedDuration;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::NodeCordon;
+use updates_api::api::{PeriodResult, Watch, WatchFailure};
+
+use super::{END, Watched, start, store};
+use crate::input::NodeInput;
+use crate::plan::WatchStep;
+
+/// The shortest period of not Ready that counts. A restart of k3s causes a shorter period.
+const MIN_UNREADY_TIME: SignedDuration = SignedDuration::from_mins(1);
+
+impl Watched<'_> {
+    pub(super) fn on_unready(&self) -> Option<WatchStep> {
+        let (node, now) = (self.node, self.ctx.now);
+
+        // The administrator knows about a suspended node that is down, and the other nodes continue.
+        if self.watch.hold.is_some()
+            && hold_reasons(self.ctx.input.spec, &node.node, now).contains(&Hold::NodeSuspended)
+        {
+            return Some(END);
+        }
+
+        let since = node.unready_since?;
+        let is_explained = node.cordon == NodeCordon::Theirs
+            || node.other_tool(now).is_some()
+            || self.ctx.input.other_nodes(node).any(|other| {
+                other
+                    .unready_since
+                    .is_some_and(|at| at.duration_since(since).abs() < MIN_UNREADY_TIME)
+            });
+        let is_new =
+            self.watch.down_since.is_none() && now.duration_since(since) >= MIN_UNREADY_TIME;
+        (is_new && !is_explained).then(|| {
+            store(Watch {
+                down_since: Some(Time(now)),
+                failing_since: None,
+                ..self.watch.clone()
+            })
+        })
+    }
+
+    pub(super) fn on_boot(&self) -> Option<WatchStep> {
+        let status = self.node.status()?;
+        if status.boot_id == self.watch.boot_id {
+            return None;
+        }
+
+        match status.crashed_at {
+            Some(_) => self.count_outage("the host restarted without a shutdown"),
+            None => Some(store(self.after_outage())),
+        }
+    }
+
+    fn after_outage(&self) -> Watch {
+        Watch {
+            boot_id: self.node.status().and_then(|status| status.boot_id.clone()),
+            down_since: None,
+            failing_since: None,
+            ..self.watch.clone()
+        }
+    }
+
+    /// Starts the watch again after the first outage, and fails the watch after the second.
+    pub(super) fn count_outage(&self, cause: &str) -> Option<WatchStep> {
+        let (mut watch, now) = (self.after_outage(), self.ctx.now);
+        let had_outage = |other: &NodeInput<'_>| {
+            let crashed_at = other
+                .status()
+                .and_then(|status| Some(status.crashed_at.as_ref()?.0));
+            let unready_since = if other.transaction().is_none() {
+                other.unready_since
+            } else {
+                None
+            };
+            [crashed_at, unready_since]
+                .into_iter()
+                .flatten()
+                .any(|at| (self.watch.since.0..=now + MIN_UNREADY_TIME).contains(&at))
+        };
+
+        if watch.outage_at.is_none() {
+            watch.outage_at = Some(Time(now));
+            watch.until = Time(
+                now.checked_add(watch.until.0.duration_since(watch.since.0))
+                    .ok()?,
+            );
+            if let Some(hold) = &mut watch.hold {
+                let duration = watch.since.0.duration_since(self.period()?.since.0);
+                hold.until = Time(start::hold_end(self.node, duration, self.ctx).max(hold.until.0));
+            }
+            return Some(store(watch));
+        }
+        if self.nodes_without_update().any(had_outage) {
+            return Some(store(watch));
+        }
+
+        let has_steady_node = self.nodes_without_update().any(|other| other.ready);
+        let kind = if has_steady_node {
+            WatchFailure::Unfit
+        } else {
+            WatchFailure::Uncompared
+        };
+        self.fail(
+            kind,
+            PeriodResult::FailedInService,
+            &format!("uptime: {cause}, which is the second outage of its watch"),
+            now,
+        )
+    }
+}

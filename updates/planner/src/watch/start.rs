@@ -1,0 +1,194 @@
+//! Decides which watch follows a transaction, and how long the other nodes wait for that watch.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::WindowGate;
+use updates_api::api::{
+    Baseline, CanaryHold, PeriodResult, RollbackOutcome, UpdateTransaction, Watch, WatchSubject,
+};
+
+use crate::context::PlanContext;
+use crate::diagnosis::time_to_fail;
+use crate::due::filter::canary_wait::canary_versions;
+use crate::due::trial;
+use crate::input::{NodeInput, activation};
+
+/// The number of probed nodes from which only a canary is probed in addition.
+const MAX_PROBED_NODES: usize = 5;
+/// The wait of the other nodes if no window opens within a day.
+const SHORT_WAIT: SignedDuration = SignedDuration::from_hours(1);
+
+/// Returns the value of `spec.watch` after the end of `t`.
+pub(crate) fn after_transaction(
+    node: &NodeInput<'_>,
+    t: &UpdateTransaction,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<Watch> {
+    let boot_id = node.status().and_then(|status| status.boot_id.clone());
+    let previous = node.watch().map(|watch| Watch {
+        boot_id: boot_id.clone(),
+        down_since: None,
+        ..watch.clone()
+    });
+    let (Some(first), Some((subject, length))) = (t.periods.first(), subject_of(node, t, ctx))
+    else {
+        return previous.map(|mut watch| {
+            watch.hold.take_if(|_| t.late_failure().is_some());
+            watch
+        });
+    };
+    let continues =
+        |watch: &Watch| watch.subject != WatchSubject::Update || watch.failure.is_some();
+    if subject == WatchSubject::Update && previous.as_ref().is_some_and(continues) {
+        return previous;
+    }
+
+    let (previous_hold, previous_baseline) =
+        previous.map_or((None, None), |watch| (watch.hold, watch.baseline));
+    let hold = match subject {
+        WatchSubject::Update => canary_hold(node, t, previous_hold, ctx),
+        WatchSubject::Trial | WatchSubject::Rollback => None,
+    };
+    let is_probed = subject != WatchSubject::Update
+        || previous_baseline.is_some()
+        || ctx
+            .input
+            .other_nodes(node)
+            .filter_map(|other| other.watch()?.baseline.as_ref())
+            .count()
+            < MAX_PROBED_NODES
+        || !ctx
+            .input
+            .other_nodes(node)
+            .any(|other| activation::runs_any(other, &first.versions))
+        || hold.is_some();
+
+    Some(Watch {
+        transaction: first.transaction.clone(),
+        subject,
+        since: Time(ctx.now),
+        until: Time(ctx.now.checked_add(length).ok()?),
+        hold,
+        baseline: if is_probed {
+            t.baseline
+                .clone()
+                .map(|baseline| node_part(baseline, previous_baseline))
+        } else {
+            None
+        },
+        boot_id,
+        down_since: None,
+        outage_at: None,
+        failing_since: None,
+        message: None,
+        failure: None,
+    })
+}
+
+/// Returns `None` if `t` starts no watch.
+fn subject_of(
+    node: &NodeInput<'_>,
+    t: &UpdateTransaction,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<(WatchSubject, SignedDuration)> {
+    match t.periods.as_slice() {
+        [failure, ..] if t.rollback_outcome() == Some(RollbackOutcome::Succeeded) => {
+            Some((WatchSubject::Rollback, time_to_fail(failure)? * 2))
+        }
+        [period] if period.result == PeriodResult::Watched => {
+            let case = trial::cases_of(node, ctx.diagnosis)
+                .into_iter()
+                .rfind(|case| case.is_tried_by(t))?;
+            Some((WatchSubject::Trial, case.time_to_fail? * 2))
+        }
+        [period] if activation::activates(period) && !length(node, ctx).is_zero() => {
+            Some((WatchSubject::Update, length(node, ctx)))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the length of the watch after an ordinary update. The soak time of a group is part of its watch.
+pub(super) fn length(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> SignedDuration {
+    let soak_time = ctx
+        .spec
+        .groups
+        .group_of(node.node.labels)
+        .map(|group| crate::due::group_rules::soak_time(group.soak_time));
+    ctx.spec
+        .health_checks
+        .watch_time
+        .get()
+        .max(soak_time.unwrap_or_default())
+}
+
+/// Returns `baseline` without the applications. A probe that the `previous` update has broken stays required.
+fn node_part(mut baseline: Baseline, previous: Option<Baseline>) -> Baseline {
+    baseline
+        .workloads
+        .retain(|workload| workload.owner.is_daemon_set());
+    baseline
+        .probes
+        .extend(previous.into_iter().flat_map(|previous| previous.probes));
+    baseline.probes.sort();
+    baseline.probes.dedup();
+    baseline
+}
+
+fn canary_hold(
+    node: &NodeInput<'_>,
+    t: &UpdateTransaction,
+    previous: Option<CanaryHold>,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<CanaryHold> {
+    let versions = canary_versions(node, t, ctx.input);
+    if let Some(mut hold) = previous {
+        hold.versions.extend(versions);
+        return Some(hold);
+    }
+
+    let until = hold_end(node, ctx.now.duration_since(t.started_at.0), ctx);
+    (!versions.is_empty() && until > ctx.now).then_some(CanaryHold {
+        versions,
+        until: Time(until),
+    })
+}
+
+/// Returns the end of a wait that starts now. `duration` is the time that the canary's update has taken.
+pub(super) fn hold_end(
+    canary: &NodeInput<'_>,
+    duration: SignedDuration,
+    ctx: &PlanContext<'_, '_>,
+) -> Timestamp {
+    let group = ctx.rules.node_scope(canary).group;
+    if let Some(opens) = ctx.rules.awaited_window(group, ctx.now) {
+        return opens;
+    }
+
+    let mut wait = SHORT_WAIT.min(ctx.spec.health_checks.watch_time.get());
+    if let WindowGate::Open(closes) = group.gate {
+        let servers = ctx
+            .input
+            .other_nodes(canary)
+            .filter(|node| node.server)
+            .count();
+        let parallel = ctx.spec.max_unavailable.count_of(ctx.nodes.len()).max(1);
+        let turns = i32::try_from(servers.max((ctx.nodes.len() - 1).div_ceil(parallel)))
+            .unwrap_or(i32::MAX);
+
+        // The other nodes also wait for their evicted pods, so each gets twice the time of the canary.
+        let pause = ctx
+            .spec
+            .health_checks
+            .settle_time
+            .map(updates_api::WindowDuration::get)
+            .unwrap_or_default();
+        let turn = (duration * 2).max(ctx.spec.timeouts.workloads.get()) + pause;
+        wait = wait.min(
+            closes
+                .duration_since(ctx.now)
+                .saturating_sub(turn.saturating_mul(turns)),
+        );
+    }
+    ctx.now.checked_add(wait).unwrap_or(ctx.now)
+}
