@@ -47,3 +47,47 @@ fn replace_record(host: &Machine, is_running: bool) -> Result<Option<Timestamp>>
     )?;
     Ok(crashed_at)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+
+    /// Returns the host at `root` with a boot ID that ends in `number`.
+    fn booted(root: &Path, number: u8) -> Machine {
+        let directory = root.join("proc/sys/kernel/random");
+        let id = format!("00000000-0000-0000-0000-{number:012}\n");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join("boot_id"), id).unwrap();
+        Machine::at(root)
+    }
+
+    #[test]
+    fn a_boot_without_a_shutdown_is_a_crash_until_the_next_clean_reboot() {
+        let root = tempfile::tempdir().unwrap();
+        let host = booted(root.path(), 1);
+        assert_eq!(record_run(&host, true), None);
+        assert_eq!(record_run(&host, true), None, "only the process was killed");
+
+        let host = booted(root.path(), 2);
+        let crashed_at = record_run(&host, true);
+        assert!(crashed_at.is_some());
+        record_run(&host, false);
+        assert_eq!(record_run(&host, true), crashed_at);
+
+        record_run(&host, false);
+        assert_eq!(record_run(&booted(root.path(), 3), true), None);
+    }
+
+    #[test]
+    fn a_corrupt_record_is_no_crash_and_is_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let host = booted(root.path(), 1);
+        StateDir::of(&host).write_json(FILE, &"corrupt").unwrap();
+
+        assert_eq!(record_run(&host, true), None);
+        assert!(record_run(&booted(root.path(), 2), true).is_some());
+    }
+}

@@ -573,8 +573,8 @@ fn results_of(
 
     let result = if probe == Probe::Inbound {
         ProbeResult::Unknown(format!("cannot probe from another node: {error}"))
-    } else if is_watch && rejection.is_some() {
-        // A node that serves can be full.
+    } else if is_watch && (rejection.is_some() || waiting == Some("ErrImageNeverPull")) {
+        // A node that serves can be full, or can still be pulling a new version of the operator.
         ProbeResult::Unknown(error)
     } else {
         ProbeResult::Failed(error)

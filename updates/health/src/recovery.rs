@@ -36,7 +36,7 @@ pub(crate) fn is_urgent(transaction: &UpdateTransaction) -> bool {
 pub struct EarlierDrains<'a> {
     workloads: Vec<&'a DisruptedWorkload>,
     /// The entries of all drains, including this drain.
-    recorded: Vec<&'a DisruptedWorkload>,
+    pub(crate) recorded: Vec<&'a DisruptedWorkload>,
     /// The wait for resources with the earliest deadline.
     pub(crate) resources: Option<&'a RecoveryWait>,
     /// True if the drain moves pods away from a faulty node.

@@ -346,3 +346,32 @@ fn omits_empty_columns_and_shows_the_window() {
     A maintenance window is open until Sat 2026-11-21 14:30 CET.
     ");
 }
+
+#[test]
+fn lists_watched_nodes_only_while_a_controller_runs() {
+    let items = json!({ "status": "UpToDate" });
+    let window = json!({ "schedule": "0 1 * * *", "duration": "1h", "timeZone": "Europe/Berlin" });
+    let line = |until: Option<&str>, has_controller: bool| {
+        let watched = merged(
+            node("n1", &items, &items),
+            &json!({ "watchedUntil": until }),
+        );
+        let manager = json!({
+            "spec": { "maintenanceWindows": [window] },
+            "status": { "nodes": [watched, node("n2", &items, &items)] },
+        });
+        let shown = show_with(manager, &Reports::new(), has_controller);
+        shown
+            .lines()
+            .find(|line| line.starts_with("Watched"))
+            .map(str::to_owned)
+    };
+
+    let until = Some("2026-11-22T00:30:00Z");
+    assert_eq!(
+        line(until, true).as_deref(),
+        Some("Watched after the last update: n1 until Sun 2026-11-22 01:30 CET.")
+    );
+    assert_eq!(line(until, false), None);
+    assert_eq!(line(None, true), None);
+}

@@ -201,6 +201,7 @@ impl Model {
             Eviction::Allowed(pod)
                 if request.is_dry_run() || self.workloads.pods[pod].is_deleted() => {}
             Eviction::Allowed(pod) => {
+                self.workloads.observe_taints(state);
                 self.observe_eviction(state.now, pod);
                 self.workloads.pods[pod].shown.deleted = Some(state.now);
                 self.workloads.publish(state);

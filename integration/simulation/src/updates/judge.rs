@@ -190,6 +190,8 @@ pub(super) struct Judge {
     pub last_update: BTreeMap<HostId, Timestamp>,
     /// The number of updates of each host that a power cut has interrupted.
     pub interruptions: BTreeMap<HostId, usize>,
+    /// The crashes and power cuts of each host during its watch, since its last installation.
+    pub crashes: BTreeMap<HostId, usize>,
     /// The builds that have ever caused visible harm.
     pub harmful_builds: BTreeSet<usize>,
     /// The bad builds whose search has had its window.

@@ -43,6 +43,8 @@ impl Model {
     pub(super) fn cut_power(&mut self, state: &mut State, id: HostId) {
         if self.hosts[&id].phase.is_some() {
             *self.judge.interruptions.entry(id).or_default() += 1;
+        } else {
+            self.record_crash(state.now, id);
         }
 
         self.workloads.stop_host(id, false, state);

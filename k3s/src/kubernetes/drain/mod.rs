@@ -38,7 +38,8 @@ pub use admission::{Admission, check_replacements, denied_replacements};
 pub use budget::has_budget;
 pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
 pub use gate::EvictionGate;
-pub use placement::{fits_node, may_run_on};
+pub use placement::{fits_node, may_move_to, may_run_on};
+pub use pod_filter::loses_data;
 pub use pod_filter::{
     DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_pod_finished, is_probe_pod,
     pod_ready_condition, pod_reports_ready,

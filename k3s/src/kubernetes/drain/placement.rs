@@ -101,6 +101,18 @@ pub(super) async fn pinned_pods(
     Ok(pinned.map(|(pod, _)| PodName::of_pod(pod)).collect())
 }
 
+/// Returns true if the taints and labels of `node` admit `pod` and its bound volumes.
+///
+/// # Errors
+/// Fails if a volume cannot be queried.
+pub async fn may_move_to(client: &Client, pod: &Pod, node: &Node) -> kube::Result<bool> {
+    Ok(may_run_on(pod, node)
+        && volume_selectors(client, pod)
+            .await?
+            .iter()
+            .all(|volume| is_selected(volume, node)))
+}
+
 /// Returns the node affinity of each bound volume of a pod.
 async fn volume_selectors(client: &Client, pod: &Pod) -> kube::Result<Vec<NodeSelector>> {
     let namespace = PodName::of_pod(pod).namespace;

@@ -396,7 +396,7 @@ pub(super) fn tolerates(t: &Toleration, taint: &Taint) -> bool {
 }
 
 /// Returns true if the pod has an emptyDir volume, whose data is deleted with the pod.
-pub(super) fn loses_data(pod: &Pod) -> bool {
+pub fn loses_data(pod: &Pod) -> bool {
     pod.spec
         .iter()
         .flat_map(|s| s.volumes.iter().flatten())

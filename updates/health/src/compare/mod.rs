@@ -11,7 +11,7 @@ mod sample;
 mod snapshot;
 mod startup;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod workloads;
 
 pub(crate) use baseline::record_workload;

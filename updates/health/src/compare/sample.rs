@@ -35,15 +35,24 @@ pub(crate) fn sample_result(
                 .any(|condition| snapshot.node.faults.contains(*condition))
     };
 
+    // An updated node without a pod network is no comparison, because only that node reaches its own DNS pod.
+    let probes = snapshot.probes.as_ref()?;
+    let pods = control.get(&Probe::Pods).or(probes.get(&Probe::Pods));
+    let is_split = references == 0
+        && matches!(
+            pods,
+            Some(ProbeResult::Failed(_) | ProbeResult::Retrying(_))
+        );
+
     let (mut failed, mut uncompared, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
     let mut is_retrying = false;
-    for (probe, result) in snapshot.probes.as_ref()? {
+    for (probe, result) in probes {
         // The pod network between other nodes involves two of them.
         let (other, required) = match probe {
             Probe::Pods | Probe::Inbound => (control.get(&Probe::Pods), 2),
             _ => (control.get(probe), 1),
         };
-        let passes_elsewhere = other == Some(&ProbeResult::Passed);
+        let passes_elsewhere = other == Some(&ProbeResult::Passed) && !is_split;
 
         let (findings, error) = match result {
             ProbeResult::Passed => continue,

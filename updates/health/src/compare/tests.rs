@@ -9,7 +9,7 @@ use updates_api::api::{Probe, WorkloadName};
 
 use super::*;
 
-fn at(second: i64) -> Timestamp {
+pub(crate) fn at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
@@ -31,14 +31,14 @@ fn pod(name: &str, placement: Placement, created: i64) -> PodState {
     }
 }
 
-fn unready(name: &str, placement: Placement, created: i64) -> PodState {
+pub(crate) fn unready(name: &str, placement: Placement, created: i64) -> PodState {
     PodState {
         unready: Some("broken".into()),
         ..pod(name, placement, created)
     }
 }
 
-fn workload(kind: &str, name: &str, pods: Vec<PodState>) -> Workload {
+pub(crate) fn workload(kind: &str, name: &str, pods: Vec<PodState>) -> Workload {
     Workload {
         name: WorkloadName {
             kind: kind.into(),
@@ -490,6 +490,14 @@ fn a_sample_fails_only_for_a_probe_without_another_explanation() {
     ));
     assert!(matches!(sample(&snapshot, &failed, 1), Unknown(_)));
     assert!(matches!(sample(&snapshot, &failed, 0), Uncompared(_)));
+
+    // The DNS pod can be on the other node, which has the same update and is unreachable.
+    let mut split = snapshot.clone();
+    set_probe(&mut split, Probe::Pods, failed.clone());
+    assert!(matches!(
+        sample(&split, &ProbeResult::Passed, 0),
+        Uncompared(_)
+    ));
 
     snapshot.network_policies = "changed".into();
     assert!(matches!(

@@ -58,13 +58,14 @@ impl Arrivals {
                 continue;
             };
 
-            // A standby never becomes ready.
             let has_recovered = workload.shortfall(before.ready()).is_none();
             if !has_recovered && workload.pods.len() < before.ready() {
                 arrivals.push(self.missing_pod(workload, now));
             }
+            // A standby never becomes ready. An additional pod of an autoscaler excuses no other pod.
+            let has_standby = has_recovered && before.unready > 0;
             for pod in &workload.pods {
-                if pod.created > before.newest_pod.0 && (pod.works() || !has_recovered) {
+                if pod.created > before.newest_pod.0 && (pod.works() || !has_standby) {
                     let preparation = preparation(check.client, workload, pod, home).await?;
                     replacements.push(Replacement {
                         pod,
@@ -233,6 +234,8 @@ fn may_be_pulling(pod: &Pod, node: &Node) -> bool {
             .containers
             .iter()
             .chain(spec.init_containers.iter().flatten())
-            .filter_map(|container| container.image.as_ref())
-            .all(is_present)
+            .all(|container| {
+                container.image_pull_policy.as_deref() != Some("Always")
+                    && container.image.as_ref().is_none_or(is_present)
+            })
 }

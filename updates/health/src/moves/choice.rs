@@ -88,7 +88,6 @@ async fn spare_replicas(check: RecoveryCheck<'_>, from: &str) -> kube::Result<Ve
             && let Some(pod) = spare.first()
             && let Some((pod_move, object)) = prepare(check, &workload, pod).await?
             && !pod_move.has_exclusive_volume
-            && k3s::may_run_on(&object, &node)
             && has_room(&node, &pods, &object)
         {
             moves.push(pod_move);
@@ -131,7 +130,18 @@ async fn one_pod(
             tested.owner
         )))
     };
-    if let Some(shortfall) = workload.shortfall(workload.replicas()) {
+    // A store needs all its members. Any other workload can have a standby, and must only have recovered.
+    let required = if tested.has_exclusive_volume || tested.owner.kind != "Deployment" {
+        workload.replicas()
+    } else {
+        earlier
+            .recorded
+            .iter()
+            .filter(|entry| entry.owner == tested.owner)
+            .map(|entry| entry.ready)
+            .fold(1, usize::max)
+    };
+    if let Some(shortfall) = workload.shortfall(required) {
         return postpone(&shortfall);
     }
     if tested.has_exclusive_volume
@@ -148,7 +158,8 @@ async fn one_pod(
     postpone("no pod may be evicted")
 }
 
-/// Returns the move of a pod with its object, or `None` if a drain would not evict that pod either.
+/// Returns the move of a pod with its object, or `None` if a drain would not evict that pod either, or if the
+/// replacement cannot run on the node of `check`.
 async fn prepare(
     check: RecoveryCheck<'_>,
     workload: &Workload,
@@ -177,12 +188,11 @@ async fn prepare(
         }
     }
 
-    let has_local_data = object
-        .spec
-        .iter()
-        .flat_map(|spec| spec.volumes.iter().flatten())
-        .any(|volume| volume.empty_dir.is_some());
-    if has_local_data && !drain.delete_empty_dir_data
+    let node = Api::<Node>::all(check.client.clone())
+        .get(check.node)
+        .await?;
+    if k3s::loses_data(&object) && !drain.delete_empty_dir_data
+        || !k3s::may_move_to(check.client, &object, &node).await?
         || !k3s::check_replacements(check.client, &[&object])
             .await?
             .rejected

@@ -47,7 +47,7 @@ impl MoveSession {
     ) -> kube::Result<Vec<Arrival>> {
         let mut remaining = Vec::new();
         for pod_move in moves {
-            if let Some(state) = self.evict(check, pod_move).await? {
+            if let Some(state) = self.evict(check, pod_move, moves).await? {
                 remaining.push(Arrival {
                     workload: pod_move.workload.owner.clone(),
                     node: None,
@@ -58,7 +58,7 @@ impl MoveSession {
 
         let have_left = remaining
             .iter()
-            .all(|old| matches!(old.state, ArrivalState::Stayed(_)));
+            .all(|old| !matches!(old.state, ArrivalState::Starting(_)));
         let departures: Vec<_> = moves
             .iter()
             .map(|m| (&m.workload, m.from.as_str()))
@@ -80,6 +80,7 @@ impl MoveSession {
         &self,
         check: RecoveryCheck<'_>,
         pod_move: &PodMove,
+        moves: &[PodMove],
     ) -> kube::Result<Option<ArrivalState>> {
         let owner = &pod_move.workload.owner;
         if pod_move.from == pod_move.to {
@@ -108,6 +109,8 @@ impl MoveSession {
         Ok(Some(
             if check.now.duration_since(self.started_at) < timeout {
                 ArrivalState::Starting(message)
+            } else if fails_elsewhere(check, pod_move, moves).await? {
+                ArrivalState::Untested(message)
             } else {
                 ArrivalState::Stayed(message)
             },
@@ -125,6 +128,26 @@ async fn has_other_failure(check: RecoveryCheck<'_>, pod_move: &PodMove) -> bool
             .filter(|pod| pod.uid != pod_move.uid && pod.works());
         others.count() + 1 < store.replicas()
     })
+}
+
+/// Returns true if the workload has also lost a ready pod on a node that none of the `moves` leaves.
+async fn fails_elsewhere(
+    check: RecoveryCheck<'_>,
+    pod_move: &PodMove,
+    moves: &[PodMove],
+) -> kube::Result<bool> {
+    let found = query(check, std::iter::once(&pod_move.workload.owner)).await?;
+    let failing = found
+        .iter()
+        .flat_map(|workload| &workload.pods)
+        .filter(|pod| {
+            !pod.works()
+                && pod
+                    .node
+                    .as_ref()
+                    .is_some_and(|node| moves.iter().all(|other| other.from != *node))
+        });
+    Ok(failing.count() > pod_move.workload.unready)
 }
 
 /// The controller can only list the pods of workloads.

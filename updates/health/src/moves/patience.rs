@@ -3,7 +3,7 @@
 //! All times are those of the observation, so neither the clock of a node nor an outage of the controller
 //! shortens the time that a pod gets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::WorkloadBaseline;
@@ -58,12 +58,19 @@ enum Part {
     Creating,
     /// The container after this number of init containers runs.
     Running(usize),
+    /// That container waits for its restart, in a stable workload without a writable volume.
+    Crashing(usize),
     Ready,
 }
 
-/// The first observation of each part of each start, by pod UID.
+/// The observed starts of pods.
 #[derive(Debug, Default)]
-pub(super) struct StartTimes(BTreeMap<(String, Part), Timestamp>);
+pub(super) struct StartTimes {
+    /// The first observation of each part of each start, by pod UID.
+    parts: BTreeMap<(String, Part), Timestamp>,
+    /// The UIDs of the pods that have failed after they were ready.
+    relapsed: BTreeSet<String>,
+}
 
 impl StartTimes {
     /// Adds an observation, and returns the progress of each pod. `timeout` is `timeouts.workloads`.
@@ -80,14 +87,27 @@ impl StartTimes {
         let all = || pods.iter().zip(own.iter().copied());
 
         // An application also fails while its database starts, or waits for the uncordon of the old node.
-        let may_lack_service = all().any(|(other, (progress, _))| {
-            progress == Progress::Untested && other.is_down && other.pod.node.is_none()
-        });
-        let may_await_service = all().any(|(other, (progress, time))| match progress {
-            Progress::Starting => other.pod.startup.stage != StartStage::Crashing,
-            Progress::Ready(at) => time >= SLOW_START && now.duration_since(at) < DEPENDENCY_DELAY,
-            Progress::Failed | Progress::Untested => false,
-        });
+        let services = |pod: &Replacement<'_>| {
+            all()
+                .filter(|(other, _)| pod.may_need(other))
+                .collect::<Vec<_>>()
+        };
+        let may_lack_service = |pod| {
+            services(pod).into_iter().any(|(other, (progress, _))| {
+                progress == Progress::Untested && other.is_down && other.pod.node.is_none()
+            })
+        };
+        let may_await_service = |pod| {
+            services(pod)
+                .into_iter()
+                .any(|(other, (progress, time))| match progress {
+                    Progress::Starting => other.pod.startup.stage != StartStage::Crashing,
+                    Progress::Ready(at) => {
+                        time >= SLOW_START && now.duration_since(at) < DEPENDENCY_DELAY
+                    }
+                    Progress::Failed | Progress::Untested => false,
+                })
+        };
 
         // The pods of one drain return together, although their starts are a few seconds apart.
         let will_fail_soon = all().any(|(other, (progress, time))| {
@@ -99,8 +119,16 @@ impl StartTimes {
         all()
             .map(|(pod, (progress, _))| match (progress, pod.part()) {
                 (Progress::Failed, _) if will_fail_soon => Progress::Starting,
-                (Progress::Failed, Part::Running(_)) if may_lack_service => Progress::Untested,
-                (Progress::Failed, Part::Running(_)) if may_await_service => Progress::Starting,
+                (Progress::Failed, Part::Running(_) | Part::Crashing(_))
+                    if may_lack_service(pod) =>
+                {
+                    Progress::Untested
+                }
+                (Progress::Failed, Part::Running(_) | Part::Crashing(_))
+                    if may_await_service(pod) =>
+                {
+                    Progress::Starting
+                }
                 _ => progress,
             })
             .collect()
@@ -119,22 +147,27 @@ impl StartTimes {
             preparation,
             ..
         } = replacement;
+        // A pod that fails after it was ready gets its time once more.
+        if !pod.works()
+            && self.parts.remove(&(pod.uid.clone(), Part::Ready)).is_some()
+            && self.relapsed.insert(pod.uid.clone())
+        {
+            self.parts.retain(|(uid, _), _| *uid != pod.uid);
+        }
+
         let first_seen = *self
-            .0
+            .parts
             .entry((pod.uid.clone(), Part::Scheduling))
             .or_insert(now);
         let part = replacement.part();
-        let time = now.duration_since(*self.0.entry((pod.uid.clone(), part)).or_insert(now));
+        let time = now.duration_since(*self.parts.entry((pod.uid.clone(), part)).or_insert(now));
 
-        // A pod that has run well can fail for many reasons.
-        if let Some(at) = self.0.get(&(pod.uid.clone(), Part::Ready)) {
+        if let Some(at) = self.parts.get(&(pod.uid.clone(), Part::Ready)) {
             return (Progress::Ready(*at), at.duration_since(first_seen));
         }
 
         let startup = &pod.startup;
-        let fails_early = startup.stage == StartStage::Crashing
-            && !startup.has_writable_volume
-            && !before.flapping;
+
         let own_time = SignedDuration::from_secs(
             startup
                 .allowed_seconds
@@ -151,8 +184,10 @@ impl StartTimes {
             Part::Preparing if *preparation == Preparation::Slow => {
                 (timeout.max(EARLY_TIMEOUT), Progress::Failed)
             }
-            Part::Preparing | Part::Creating => (EARLY_TIMEOUT, Progress::Failed),
-            Part::Running(_) if fails_early => (EARLY_TIMEOUT, Progress::Failed),
+            Part::Preparing | Part::Creating | Part::Crashing(_) => {
+                (EARLY_TIMEOUT, Progress::Failed)
+            }
+
             Part::Running(_) | Part::Ready => (timeout.max(own_time), Progress::Failed),
         };
         (
@@ -167,6 +202,12 @@ impl StartTimes {
 }
 
 impl Replacement<'_> {
+    /// Returns true if `other` can be a part of the same application, or a shared database.
+    fn may_need(&self, other: &Replacement<'_>) -> bool {
+        self.before.owner.namespace == other.before.owner.namespace
+            || other.pod.startup.has_writable_volume
+    }
+
     fn part(&self) -> Part {
         match self.pod.startup.stage {
             _ if self.pod.works() && self.pod.is_settled => Part::Ready,
@@ -175,9 +216,17 @@ impl Replacement<'_> {
             StartStage::Preparing => Part::Preparing,
             StartStage::Pulling => Part::Pulling,
             StartStage::CreationFailed => Part::Creating,
+            StartStage::Crashing
+                if !self.pod.startup.has_writable_volume && !self.before.flapping =>
+            {
+                Part::Crashing(self.pod.startup.finished_init_containers)
+            }
             StartStage::Crashing | StartStage::Running => {
                 Part::Running(self.pod.startup.finished_init_containers)
             }
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -16,7 +16,7 @@ use updates_api::api::{Period, PeriodResult, Version};
 use super::reading::{self, Aftermath, Failure, Reading};
 
 /// Time within which crashes of two hosts can have a common cause, such as a power failure.
-const COMMON_CAUSE_WINDOW: SignedDuration = SignedDuration::from_mins(15);
+pub(crate) const COMMON_CAUSE_WINDOW: SignedDuration = SignedDuration::from_mins(15);
 /// Time in which an administrator can repair a broken node before another node tries its versions.
 pub(crate) const REPAIR_TIME: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Delay after an inconclusive attempt, so that one outage does not spoil several trials.

@@ -330,6 +330,10 @@ fn best_node<'a>(
             is_away,
             node.server && are_servers_needed,
             node.blocked_drain().map(|retry| retry.not_before.0),
+            // A late fault can have reached several nodes, and its trial should not take a server down again.
+            !(case.time_to_fail.is_some()
+                && case.failed_nodes.contains(node.name())
+                && !node.server),
             node.name() != case.failure.period.node,
             node.update_stage(),
             node.server,

@@ -169,7 +169,9 @@ pub(crate) fn eligibility_of(
             Some(Permission::Banned) => Eligibility::NotYet(WaitReason::for_reason(Reason::Banned)),
             Some(Permission::DrainPostponed(until)) => wait_for_drain(node, until),
             Some(Permission::Soaking(until)) => wait_for_groups(scope, Some(until)),
-            Some(Permission::WaitingForUpstream) => wait_for_groups(scope, None),
+            Some(Permission::WaitingForUpstream | Permission::CanaryIsDown) => {
+                wait_for_groups(scope, None)
+            }
             Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
         };
     } else if wants_reboot(status, scope) {
@@ -184,7 +186,7 @@ pub(crate) fn eligibility_of(
         Some(Permission::Soaking(until)) => return wait_for_groups(scope, Some(until)),
         Some(Permission::WaitingForUpstream) => return wait_for_groups(scope, None),
         Some(Permission::Suspect) => Reason::Suspect,
-        Some(Permission::CanaryMustReboot) => Reason::WaitingForCanary,
+        Some(Permission::CanaryMustReboot | Permission::CanaryIsDown) => Reason::WaitingForCanary,
         Some(Permission::NotApproved) => Reason::NotApproved,
         Some(Permission::AfterRequestedFix) => Reason::Queued,
         Some(Permission::Banned) => Reason::Banned,
@@ -425,7 +427,7 @@ fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(
             return None;
         }
         Permission::Suspect => (Reason::Suspect, "failed on another node".into()),
-        Permission::CanaryMustReboot => (
+        Permission::CanaryMustReboot | Permission::CanaryIsDown => (
             Reason::WaitingForCanary,
             "waits for the reboot of another node".into(),
         ),

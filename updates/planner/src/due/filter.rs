@@ -2,6 +2,7 @@
 
 pub(crate) mod canary_wait;
 mod drains;
+mod lost_canary;
 mod reboots;
 mod requested_fix;
 
@@ -17,6 +18,7 @@ use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
 
 use self::canary_wait::CanaryWaits;
 use self::drains::DrainHolds;
+use self::lost_canary::LostCanaries;
 use self::requested_fix::RequestedFix;
 use crate::diagnosis::Diagnosis;
 use crate::due::group_rules::{GroupRules, later};
@@ -47,6 +49,7 @@ pub(crate) struct UpdateFilter<'a> {
     recalls: HashMap<&'a str, Vec<Recall<'a>>>,
     pub(crate) drains: DrainHolds<'a>,
     pub(crate) canary_waits: CanaryWaits<'a>,
+    lost_canaries: LostCanaries<'a>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
     /// Update rules for the nodes that belong to no node group.
@@ -75,6 +78,8 @@ pub(crate) struct NodeScope<'h> {
     drain_hold: Option<Permission>,
     /// True if the node waits for the watch of a canary.
     awaits_canary: bool,
+    /// True if the node must not try the versions of a canary that is down.
+    awaits_lost_canary: bool,
     /// End of that wait for the pending reboot of the node.
     reboot_wait: Option<Timestamp>,
     /// True if the node skips the default delay of security fixes.
@@ -185,6 +190,7 @@ impl<'a> UpdateFilter<'a> {
         let mut rules = Self {
             spec,
             canary_waits: CanaryWaits::default(),
+            lost_canaries: LostCanaries::default(),
             banned_versions: spec.banned_versions(&diagnosis.bans),
             approved,
             canary_holds: canary_holds(spec, input, diagnosis, &reboot_holds, &drains, now),
@@ -206,6 +212,7 @@ impl<'a> UpdateFilter<'a> {
             now,
         };
         rules.canary_waits = CanaryWaits::new(input, &rules);
+        rules.lost_canaries = LostCanaries::new(input, &rules);
         rules
     }
 
@@ -225,6 +232,7 @@ impl<'a> UpdateFilter<'a> {
         NodeScope {
             drain_hold: self.drains.refusal(node, fix.is_released()),
             awaits_canary: self.canary_waits.is_waiting(node),
+            awaits_lost_canary: self.lost_canaries.waiting.contains(node.name()),
             reboot_wait: self.canary_waits.reboot_end(node),
             starts_early: self.canary_waits.starts_early
                 && self.canary_waits.first == Some(node.name()),
@@ -399,7 +407,20 @@ impl<'a> UpdateFilter<'a> {
             .unwrap_or(Permission::Yes)
     }
 
+    /// Returns true if an administrator has requested an update or a fix for `node`.
+    pub(crate) fn is_requested(&self, node: &NodeInput<'_>) -> bool {
+        node.has_fresh_request(self.now) || self.node_scope(node).fix.is_released()
+    }
+
     fn watch_hold(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
+        if node.awaits_lost_canary
+            && self
+                .lost_canaries
+                .versions
+                .contains(&Version::Package(package.clone()))
+        {
+            return Some(Permission::CanaryIsDown);
+        }
         if !node.awaits_canary {
             return None;
         }
@@ -433,6 +454,7 @@ impl<'a> UpdateFilter<'a> {
         node.reboot_hold
             .or(lacks_approval.then_some(Permission::NotApproved))
             .or_else(|| node.group.reboot_hold())
+            .or(node.awaits_lost_canary.then_some(Permission::CanaryIsDown))
             .or(node.reboot_wait.map(Permission::Soaking))
             .or(node.drain_hold)
     }

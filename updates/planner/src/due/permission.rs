@@ -22,6 +22,8 @@ pub(crate) enum Permission {
     NotApproved,
     /// A canary has installed the update, but has not rebooted yet.
     CanaryMustReboot,
+    /// The only nodes with the update have gone down during their watch.
+    CanaryIsDown,
     /// The update needs a drain, which a `PodDisruptionBudget` or an unrecovered workload blocks.
     /// Contains the time of the next attempt, or `None` if the node waits for the recovery.
     DrainPostponed(Option<Timestamp>),

@@ -260,6 +260,7 @@ fn prefer_older_fixes(package: &mut [Build<'_>], scope: NodeScope<'_>, rules: &U
             Permission::Yes
                 | Permission::TooNew(_)
                 | Permission::CanaryMustReboot
+                | Permission::CanaryIsDown
                 | Permission::Soaking(_)
                 | Permission::WaitingForUpstream
         );

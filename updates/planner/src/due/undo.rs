@@ -1,5 +1,7 @@
 //! Decides when a node rolls back an update that has failed after its end.
 
+use std::collections::BTreeSet;
+
 use updates_api::TransactionId;
 use updates_api::api::{Change, Period, PeriodResult, Version, WatchFailure};
 
@@ -72,6 +74,30 @@ pub(crate) fn due(
             && !experiment.case.versions.is_disjoint(&failure.versions)
     });
 
-    let updates = activation::reversible_updates(node, &failure.versions, input);
+    // A pod with its own volume must not be moved again after each further rollback.
+    let mut versions = failure.versions.clone();
+    if failure
+        .workload
+        .as_ref()
+        .is_some_and(|workload| workload.has_exclusive_volume)
+    {
+        versions.extend(other_candidates(node, failure, input));
+    }
+
+    let updates = activation::reversible_updates(node, &versions, input);
     (is_unfit || !needs_person && !updates.is_empty()).then_some(Undo { updates, is_unfit })
+}
+
+/// Returns the other versions that can have caused a `failure` after the end of an update: those of the same
+/// boot and, for a workload, those that another node lacks.
+pub(crate) fn other_candidates(
+    node: &NodeInput<'_>,
+    failure: &Period,
+    input: &PlanInput<'_>,
+) -> BTreeSet<Version> {
+    let mut versions = activation::first_booted_with(node, &failure.versions);
+    if failure.result == PeriodResult::ApplicationFailed {
+        versions.extend(input.other_nodes(node).flat_map(activation::lacking));
+    }
+    versions
 }

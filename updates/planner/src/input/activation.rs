@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use jiff::Timestamp;
 use updates_api::TransactionId;
 use updates_api::api::{
-    Change, InstalledUpdate, Period, PeriodResult, RecordState, Rollbacks, Version,
-    installed_updates,
+    Change, InstalledUpdate, Period, PeriodResult, RecordState, Rollbacks, UpdateManagerSpec,
+    UpdateTransaction, Version, Work, installed_updates,
 };
 
 use super::{NodeInput, PlanInput, versions};
@@ -35,6 +36,14 @@ pub(crate) fn activates(period: &Period) -> bool {
     (period.change.installs() || period.change == Change::Reboot)
         && period.result.has_passed()
         && period.versions.iter().any(is_software)
+}
+
+/// Returns true if the versions of `period` take effect only with a drain.
+pub(crate) fn needs_drain(period: &Period) -> bool {
+    period.booted
+        || period
+            .packages()
+            .any(|package| updates_api::UpdateImpact::of_package(package.name()).is_some())
 }
 
 fn is_software(version: &Version) -> bool {
@@ -80,6 +89,42 @@ pub(crate) fn of_node<'a>(node: &NodeInput<'a>) -> Vec<Activation<'a>> {
         }
     }
     activations
+}
+
+/// Returns the periods whose versions go into service at the end of `t`, newest first. The trials of a search share
+/// one drain and one baseline.
+pub(crate) fn of_transaction<'a>(
+    node: &NodeInput<'a>,
+    t: &'a UpdateTransaction,
+) -> Vec<&'a Period> {
+    let own = t
+        .periods
+        .first()
+        .filter(|period| t.periods.len() == 1 && activates(period));
+    let trials = of_node(node)
+        .into_iter()
+        .map(|activation| activation.period)
+        .filter(|period| {
+            t.work == Work::Trial
+                && t.baseline
+                    .as_ref()
+                    .is_some_and(|baseline| baseline.at <= period.since)
+        });
+    own.into_iter().chain(trials).collect()
+}
+
+/// Returns the start of the outage and the last update, if `node` has gone down during the watch of that update.
+pub(crate) fn before_outage<'a>(
+    node: &NodeInput<'a>,
+    spec: &UpdateManagerSpec,
+) -> Option<(Timestamp, Activation<'a>)> {
+    let since = node
+        .unready_since
+        .filter(|_| !node.ready && node.transaction().is_none())?;
+    let update = of_node(node).into_iter().next()?;
+    let was_watched = node.watch().is_some()
+        || since.duration_since(update.period.since.0) < spec.health_checks.watch_time.get();
+    was_watched.then_some((since, update))
 }
 
 /// Returns true if `node` runs one of the `versions`.

@@ -14,7 +14,7 @@ use config::Role;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::Watch;
 use updates_api::api::{
-    AvailableUpdate, Baseline, InstalledUpdate, Period, TrialState, UpdateListing,
+    AvailableUpdate, Baseline, InstalledUpdate, Period, PeriodResult, TrialState, UpdateListing,
 };
 use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateManagerSpec,
@@ -217,6 +217,15 @@ impl<'a> NodeInput<'a> {
             .filter(|t| t.host_modified())
             .into_iter()
             .flat_map(|t| &t.packages);
+
+        // The period of a later boot repeats these packages, but only their own update can be rolled back.
+        let mut deferred = HashSet::new();
+        for update in updates.iter_mut().rev() {
+            update.packages.retain(|build| !deferred.contains(build));
+            if update.period.result == PeriodResult::AwaitsReboot {
+                deferred.extend(update.packages.iter().copied());
+            }
+        }
 
         let mut newer: HashSet<_> = installing.map(PackageName::package).collect();
         for update in &mut updates {

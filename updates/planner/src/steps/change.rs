@@ -181,9 +181,15 @@ impl ActiveUpdate<'_, '_> {
             return;
         };
 
-        // The reboot starts only the latest kernel.
+        // The reboot starts only the latest kernel, and only the latest version of each package.
+        let installed: Vec<_> = self
+            .node
+            .installed_updates()
+            .into_iter()
+            .flat_map(|update| update.packages)
+            .collect();
         let deferred = versions::awaiting_reboot(self.node).into_iter().filter(|version| {
-            matches!(version, Version::Package(package) if !(has_kernel && package.is_kernel()))
+            matches!(version, Version::Package(package) if installed.contains(&package) && !(has_kernel && package.is_kernel()))
         });
         let count = period.versions.len();
         period.versions.extend(deferred.cloned());

@@ -322,6 +322,7 @@ impl ActiveUpdate<'_, '_> {
 
         // The pods of a faulty node can look ready, although they serve nothing.
         let is_down = self.node.has_outage
+            || has_lost_application(&t)
             || t.periods
                 .iter()
                 .any(|period| period.outage_seconds.is_some() && !period.change.is_late())
@@ -398,6 +399,19 @@ impl ActiveUpdate<'_, '_> {
             self.report_wait(checks, CHECK_HEALTH)
         })
     }
+}
+
+/// Returns true if a node with all ready pods of an application has lost the API, which no check can observe.
+fn has_lost_application(t: &UpdateTransaction) -> bool {
+    t.periods
+        .iter()
+        .any(|period| period.change == Change::GuardRollback)
+        && t.baseline
+            .iter()
+            .flat_map(|baseline| &baseline.workloads)
+            .any(|workload| {
+                !workload.owner.is_daemon_set() && workload.pods.len() == workload.ready()
+            })
 }
 
 pub(super) fn result_of(fault: Fault) -> PeriodResult {

@@ -80,9 +80,8 @@ impl ActiveUpdate<'_, '_> {
         let (t, node, ctx) = (self.transaction, self.node, self.ctx);
         let scope = ctx.rules.node_scope(node);
 
-        let is_open = !matches!(scope.group.gate, WindowGate::Closed(_))
-            || scope.fix.is_released()
-            || node.has_fresh_request(ctx.now);
+        let is_open =
+            !matches!(scope.group.gate, WindowGate::Closed(_)) || ctx.rules.is_requested(node);
         if !is_open
             || !self.is_recorded()
             || !hold_reasons(ctx.input.spec, &node.node, ctx.now).is_empty()

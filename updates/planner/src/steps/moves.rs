@@ -78,36 +78,18 @@ impl<'i> ActiveUpdate<'i, '_> {
         ))
     }
 
-    /// Returns the workloads that have also failed on another node after its rollback.
-    fn immovable_workloads(&self) -> Vec<&'i WorkloadName> {
-        let attempts = self
-            .ctx
-            .input
-            .nodes
-            .iter()
-            .flat_map(|node| node.evidence().chunk_by(Period::is_continued_by));
-        attempts
-            .filter_map(|attempt| match attempt {
-                [first, .., last] if last.result == PeriodResult::ApplicationFailed => {
-                    Some(&first.workload.as_ref()?.owner)
-                }
-                _ => None,
-            })
-            .collect()
-    }
-
     /// Returns the step of a `Movable` drain while a replacement starts or has failed on an updated node.
     pub(super) fn await_arrivals(&self) -> Option<NextStep> {
-        let (observation, immovable) = (self.drain_observation()?, self.immovable_workloads());
+        let observation = self.drain_observation()?;
         let arrivals: Vec<_> = observation
             .arrivals
             .iter()
             .filter(|arrival| {
-                !immovable.contains(&&arrival.workload)
-                    && arrival
-                        .node
-                        .as_ref()
-                        .is_none_or(|node| self.updated_node(node).is_some())
+                arrival.node.as_ref().is_none_or(|name| {
+                    self.updated_node(name).is_some_and(|(node, _)| {
+                        !unsuited_workloads(node).contains(&&arrival.workload)
+                    })
+                })
             })
             .collect();
 
@@ -125,6 +107,19 @@ impl<'i> ActiveUpdate<'i, '_> {
             return Some(self.skip_to_end(with_returns(t, returns)));
         }
 
+        let mut hosts = arrivals
+            .iter()
+            .filter_map(|arrival| self.ctx.nodes.get(arrival.node.as_deref()?));
+        if let Some(lost) = hosts.find(|node| !node.ready) {
+            return Some(self.abort_update(
+                Reason::Deferred,
+                &format!(
+                    "the updated node {} is not ready after it has received the evicted pods",
+                    lost.name()
+                ),
+            ));
+        }
+
         let wait = arrivals
             .iter()
             .find_map(|arrival| match (&arrival.state, &arrival.node) {
@@ -135,8 +130,7 @@ impl<'i> ActiveUpdate<'i, '_> {
                     let watch = node
                         .watch()
                         .filter(|watch| watch.baseline.is_some() && *at > watch.since.0)?;
-                    let is_sampled = node.ready
-                        && node.transaction().is_none()
+                    let is_sampled = node.transaction().is_none()
                         && undo::open_failure(node, self.ctx.rules).is_none();
                     let lacks_result = watch.failing_since.is_some()
                         || node.sample.is_none_or(|sample| {
@@ -184,7 +178,11 @@ impl<'i> ActiveUpdate<'i, '_> {
         }
 
         let evicted = &self.node.spec()?.disrupted.workloads;
-        let mut stranded = self.immovable_workloads();
+        let mut stranded: Vec<_> = ctx
+            .input
+            .other_nodes(self.node)
+            .flat_map(unsuited_workloads)
+            .collect();
         stranded.retain(|owner| {
             evicted
                 .iter()
@@ -196,9 +194,7 @@ impl<'i> ActiveUpdate<'i, '_> {
             ));
         }
 
-        let is_requested = self.node.has_fresh_request(ctx.now)
-            || ctx.rules.node_scope(self.node).fix.is_released()
-            || t.request.is_some();
+        let is_requested = ctx.rules.is_requested(self.node) || t.request.is_some();
         let versions = canary_versions(self.node, t, ctx.input);
         if versions.is_empty()
             || is_requested
@@ -223,14 +219,22 @@ impl<'i> ActiveUpdate<'i, '_> {
             return None;
         }
         let request = self.move_request()?;
+
+        // A pod with its own volume must not be moved a second time after the reboot.
+        if matches!(&request, MoveRequest::Workload(workload) if workload.has_exclusive_volume)
+            && self.may_reboot_for_rollback()
+        {
+            return Some(self.follow(self.transaction.clone(), Route::reboot(DrainMode::Rollback)));
+        }
+
         let choose = NextStep::Act(PlanAction::ChooseMoves(request.clone()));
 
         Some(match self.node.moves {
             Some(MoveObservation::Chosen(moves)) => {
                 let (mut t, mut moves) = (self.transaction.clone(), moves.clone());
                 if matches!(request, MoveRequest::Replicas(_)) {
-                    let immovable = self.immovable_workloads();
-                    moves.retain(|pod_move| !immovable.contains(&&pod_move.workload.owner));
+                    let unsuited = unsuited_workloads(self.node);
+                    moves.retain(|pod_move| !unsuited.contains(&&pod_move.workload.owner));
                 }
                 if let ([period], false) = (
                     t.periods.as_mut_slice(),
@@ -265,12 +269,12 @@ impl<'i> ActiveUpdate<'i, '_> {
             return Some(proceed);
         };
 
-        let immovable = self.immovable_workloads();
+        let unsuited = unsuited_workloads(self.node);
         let is_local = |arrival: &&Arrival| arrival.node.as_deref() == Some(self.node.name());
         let tests: Vec<_> = arrivals
             .iter()
             .filter(|arrival| {
-                !is_return && is_local(arrival) && !immovable.contains(&&arrival.workload)
+                !is_return && is_local(arrival) && !unsuited.contains(&&arrival.workload)
             })
             .collect();
         let returns = failed_pods(&tests);
@@ -282,6 +286,10 @@ impl<'i> ActiveUpdate<'i, '_> {
             None => {}
         }
 
+        let is_experiment = !tests.is_empty()
+            && self
+                .repeated_failure()
+                .is_some_and(|(period, _)| period.result == PeriodResult::ApplicationFailed);
         let mut obstacle = None;
         for arrival in arrivals {
             match &arrival.state {
@@ -289,6 +297,15 @@ impl<'i> ActiveUpdate<'i, '_> {
                     if is_return || arrival.node.is_none() || is_local(&arrival) =>
                 {
                     return Some(self.report_wait(message, proceed));
+                }
+                // In a drain, the pod can have failed after it was ready. A rollback gets the same time as a trial.
+                ArrivalState::Ready(at)
+                    if is_experiment && self.ctx.now.duration_since(*at) < super::RESTART_TIME =>
+                {
+                    return Some(self.report_wait(
+                        &format!("{}: checking that the pod stays ready", arrival.workload),
+                        proceed,
+                    ));
                 }
                 ArrivalState::Stayed(message) | ArrivalState::Untested(message) => {
                     obstacle = Some(message.as_str());
@@ -421,6 +438,19 @@ impl<'i> ActiveUpdate<'i, '_> {
             ..t.clone()
         }
     }
+}
+
+/// Returns the workloads that have also failed on `node` after a rollback. They still test other nodes.
+fn unsuited_workloads<'a>(node: &NodeInput<'a>) -> Vec<&'a WorkloadName> {
+    node.evidence()
+        .chunk_by(Period::is_continued_by)
+        .filter_map(|attempt| match attempt {
+            [first, .., last] if last.result == PeriodResult::ApplicationFailed => {
+                Some(&first.workload.as_ref()?.owner)
+            }
+            _ => None,
+        })
+        .collect()
 }
 
 fn failed_pods(arrivals: &[&Arrival]) -> Vec<PodMove> {

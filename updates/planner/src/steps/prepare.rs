@@ -2,11 +2,13 @@
 
 use updates_api::UpdateImpact;
 use updates_api::api::{
-    Change, DrainMode, Outcome, Period, PeriodResult, Phase, Reason, Reboots, Step, Tristate,
-    UpdateTransaction, Work,
+    Change, DrainMode, Outcome, Period, PeriodResult, Phase, Probe, Reason, Reboots, Step,
+    Tristate, UpdateTransaction, Work,
 };
 
 use super::{ActiveUpdate, SKIPPED_MESSAGE, blocked_by, route};
+use crate::due::undo;
+use crate::input::activation;
 use crate::input::{JobState, versions};
 use crate::plan::{NextStep, PlanAction};
 
@@ -223,6 +225,17 @@ impl ActiveUpdate<'_, '_> {
 
         if let Some(deferral) = self.defer_unverifiable(&baseline) {
             return deferral;
+        }
+
+        // The probe from another node needs a node without the fault.
+        if let Some(failure) = undo::open_failure(self.node, self.ctx.rules)
+            && self
+                .ctx
+                .input
+                .other_nodes(self.node)
+                .all(|other| !other.ready || activation::runs_any(other, &failure.versions))
+        {
+            baseline.probes.retain(|probe| *probe != Probe::Inbound);
         }
 
         baseline.reboot_blocked = self.is_reboot_blocked();

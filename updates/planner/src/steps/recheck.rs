@@ -45,10 +45,7 @@ impl ActiveUpdate<'_, '_> {
         let (ctx, rules) = (self.ctx, self.ctx.rules);
         let has_no_backoff =
             |node: &NodeInput<'_>| node.spec().is_some_and(|spec| spec.retry.is_none());
-        if !has_no_backoff(self.node)
-            || self.node.has_fresh_request(ctx.now)
-            || rules.node_scope(self.node).fix.is_released()
-        {
+        if !has_no_backoff(self.node) || rules.is_requested(self.node) {
             return false;
         }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::due::undo;
 use crate::input::activation;
 use jiff::SignedDuration;
 use updates_api::TransactionId;
@@ -280,28 +281,17 @@ impl ActiveUpdate<'_, '_> {
         }
 
         let updates = match t.late_failure() {
-            Some(failure) => self.earlier_updates(failure),
+            Some(failure) => activation::reversible_updates(
+                self.node,
+                &undo::other_candidates(self.node, failure, self.ctx.input),
+                self.ctx.input,
+            ),
             None => self.node.spec()?.earlier_candidates(t),
         };
         let is_possible = updates
             .iter()
             .any(|update| self.rollback_obstacle(update).is_none());
         is_possible.then(|| self.begin_rollback(t.clone(), Change::Rollback, updates))
-    }
-
-    /// Returns the other updates that can have caused a `failure` after the end of an update: those of the same
-    /// boot and, for a workload, those that another node lacks.
-    fn earlier_updates(&self, failure: &Period) -> Vec<TransactionId> {
-        let mut versions = activation::first_booted_with(self.node, &failure.versions);
-        if failure.result == PeriodResult::ApplicationFailed {
-            versions.extend(
-                self.ctx
-                    .input
-                    .other_nodes(self.node)
-                    .flat_map(activation::lacking),
-            );
-        }
-        activation::reversible_updates(self.node, &versions, self.ctx.input)
     }
 
     /// Returns `t` with the reason why the host cannot undo its installation.

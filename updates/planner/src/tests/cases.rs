@@ -9,6 +9,7 @@ mod pending_taints;
 mod recovery;
 mod requested_fixes;
 mod transactions;
+mod watches;
 
 use std::collections::BTreeMap;
 
@@ -50,6 +51,7 @@ struct Host {
     drain_observation: Option<DrainObservation>,
     baseline: Option<Baseline>,
     health: Option<Verdict>,
+    sample: Option<updates_api::Sample>,
     job: Option<JobObservation>,
     plan: Option<DuePlan>,
     request: Option<NodeRequest>,
@@ -88,6 +90,7 @@ fn host(name: &'static str, status: &Value) -> Host {
         drain_observation: None,
         baseline: Some(Baseline::empty(now())),
         health: Some(Verdict::Passed),
+        sample: None,
         job: None,
         plan: None,
         request: None,
@@ -114,7 +117,7 @@ impl Host {
     fn input(&self) -> NodeInput<'_> {
         NodeInput {
             moves: Some(&NO_MOVES),
-            sample: None,
+            sample: self.sample.as_ref(),
             node: node_status::StatusInput {
                 name: self.name,
                 labels: &self.labels,

@@ -158,7 +158,7 @@ impl Watched<'_> {
         let awaits_sample = if self.node.ready {
             pending_decision(self.node, ctx.now).is_some()
         } else {
-            // A short watch must not release the versions of a canary that has died.
+            // The outage of a canary counts even if the canary returns after a short watch.
             watch.hold.is_some()
                 && !length.is_zero()
                 && ctx.now.duration_since(start.0) < RESULT_TIMEOUT
@@ -223,7 +223,7 @@ impl Watched<'_> {
     fn on_sample(&self) -> Option<WatchStep> {
         let mut watch = self.watch.clone();
         if watch.baseline.is_none() {
-            return watch.down_since.take().map(|_| store(watch));
+            return self.on_return();
         }
 
         let sample = self.sample()?;
@@ -249,7 +249,7 @@ impl Watched<'_> {
         } else if self.hides_failure(sample) {
             return None;
         } else if watch.down_since.is_some() {
-            return self.count_outage("the node was not ready");
+            return self.on_return();
         } else if let Some(end) = self.end_experiment(sample) {
             return Some(end);
         } else {
@@ -259,14 +259,20 @@ impl Watched<'_> {
         (watch != *self.watch).then(|| store(watch))
     }
 
-    /// Returns true if a sample without a result follows a recent failure, which only a pass refutes.
+    /// Returns true if a sample without a result would clear a recent failure, or end the wait of other nodes.
     fn hides_failure(&self, sample: &Sample) -> bool {
-        matches!(sample.result, SampleResult::Unknown(_))
-            && self
-                .watch
-                .failing_since
-                .as_ref()
-                .is_some_and(|since| self.ctx.now.duration_since(since.0) < LONG_FAILURE_TIME * 2)
+        let hold_end = self.watch.hold.as_ref().map(|hold| &hold.until);
+        let since = match sample.result {
+            SampleResult::Passed(_) => None,
+            SampleResult::Unknown(_) => self.watch.failing_since.as_ref().or(hold_end),
+            // The fault of another node explains this failure and the earlier ones.
+            SampleResult::Failed(_) | SampleResult::Uncompared(_) => hold_end,
+        };
+
+        since.is_some_and(|since| {
+            (SignedDuration::ZERO..LONG_FAILURE_TIME * 2)
+                .contains(&self.ctx.now.duration_since(since.0))
+        })
     }
 
     fn patience(&self, failure: WatchFailure, since: Timestamp) -> SignedDuration {
@@ -400,8 +406,11 @@ impl Watched<'_> {
     }
 }
 
-/// Returns true if the update in progress on `node` can make the probes of other nodes fail.
+/// Returns true if a fault or an update of `node` can make the probes of other nodes fail.
 fn may_be_faulty(node: &NodeInput<'_>) -> bool {
-    node.transaction()
-        .is_some_and(|t| !t.periods.is_empty() && t.step.drain_mode() != Some(DrainMode::Movable))
+    node.watch()
+        .is_some_and(|watch| watch.failure == Some(WatchFailure::Unfit))
+        || node.transaction().is_some_and(|t| {
+            !t.periods.is_empty() && t.step.drain_mode() != Some(DrainMode::Movable)
+        })
 }

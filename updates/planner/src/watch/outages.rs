@@ -4,9 +4,11 @@ use crate::node_status::{Hold, hold_reasons};
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::NodeCordon;
+use updates_api::SampleResult;
 use updates_api::api::{PeriodResult, Watch, WatchFailure};
 
 use super::{END, Watched, start, store};
+use crate::diagnosis::COMMON_CAUSE_WINDOW;
 use crate::input::NodeInput;
 use crate::plan::WatchStep;
 
@@ -49,10 +51,25 @@ impl Watched<'_> {
             return None;
         }
 
-        match status.crashed_at {
-            Some(_) => self.count_outage("the host restarted without a shutdown"),
-            None => Some(store(self.after_outage())),
+        // The Node can be ready, and its outage counted, before the update agent reports the boot.
+        if status.crashed_at > self.watch.outage_at {
+            self.count_outage("the host restarted without a shutdown")
+        } else {
+            Some(store(self.after_outage()))
         }
+    }
+
+    /// Counts a period of not Ready as soon as the update agent could have reported a boot instead.
+    pub(super) fn on_return(&self) -> Option<WatchStep> {
+        let has_agent = self.node.status()?.reported_at > *self.watch.down_since.as_ref()?
+            || self
+                .sample()
+                .is_some_and(|sample| matches!(sample.result, SampleResult::Passed(_)));
+        if !has_agent {
+            return None;
+        }
+
+        self.count_outage("the node was not ready")
     }
 
     fn after_outage(&self) -> Watch {
@@ -65,8 +82,20 @@ impl Watched<'_> {
     }
 
     /// Starts the watch again after the first outage, and fails the watch after the second.
-    pub(super) fn count_outage(&self, cause: &str) -> Option<WatchStep> {
+    fn count_outage(&self, cause: &str) -> Option<WatchStep> {
         let (mut watch, now) = (self.after_outage(), self.ctx.now);
+        let Some(previous) = watch.outage_at.replace(Time(now)) else {
+            watch.until = Time(
+                now.checked_add(watch.until.0.duration_since(watch.since.0))
+                    .ok()?,
+            );
+            if let Some(hold) = &mut watch.hold {
+                let duration = watch.since.0.duration_since(self.period()?.since.0);
+                hold.until = Time(start::hold_end(self.node, duration, self.ctx).max(hold.until.0));
+            }
+            return Some(store(watch));
+        };
+
         let had_outage = |other: &NodeInput<'_>| {
             let crashed_at = other
                 .status()
@@ -79,21 +108,9 @@ impl Watched<'_> {
             [crashed_at, unready_since]
                 .into_iter()
                 .flatten()
-                .any(|at| (self.watch.since.0..=now + MIN_UNREADY_TIME).contains(&at))
+                .any(|at| (previous.0 - COMMON_CAUSE_WINDOW..=now + MIN_UNREADY_TIME).contains(&at))
         };
 
-        if watch.outage_at.is_none() {
-            watch.outage_at = Some(Time(now));
-            watch.until = Time(
-                now.checked_add(watch.until.0.duration_since(watch.since.0))
-                    .ok()?,
-            );
-            if let Some(hold) = &mut watch.hold {
-                let duration = watch.since.0.duration_since(self.period()?.since.0);
-                hold.until = Time(start::hold_end(self.node, duration, self.ctx).max(hold.until.0));
-            }
-            return Some(store(watch));
-        }
         if self.nodes_without_update().any(had_outage) {
             return Some(store(watch));
         }

@@ -9,14 +9,12 @@ use updates_api::api::{
 
 use crate::context::PlanContext;
 use crate::diagnosis::time_to_fail;
-use crate::due::filter::canary_wait::canary_versions;
+use crate::due::filter::canary_wait::{SHORT_WAIT, canary_versions};
 use crate::due::trial;
 use crate::input::{NodeInput, activation};
 
 /// The number of probed nodes from which only a canary is probed in addition.
 const MAX_PROBED_NODES: usize = 5;
-/// The wait of the other nodes if no window opens within a day.
-const SHORT_WAIT: SignedDuration = SignedDuration::from_hours(1);
 
 /// Returns the value of `spec.watch` after the end of `t`.
 pub(crate) fn after_transaction(
@@ -30,8 +28,7 @@ pub(crate) fn after_transaction(
         down_since: None,
         ..watch.clone()
     });
-    let (Some(first), Some((subject, length))) = (t.periods.first(), subject_of(node, t, ctx))
-    else {
+    let Some((first, subject, length)) = subject_of(node, t, ctx) else {
         return previous.map(|mut watch| {
             watch.hold.take_if(|_| t.late_failure().is_some());
             watch
@@ -85,26 +82,31 @@ pub(crate) fn after_transaction(
     })
 }
 
-/// Returns `None` if `t` starts no watch.
-fn subject_of(
-    node: &NodeInput<'_>,
-    t: &UpdateTransaction,
+/// Returns the watched period, and the subject and the length of the watch. Returns `None` if `t` starts no watch.
+fn subject_of<'a>(
+    node: &NodeInput<'a>,
+    t: &'a UpdateTransaction,
     ctx: &PlanContext<'_, '_>,
-) -> Option<(WatchSubject, SignedDuration)> {
+) -> Option<(&'a updates_api::api::Period, WatchSubject, SignedDuration)> {
     match t.periods.as_slice() {
-        [failure, ..] if t.rollback_outcome() == Some(RollbackOutcome::Succeeded) => {
-            Some((WatchSubject::Rollback, time_to_fail(failure)? * 2))
+        [failure, ..]
+            if failure.change.is_late()
+                && t.rollback_outcome() == Some(RollbackOutcome::Succeeded) =>
+        {
+            Some((failure, WatchSubject::Rollback, time_to_fail(failure)? * 2))
         }
         [period] if period.result == PeriodResult::Watched => {
             let case = trial::cases_of(node, ctx.diagnosis)
                 .into_iter()
                 .rfind(|case| case.is_tried_by(t))?;
-            Some((WatchSubject::Trial, case.time_to_fail? * 2))
+            Some((period, WatchSubject::Trial, case.time_to_fail? * 2))
         }
-        [period] if activation::activates(period) && !length(node, ctx).is_zero() => {
-            Some((WatchSubject::Update, length(node, ctx)))
-        }
-        _ => None,
+        _ if length(node, ctx).is_zero() => None,
+        _ => Some((
+            *activation::of_transaction(node, t).first()?,
+            WatchSubject::Update,
+            length(node, ctx),
+        )),
     }
 }
 

@@ -60,10 +60,20 @@ impl Workloads {
             let name = &state.hosts[*host].name;
             let object = state.node(name).expect("the Node exists");
             let is_ready = object["status"]["conditions"][0]["status"] == "True";
-            let mut taints = object["spec"]["taints"].as_array().into_iter().flatten();
 
             node.is_connected = has_api && state.runs_kubelet(0, name);
             node.unready_since = (!is_ready).then(|| node.unready_since.unwrap_or(state.now));
+        }
+        self.observe_taints(state);
+    }
+
+    /// Reads the cordons and the taints of the nodes.
+    pub fn observe_taints(&mut self, state: &State) {
+        for (host, node) in &mut self.nodes {
+            let object = state
+                .node(&state.hosts[*host].name)
+                .expect("the Node exists");
+            let mut taints = object["spec"]["taints"].as_array().into_iter().flatten();
             node.is_cordoned = object["spec"]["unschedulable"] == true;
             node.is_avoided = taints.any(|taint| taint["effect"] == "PreferNoSchedule");
         }

@@ -51,6 +51,26 @@ impl Model {
         }
     }
 
+    /// Counts an unplanned boot during a watch. The first such boot starts the watch again.
+    pub(in crate::updates) fn record_crash(&mut self, now: Timestamp, id: HostId) {
+        let crashes = self.judge.crashes.entry(id).or_default();
+        let watch = WATCH_DURATION * if *crashes == 0 { 1 } else { 2 };
+        *crashes += usize::from(
+            self.judge
+                .last_update
+                .get(&id)
+                .is_some_and(|at| now < *at + watch),
+        );
+    }
+
+    /// Returns true if a host has a fault now, or has had a second unplanned boot during its watch.
+    pub(super) fn is_faulty(&self, id: HostId) -> bool {
+        let host = &self.hosts[&id];
+        host.has_own_problem()
+            || !host.harmed_by.is_empty()
+            || self.judge.crashes.get(&id) > Some(&1)
+    }
+
     /// Returns false for a late fault that can start after the other nodes have stopped waiting for the
     /// canary. Those nodes wait only before a drain: for the next nightly window, or else for an hour.
     fn shows_on_the_canary(&self, build: &Build) -> bool {

@@ -109,9 +109,8 @@ impl Model {
     /// Checks the time of an action. `protects` is true if the action helps against an unfit node.
     fn judge_time(&mut self, now: Timestamp, id: HostId, action: &'static str, protects: bool) {
         let host = &self.hosts[&id];
-        let is_unfit = self.judge.troubled.contains(&id)
-            || host.has_own_problem()
-            || !host.harmed_by.is_empty();
+        let is_unfit =
+            self.judge.troubled.contains(&id) || host.phase.is_some() && self.is_faulty(id);
         let is_permitted = self.windows.is_open(now)
             || self.judge.limits.jobs.contains(&id)
             || (protects && is_unfit);
@@ -176,19 +175,26 @@ impl Model {
         }
     }
 
+    /// Returns the host with a job to which the taints steer the pods of the idle host `from`.
+    fn receiver_of_move(&self, from: HostId) -> Option<HostId> {
+        let nodes = &self.workloads.nodes;
+        if self.hosts[&from].phase.is_some() || !nodes[&from].is_avoided {
+            return None;
+        }
+
+        self.hosts.keys().copied().find(|id| {
+            self.hosts[id].phase.as_deref() == Some("Recovering")
+                && !nodes[id].is_avoided
+                && !nodes[id].is_cordoned
+        })
+    }
+
     /// Checks the eviction or the deletion of a pod of the workload `app`.
     pub(super) fn limit_eviction(&mut self, now: Timestamp, id: HostId, app: usize) {
-        // The move of a pod from an idle host is part of the job of the host that receives the pod.
-        let receiver = self
-            .hosts
-            .iter()
-            .find(|(_, host)| host.phase.as_deref() == Some("Recovering"));
-        let id = match receiver {
-            Some((receiver, _)) if self.hosts[&id].phase.is_none() => *receiver,
-            _ => id,
-        };
-
-        self.judge_time(now, id, "eviction", true);
+        // A move is part of the job of the host that receives the pod, and protects no application.
+        let receiver = self.receiver_of_move(id);
+        let id = receiver.unwrap_or(id);
+        self.judge_time(now, id, "eviction", receiver.is_none());
         self.judge.limits.cost.evictions += 1;
 
         let repetitions = self.judge.limits.repetitions.entry(id).or_default();

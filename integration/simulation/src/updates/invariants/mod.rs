@@ -71,10 +71,7 @@ impl Model {
 
             if host.phase.is_none() {
                 self.judge.troubled.remove(id);
-            } else if host.has_own_problem()
-                || !host.harmed_by.is_empty()
-                || now < self.judge.faults_until
-            {
+            } else if self.is_faulty(*id) || now < self.judge.faults_until {
                 self.judge.troubled.insert(*id);
             }
         }
@@ -148,6 +145,7 @@ impl Model {
     pub(super) fn judge_installation(&mut self, now: Timestamp, id: HostId, before: &Versions) {
         let builds = self.added_builds(before, &self.hosts[&id].installed);
         self.limit_installation(now, id, &builds);
+        self.judge.crashes.remove(&id);
         self.judge.attempted.entry(id).or_default().extend(&builds);
 
         if builds.iter().any(|build| self.builds[*build].is_bad()) {

@@ -34,7 +34,7 @@ pub struct Watch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CanaryHold")]
     pub hold: Option<CanaryHold>,
-    /// Node checks that passed before the update. If unset, the node is not probed, and only its crashes count.
+    /// Node checks that passed before the update. If unset, the node is not probed, and only its outages count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Baseline")]
     pub baseline: Option<Baseline>,
@@ -46,7 +46,7 @@ pub struct Watch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub down_since: Option<Time>,
-    /// End of the first crash or period of not Ready. The second one fails the watch.
+    /// End of the last crash or period of not Ready. The next one fails the watch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub outage_at: Option<Time>,

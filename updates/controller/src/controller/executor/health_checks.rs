@@ -166,7 +166,7 @@ async fn record_baseline(
 }
 
 /// Returns the reason why an update must not start if no probe pod starts, because no network check
-/// could verify the update. An administrator's request may be the repair, and starts anyway.
+/// could verify the update. A rollback or an administrator's request may be the repair, and starts anyway.
 fn pod_start_failure(
     baseline: &Baseline,
     spec: &UpdateManagerSpec,
@@ -175,6 +175,7 @@ fn pod_start_failure(
     let mut excluded = spec.health_checks.excluded.iter();
     let may_start = baseline.probes.contains(&Probe::PodStart)
         || excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
+        || transaction.work == Work::Rollback
         || transaction.request.is_some();
 
     let errors = baseline.skipped_checks.as_ref().filter(|_| !may_start)?;

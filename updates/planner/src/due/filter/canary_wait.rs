@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use crate::node_status::hold_reasons;
 use jiff::{SignedDuration, Timestamp};
-use updates_api::api::{AvailableUpdate, SecurityDelays, UpdateTransaction, Version};
+use updates_api::api::{AvailableUpdate, SecurityDelays, UpdateTransaction, Version, Work};
 use updates_api::{PackageName, WindowGate, window_gate};
 
 use super::UpdateFilter;
@@ -12,6 +12,8 @@ use crate::due::group_rules::GroupRules;
 use crate::input::rank::Rank;
 use crate::input::{NodeInput, PlanInput, activation};
 
+/// The wait of the other nodes if no window opens within a day.
+pub(crate) const SHORT_WAIT: SignedDuration = SignedDuration::from_hours(1);
 /// The longest time until a window for which the other nodes wait.
 const MAX_WINDOW_WAIT: SignedDuration = SignedDuration::from_hours(24);
 
@@ -41,6 +43,7 @@ impl<'a> CanaryWaits<'a> {
         for node in input.nodes {
             if !canaries.is_empty() && waits.applies_to(node, &canaries, rules) {
                 waits.waiting.insert(node.name());
+                waits.add_older_builds(node, &canaries, rules);
 
                 // A reboot before the installation would have to be repeated.
                 let pending = activation::lacking(node);
@@ -99,6 +102,41 @@ impl<'a> CanaryWaits<'a> {
         canaries
     }
 
+    /// Also holds the older builds of the held packages, which would cost `node` a second drain. A build that a
+    /// canary has already run does not wait for another window.
+    fn add_older_builds(
+        &mut self,
+        node: &NodeInput<'_>,
+        canaries: &[&NodeInput<'_>],
+        rules: &UpdateFilter<'_>,
+    ) {
+        for builds in node
+            .listed_packages()
+            .chunk_by(|a, b| a.name.is_same_package(&b.name))
+        {
+            let mut versions = builds
+                .iter()
+                .rev()
+                .map(|build| Version::Package(build.name.clone()));
+            let Some(end) = versions.find_map(|version| self.end(&version)) else {
+                continue;
+            };
+
+            for older in versions {
+                let has_run = matches!(&older, Version::Package(package) if rules.is_proven(package))
+                    || canaries
+                        .iter()
+                        .flat_map(|canary| canary.evidence())
+                        .any(|period| {
+                            activation::activates(period) && period.versions.contains(&older)
+                        });
+                if !has_run || end.duration_since(rules.now) <= SHORT_WAIT {
+                    self.until.entry(older).or_insert(end);
+                }
+            }
+        }
+    }
+
     fn applies_to(
         &self,
         node: &NodeInput<'_>,
@@ -129,10 +167,7 @@ impl<'a> CanaryWaits<'a> {
                     })
         };
 
-        node.transaction().is_none()
-            && !node.has_fresh_request(rules.now)
-            && !rules.node_scope(node).fix.is_released()
-            && !node.listed_packages().iter().any(has_waited)
+        may_wait(node, rules) && !node.listed_packages().iter().any(has_waited)
     }
 
     pub(super) fn end(&self, version: &Version) -> Option<Timestamp> {
@@ -170,45 +205,49 @@ impl UpdateFilter<'_> {
     }
 }
 
-/// Returns the versions that no other node runs, if `t` has drained `node` for them and has not failed.
+/// Returns the versions that no other node runs, if `t` has drained `node` for them, and they have passed.
 pub(crate) fn canary_versions(
     node: &NodeInput<'_>,
     t: &UpdateTransaction,
     input: &PlanInput<'_>,
 ) -> BTreeSet<Version> {
-    let [period] = t.periods.as_slice() else {
-        return BTreeSet::new();
-    };
-    if !activation::activates(period)
-        || t.failure.is_some()
-        || t.remaining_pods.is_none()
-        || input.nodes.len() == 1
-    {
+    if t.remaining_pods.is_none() || input.nodes.len() == 1 {
         return BTreeSet::new();
     }
 
     // The drain of a trial only protects the applications.
-    let needs_drain = period.booted
-        || period
-            .packages()
-            .any(|package| updates_api::UpdateImpact::of_package(package.name()).is_some());
-    if t.work == updates_api::api::Work::Trial && !needs_drain {
-        return BTreeSet::new();
-    }
+    let mut versions = activation::of_transaction(node, t)
+        .into_iter()
+        .filter(|period| {
+            period.failure.is_none() && (t.work != Work::Trial || activation::needs_drain(period))
+        })
+        .flat_map(|period| period.versions.clone())
+        .collect();
+    retain_untried(&mut versions, node, input);
+    versions
+}
 
-    let mut versions = period.versions.clone();
-    for other in input.other_nodes(node) {
+/// Removes the versions that another node runs. A node that has gone down may have died of its versions.
+pub(super) fn retain_untried(
+    versions: &mut BTreeSet<Version>,
+    node: &NodeInput<'_>,
+    input: &PlanInput<'_>,
+) {
+    for other in input
+        .other_nodes(node)
+        .filter(|other| other.ready || other.transaction().is_some())
+    {
         for earlier in other
             .evidence()
             .iter()
             .filter(|earlier| activation::activates(earlier))
         {
-            if !earlier.versions.is_disjoint(&versions)
+            if !earlier.versions.is_disjoint(versions)
                 && activation::newest_with(other, &earlier.versions).is_some()
             {
                 let has_kernel = earlier
                     .versions
-                    .intersection(&versions)
+                    .intersection(versions)
                     .any(Version::is_kernel);
                 versions.retain(|version| {
                     !(earlier.versions.contains(version) || has_kernel && version.is_kernel())
@@ -219,7 +258,14 @@ pub(crate) fn canary_versions(
             break;
         }
     }
-    versions
+}
+
+/// Returns false if an update has changed `node`, or if an administrator has requested an update. Until the
+/// installation, an update must select the same builds as at its start.
+pub(super) fn may_wait(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> bool {
+    node.transaction()
+        .is_none_or(|t| t.work == Work::Install && t.periods.is_empty())
+        && !rules.is_requested(node)
 }
 
 /// Returns the node that is expected to be drained first among `nodes`.

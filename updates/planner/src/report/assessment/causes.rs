@@ -85,6 +85,7 @@ impl Assessor<'_> {
                 );
                 causes.push(Cause {
                     since: self.node.unready_since,
+                    remedy: self.outage_remedy(),
                     grace_period: Some(UNREADY_GRACE_PERIOD),
                     ..Cause::new(Reason::NodeNotReady, &message)
                 });

@@ -428,9 +428,9 @@ impl Assessor<'_> {
                 (Reason::ClusterUnhealthy, None)
             }
             Permission::Soaking(until) => (Reason::WaitingForCanary, Some(until)),
-            Permission::WaitingForUpstream | Permission::CanaryMustReboot => {
-                (Reason::WaitingForCanary, None)
-            }
+            Permission::WaitingForUpstream
+            | Permission::CanaryMustReboot
+            | Permission::CanaryIsDown => (Reason::WaitingForCanary, None),
             Permission::TooNew(until) => (Reason::WaitingForStageDelay, Some(until)),
             Permission::Banned => (Reason::Banned, None),
             Permission::AfterRequestedFix => (Reason::Queued, None),

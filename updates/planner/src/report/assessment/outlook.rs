@@ -53,6 +53,7 @@ impl Assessor<'_> {
             let outlook = match permission {
                 Permission::Banned => Outlook::Banned,
                 Permission::HostManaged => Outlook::HostManaged,
+                Permission::CanaryIsDown => Outlook::HeldUp,
                 _ if is_stuck(self.scope.drains_for(build)) => Outlook::HeldUp,
                 _ if build.name.is_kernel()
                     && self.needs_person
@@ -133,8 +134,7 @@ impl Assessor<'_> {
             .filter(|_| status.reason() != Some(&Reason::Queued));
         let until = until.max(self.suspension.as_ref().and_then(PatchStatus::until));
         let until = until.filter(|until| *until > self.rules.now);
-        let is_requested =
-            self.node.has_fresh_request(self.rules.now) || self.scope.fix.is_released();
+        let is_requested = self.rules.is_requested(self.node);
 
         match (
             until.map_or(self.scope.group.gate, |at| self.gate_at(at)),

@@ -72,6 +72,26 @@ impl Assessor<'_> {
         })
     }
 
+    /// Returns the advice for a node that has gone down soon after an update.
+    pub(super) fn outage_remedy(&self) -> Option<String> {
+        let (_, update) = activation::before_outage(self.node, self.rules.spec)?;
+        Some(format!(
+            "Check the host, which got {} on {}. If that update is the cause, run `smartup updates rollback --offline` on the host. \
+             To continue without the node, run `smartup updates suspend {}`.",
+            describe_versions(
+                &update
+                    .versions
+                    .into_iter()
+                    .cloned()
+                    .collect::<BTreeSet<_>>()
+            ),
+            self.rules
+                .spec
+                .format_time(update.period.since.0, TIME_FORMAT),
+            self.node.name()
+        ))
+    }
+
     /// Returns a sentence that names the last update of a node on which the workload of `wait` fails.
     pub(super) fn connection(&self, wait: &RecoveryWait) -> Option<String> {
         let nodes = wait.failing.iter().filter_map(|name| self.input.node(name));

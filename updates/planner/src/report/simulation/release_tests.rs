@@ -485,6 +485,14 @@ fn simulate_year(seed: u64, kept: usize, spec: Value, until_window: i64, for_gro
     }
 }
 
+/// On day 50, a newer build replaces a dependency that waits for the canary.
+#[test]
+fn an_update_that_avoids_a_held_dependency_is_not_aborted() {
+    let mut groups = weekly_groups();
+    groups["groups"][0]["soakTime"] = json!("48h");
+    simulate_year(2_322_475_007_274_885_816, ALL, groups, 6, 14 + 2);
+}
+
 /// Returns true if `make test` requests a small sample.
 fn is_quick() -> bool {
     std::env::var_os("SIM_QUICK").is_some()
