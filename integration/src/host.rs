@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 use crate::binaries;
-use crate::layout::{HostPlan, LabLayout};
+use crate::layout::{Address, HostPlan, LabLayout};
 use crate::recipe::tail;
 use crate::sandbox::cgroup::{self, Hierarchies};
 use crate::sandbox::clock_shift::Function;
@@ -678,6 +678,11 @@ impl Probe {
     /// Builds a command that runs on the machine, in the probe's network namespace.
     pub fn command<S: AsRef<std::ffi::OsStr>>(&self, argv: impl IntoIterator<Item = S>) -> Command {
         self.enter(&self.group(), argv)
+    }
+
+    /// Returns the probe's IPv4 address.
+    pub fn ipv4(&self) -> std::net::Ipv4Addr {
+        Address::probe().v4
     }
 
     /// Moves only the calling thread into the probe's network namespace.

@@ -212,6 +212,21 @@ pub fn debian_with_archives(codename: &'static str) -> Result<PathBuf> {
     recipe.tree()
 }
 
+/// Returns the path of a tar archive with an apt repository that provides unattended-upgrades for
+/// [`Variant::Debian13`]. Downloads the packages unless they are cached.
+///
+/// # Errors
+/// Fails if a download fails.
+pub fn unattended_upgrades_archive() -> Result<PathBuf> {
+    let recipe = Recipe {
+        name: "unattended-upgrades",
+        script: include_str!("../recipes/unattended-upgrades.sh"),
+        arguments: &[],
+        files: &[],
+    };
+    Ok(recipe.tree()?.join("repository.tar"))
+}
+
 /// Returns the recipes with these names. `fastest` stands for [`fastest_kubernetes`], and the
 /// prefix `packaged-` for [`packaged`].
 pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {

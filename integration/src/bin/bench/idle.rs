@@ -119,7 +119,7 @@ pub fn measure(binary: &Binary, kured_binary: Option<&Binary>) -> Result<Idle> {
     operator::enable(&lab, binary)?;
     let node = lab.host("h1")?;
     if let Some(binary) = kured_binary {
-        kured::start(node, binary)?;
+        kured::start(std::slice::from_ref(node), binary, kured::DEFAULT_PERIOD)?;
     }
     std::thread::sleep(MEMORY_DELAY);
     Ok(Idle {

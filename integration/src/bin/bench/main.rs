@@ -10,6 +10,7 @@ mod crowd;
 mod election;
 mod fleet;
 mod idle;
+mod incidents;
 mod local;
 mod measure;
 mod operator;
@@ -76,7 +77,7 @@ struct Cli {
         default_value = "stopped,power,frozen,partition,cable,killed,hung,server-hung"
     )]
     faults: Vec<Fault>,
-    /// Static kured binary for the idle benchmark. Without this flag, kured is not measured
+    /// Static kured binary for the idle and incidents benchmarks. Without this flag, kured is not measured
     #[arg(long, value_name = "PATH")]
     kured: Option<PathBuf>,
     /// kube-vip binary for the failover benchmark. Without this flag, kube-vip is not measured
@@ -86,6 +87,8 @@ struct Cli {
     fleet: fleet::FleetArgs,
     #[command(flatten)]
     applications: applications::Flags,
+    #[command(flatten)]
+    incidents: incidents::IncidentFlags,
     /// Print the results as Markdown
     #[arg(long)]
     markdown: bool,
@@ -120,6 +123,8 @@ enum Part {
     Fleet,
     /// Outages of DNS and Services after a power cut, a stop of k3s and a rolling reboot
     Applications,
+    /// Effects of bad updates on applications, compared with unattended-upgrades and kured
+    Incidents,
 }
 
 /// The binaries that the benchmarks run. All binaries are read before the first benchmark, so that
@@ -143,6 +148,7 @@ struct Results {
     upgrades: Vec<upgrade::UpgradeResults>,
     fleets: Vec<fleet::Rollout>,
     applications: applications::results::ApplicationResults,
+    incidents: Vec<incidents::results::Measurement>,
 }
 
 fn main() -> ExitCode {
@@ -210,6 +216,10 @@ impl Results {
             Part::Applications => {
                 applications::measure(current, &cli.applications, &mut self.applications)?;
             }
+            Part::Incidents => {
+                let kured = binaries.kured.as_ref();
+                incidents::measure(current, kured, &cli.incidents, &mut self.incidents)?;
+            }
             Part::Fleet => fleet::measure(current, &cli.fleet, &mut self.fleets)?,
         }
         Ok(())
@@ -234,6 +244,7 @@ impl Results {
             Part::Check => vec![unattended_upgrades::table(&self.checks)],
             Part::Fleet => vec![fleet::table(&self.fleets)],
             Part::Applications => self.applications.tables(),
+            Part::Incidents => incidents::tables(&self.incidents),
             Part::Election if !self.elections.iter().any(Vec::is_empty) => {
                 vec![election::table(&self.elections)]
             }

@@ -10,7 +10,8 @@ use crate::binary::Binary;
 use crate::cluster::api;
 use crate::provision::run_with_config;
 
-const NAMESPACE: &str = "vz-maintenance-operator";
+/// The namespace of the operator.
+pub const NAMESPACE: &str = "vz-maintenance-operator";
 /// An `UpdateManager` that prevents updates from starting until [`resume`].
 const UPDATE_MANAGER: &str = "
 apiVersion: maintenance.virtuozzo.io/v1

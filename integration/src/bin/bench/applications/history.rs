@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use integration::requests::PodRequest;
 use serde_json::Value;
 
 /// One version of a watched object.
@@ -80,6 +81,21 @@ pub fn periods<S: Ord + Clone>(
     let unfinished = open.into_values().flatten();
     periods.extend(unfinished.map(|(state, start)| (state, start..Duration::MAX)));
     periods
+}
+
+/// Returns each period in which a node was cordoned, with the name of the node.
+pub fn cordons(nodes: &[Event]) -> Vec<(String, Range<Duration>)> {
+    periods(nodes, |node| {
+        let name = text(&node["metadata"]["name"]).to_owned();
+        Vec::from_iter((node["spec"]["unschedulable"] == true).then_some(name))
+    })
+}
+
+/// Returns true if the client sent `request` during one of the [`cordons`] of its own node.
+pub fn is_from_cordoned_node(request: &PodRequest, cordons: &[(String, Range<Duration>)]) -> bool {
+    cordons
+        .iter()
+        .any(|(node, period)| *node == request.node && period.contains(&request.sent_at))
 }
 
 /// Counts the pods of each Deployment that were evicted or otherwise deleted.

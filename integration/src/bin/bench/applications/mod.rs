@@ -1,11 +1,11 @@
 //! Measures from client pods what applications notice when a node fails, stops or reboots.
 
-mod api;
-mod history;
+pub(crate) mod api;
+pub(crate) mod history;
 mod outages;
 pub(crate) mod results;
 mod rollout;
-mod scene;
+pub(crate) mod scene;
 mod scheduling;
 mod worst_server;
 

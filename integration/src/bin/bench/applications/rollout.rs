@@ -7,7 +7,7 @@ use integration::Host;
 use integration::clock::now;
 use integration::requests::from_clients;
 
-use super::history::{evictions, periods, text};
+use super::history::{cordons, evictions, is_from_cordoned_node};
 use super::results::{ROLLOUT_SERVICES, Rollout};
 use super::scene::{NODES, PODS, Scene, WAIT_TIMEOUT, run_smartup};
 use crate::binary::Binary;
@@ -35,10 +35,7 @@ pub fn reboot_all(scene: &Scene, binary: &Binary) -> Result<Rollout> {
     scene.wait_until_healthy(WAIT_TIMEOUT)?;
     scene.wait_until_stable()?;
 
-    let cordons = periods(&nodes.events(), |node| {
-        let name = text(&node["metadata"]["name"]).to_owned();
-        Vec::from_iter((node["spec"]["unschedulable"] == true).then_some(name))
-    });
+    let cordons = cordons(&nodes.events());
     ensure!(
         cordons.len() >= hosts.len(),
         "not every node was cordoned: {cordons:?}"
@@ -50,12 +47,7 @@ pub fn reboot_all(scene: &Scene, binary: &Binary) -> Result<Rollout> {
     }
 
     let mut counted = from_clients(&hosts, start)?;
-    counted.retain(|request| {
-        let is_cordoned = cordons
-            .iter()
-            .any(|(node, period)| *node == request.node && period.contains(&request.sent_at));
-        !is_cordoned
-    });
+    counted.retain(|request| !is_from_cordoned_node(request, &cordons));
     let counts = ROLLOUT_SERVICES.map(|service| {
         let sent = || counted.iter().filter(|request| request.check == service);
         let failed = || sent().filter_map(|request| Some((request, request.error.as_ref()?)));

@@ -62,16 +62,21 @@ pub struct Scene {
 impl Scene {
     /// Creates the cluster, and deploys the applications and the clients.
     pub fn create(binary: &Binary) -> Result<Self> {
+        let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
+        let scene = Self::without_applications(lab, binary)?;
+        deploy_applications(ClusterHosts::of(&scene.lab).first()?, WAIT_TIMEOUT)?;
+        Ok(scene)
+    }
+
+    /// Creates the cluster on the three hosts of `lab`.
+    pub fn without_applications(lab: Lab, binary: &Binary) -> Result<Self> {
         if integration::uses_stand_in()? {
             eprintln!("warning: the lab runs the k3s stand-in; hint: set SMARTUP_LAB_K3S");
         }
-        let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
         eprintln!("creating a cluster in lab {}", lab.id());
         run_smartup(&lab, binary, &["apply", "--yes"])?;
 
         let server = ClusterHosts::of(&lab).first()?;
-        deploy_applications(server, WAIT_TIMEOUT)?;
-
         let api = Api::new(lab.probe(), server)?;
         Ok(Self { lab, api })
     }
