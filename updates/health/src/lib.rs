@@ -300,6 +300,13 @@ impl HealthGate {
             }
         };
 
+        let mut failing_pods = local;
+        failing_pods.retain(|(_, pod)| {
+            pod.startup
+                .failing_since
+                .is_some_and(|since| now.duration_since(since) > spec.timeouts.workloads.get())
+        });
+
         let mut snapshot = Snapshot {
             node: node_state(&node, csi.as_ref()),
             probes,
@@ -308,6 +315,7 @@ impl HealthGate {
                 || !spec.hooks.node_metadata.during.is_empty(),
             network_policies,
             workloads,
+            failing_pods,
             failed_queries,
             resources,
         };

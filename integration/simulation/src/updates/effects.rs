@@ -41,7 +41,9 @@ impl Model {
     /// Starts or stops the delay of each fault of a host, and returns the faults that act now.
     fn active_faults(&mut self, now: Timestamp, id: HostId) -> BTreeMap<Source, Effect> {
         let has_load = self.workloads.app_pods_on(id).any(|(app, pod)| {
-            app.software == Software::Application && app.kind != Kind::DaemonSet && pod.is_running()
+            app.software == Software::Application
+                && app.kind != Kind::DaemonSet
+                && pod.has_started()
         });
         let host = self.hosts.get_mut(&id).unwrap();
 

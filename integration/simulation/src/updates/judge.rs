@@ -190,8 +190,12 @@ pub(super) struct Judge {
     pub last_update: BTreeMap<HostId, Timestamp>,
     /// The number of updates of each host that a power cut has interrupted.
     pub interruptions: BTreeMap<HostId, usize>,
-    /// The crashes and power cuts of each host during its watch, since its last installation.
-    pub crashes: BTreeMap<HostId, usize>,
+    /// The last crash or power cut of each host outside a job.
+    pub last_crash: BTreeMap<HostId, Timestamp>,
+    /// The last such crash that has started a watch again.
+    pub first_crash: BTreeMap<HostId, Timestamp>,
+    /// The time of a second crash during a watch, until the next job of the host has ended.
+    pub second_crash: BTreeMap<HostId, Timestamp>,
     /// The builds that have ever caused visible harm.
     pub harmful_builds: BTreeSet<usize>,
     /// The bad builds whose search has had its window.

@@ -73,12 +73,6 @@ pub(crate) fn sample_result(
         findings.push(Finding::unknown(probe, error));
     }
 
-    let mut reported = check_node(baseline, snapshot);
-    reported.extend(
-        remaining_workloads(baseline, snapshot)
-            .filter_map(|(before, now)| workloads::check_ready(before, now)),
-    );
-
     let describe = |mut findings: Vec<Finding>| {
         findings.retain(|finding| !finding.is_excluded(excluded));
         (!findings.is_empty()).then(|| finding::describe(&findings))
@@ -89,7 +83,25 @@ pub(crate) fn sample_result(
             (None, Some(checks), _) => SampleResult::Uncompared(checks),
             _ if is_retrying => return None,
             (None, None, Some(checks)) => SampleResult::Unknown(checks),
-            (None, None, None) => SampleResult::Passed(describe(reported)),
+            (None, None, None) => {
+                SampleResult::Passed(describe(other_findings(baseline, snapshot)))
+            }
         },
     )
+}
+
+/// Returns the failures that are only reported: those of the Node, its `DaemonSets` and its applications.
+fn other_findings(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
+    let mut findings = check_node(baseline, snapshot);
+    findings.extend(
+        remaining_workloads(baseline, snapshot)
+            .filter_map(|(before, now)| workloads::check_ready(before, now)),
+    );
+
+    for (owner, pod) in &snapshot.failing_pods {
+        if !owner.is_daemon_set() && pod.startup.failing_since >= Some(baseline.at.0) {
+            findings.push(Finding::unknown(owner, pod.describe()));
+        }
+    }
+    findings
 }

@@ -18,6 +18,8 @@ pub struct Snapshot {
     /// Workloads that have pods on the node, or had pods there in the baseline. A deleted workload
     /// is absent.
     pub workloads: Vec<Workload>,
+    /// Pods on the node that have failed for longer than `timeouts.workloads`, each with its workload.
+    pub failing_pods: Vec<(WorkloadName, PodState)>,
     /// Workloads whose state is unknown.
     pub failed_queries: Vec<FailedQuery>,
     /// True if the update changes the node in ways that are reverted only with the uncordon:

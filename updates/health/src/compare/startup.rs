@@ -1,5 +1,6 @@
 //! Reads from the status of a pod how far its start has come.
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodStatus};
 
 /// The longest plausible start, in seconds. The API has no history of readiness, so a later transition is
@@ -19,6 +20,9 @@ pub struct Startup {
     pub duration_seconds: u32,
     /// True if the pod has a persistent volume that is not read-only.
     pub has_writable_volume: bool,
+    /// Time since which a scheduled pod cannot start, crashes or has lost its readiness. `None` for a pod
+    /// that runs and has never been ready, such as a standby.
+    pub failing_since: Option<Timestamp>,
 }
 
 /// A stage in the start of a pod.
@@ -63,8 +67,10 @@ impl Startup {
             u32::try_from(end?.0.duration_since(start.as_ref()?.0).as_secs()).ok()
         });
 
+        let stage = stage(spec, status, &statuses);
         Self {
-            stage: stage(spec, status, &statuses),
+            stage,
+            failing_since: failing_since(pod, stage, &statuses),
             finished_init_containers: init_statuses
                 .iter()
                 .filter(|container| container.ready)
@@ -144,6 +150,33 @@ fn stage(spec: &PodSpec, status: &PodStatus, containers: &[&ContainerStatus]) ->
     } else {
         StartStage::Pulling
     }
+}
+
+fn failing_since(
+    pod: &Pod,
+    stage: StartStage,
+    containers: &[&ContainerStatus],
+) -> Option<Timestamp> {
+    let condition = k3s::pod_ready_condition(pod).filter(|condition| condition.status != "True")?;
+    let since = condition.last_transition_time.as_ref()?.0;
+
+    let is_failing = match stage {
+        StartStage::Scheduling | StartStage::Unavailable | StartStage::Pulling => false,
+        StartStage::Preparing | StartStage::CreationFailed | StartStage::Crashing => true,
+        StartStage::Running => containers
+            .iter()
+            .filter_map(|container| {
+                container
+                    .state
+                    .as_ref()?
+                    .running
+                    .as_ref()?
+                    .started_at
+                    .as_ref()
+            })
+            .any(|started| started.0 < since),
+    };
+    is_failing.then_some(since)
 }
 
 /// The defaults are those of the Pod API.

@@ -14,6 +14,7 @@ use updates_api::api::Change;
 use updates_api::api::{Period, PeriodResult, Version};
 
 use super::reading::{self, Aftermath, Failure, Reading};
+use crate::input::activation;
 
 /// Time within which crashes of two hosts can have a common cause, such as a power failure.
 pub(crate) const COMMON_CAUSE_WINDOW: SignedDuration = SignedDuration::from_mins(15);
@@ -61,6 +62,8 @@ pub(crate) struct Case {
     pub(crate) symptom: Option<PeriodResult>,
     /// True if the versions have last failed after a boot, so that a trial must boot too.
     pub(crate) needs_boot: bool,
+    /// True if an application has failed after a drain, so that a trial must restart its pods too.
+    pub(crate) needs_restart: bool,
     /// The longest time that the fault has needed to appear in a watch. A trial then continues as a watch.
     pub(crate) time_to_fail: Option<SignedDuration>,
 }
@@ -180,7 +183,7 @@ impl Failures {
     /// the time of the failure does not refute that failure.
     fn retried_by(&self, period: &Period, version: &Version) -> Option<&Failure> {
         self.latest_of(version).filter(|failure| {
-            failure.cause.at <= period.since
+            failure.earliest_trial() <= period.since.0
                 && (period.change.installs()
                     || period.change == Change::TrialEnd
                     || period.node == failure.period.node)
@@ -258,6 +261,10 @@ impl Failures {
                 .collect(),
             symptom: symptom.map(|other| other.period.result),
             needs_boot: symptom.is_some_and(|other| other.period.booted),
+            needs_restart: related.iter().any(|other| {
+                other.period.result == PeriodResult::ApplicationFailed
+                    && activation::needs_drain(&other.period)
+            }),
             failure: failure.clone(),
             versions,
             candidates,
@@ -402,5 +409,44 @@ fn ruling(
             | Aftermath::NotRolledBack,
             _,
         ) => Ruling::AskPerson,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use updates_api::TransactionId;
+    use updates_api::api::{Reason, UpdateFailure};
+
+    use super::*;
+
+    fn period(node: u8, second: i64, change: Change, result: PeriodResult) -> Period {
+        let id = TransactionId::of_digest(&[node; 32]);
+        Period {
+            versions: [Version::Package("openssl=2".parse().unwrap())].into(),
+            result,
+            ..Period::new(
+                &format!("h{node}"),
+                &id,
+                change,
+                Timestamp::from_second(second).unwrap(),
+            )
+        }
+    }
+
+    #[test]
+    fn only_an_installation_after_the_rollback_refutes_a_late_failure() {
+        let mut failure = period(1, 0, Change::LateFailure, PeriodResult::FailedInService);
+        failure.failure = Some(UpdateFailure {
+            reason: Reason::HealthCheckFailed,
+            message: "pod-start: timed out".into(),
+            at: failure.since.clone(),
+        });
+        let rollback = period(1, 60, Change::Rollback, PeriodResult::Passed);
+        let pass = |second| period(2, second, Change::Install, PeriodResult::Passed);
+        let is_suspect = |evidence: &[Period]| !assign(evidence, |_| false).cases.is_empty();
+
+        assert!(is_suspect(&[failure.clone(), pass(1)]));
+        assert!(is_suspect(&[failure.clone(), rollback.clone(), pass(1)]));
+        assert!(!is_suspect(&[failure, rollback, pass(120)]));
     }
 }

@@ -135,8 +135,8 @@ pub(super) fn retain(
                 failed.extend(
                     failure
                         .versions
-                        .into_iter()
-                        .map(|version| (version, failure.cause.at.0)),
+                        .iter()
+                        .map(|version| (version.clone(), failure.earliest_trial())),
                 );
                 kept.extend_from_slice(periods);
                 continue;

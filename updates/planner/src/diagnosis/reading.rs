@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Change, Period, PeriodResult, Reason, UpdateFailure, Version};
 
 /// What one attempt shows about its versions.
@@ -70,6 +70,16 @@ impl Failure {
         self.rollback
             .as_ref()
             .is_some_and(|period| period.change == Change::GuardRollback)
+    }
+
+    /// Returns the time from which an installation is a trial. An ordinary installation can start at
+    /// the moment of a late failure, but the trials of that failure follow its rollback.
+    pub(super) fn earliest_trial(&self) -> Timestamp {
+        match &self.rollback {
+            None if self.aftermath == Aftermath::Pending => Timestamp::MAX,
+            Some(rollback) if self.period.change.is_late() => rollback.since.0,
+            _ => self.cause.at.0,
+        }
     }
 
     /// Returns true if no trial can divide the versions further.

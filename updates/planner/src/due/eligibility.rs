@@ -265,8 +265,7 @@ fn next_packages(
         }
     };
 
-    let is_requested = node.has_fresh_request(rules.now) || scope.fix.is_released();
-    if node.blocked_drain().is_some() && !is_requested {
+    if node.blocked_drain().is_some() && !rules.is_requested(node) {
         postpone(&|build| scope.drains_for(build));
     }
     if let Some(forecast) = &status.rollback_forecast

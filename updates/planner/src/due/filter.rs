@@ -334,6 +334,15 @@ impl<'a> UpdateFilter<'a> {
         self.canary_hold(version) == Some(Permission::Suspect)
     }
 
+    /// Returns true if a version is suspect or banned.
+    pub(crate) fn is_withheld(&self, version: &Version) -> bool {
+        let is_banned = match version {
+            Version::Package(package) => self.is_banned(package),
+            _ => self.banned_versions.contains(version),
+        };
+        is_banned || self.is_suspect(version)
+    }
+
     /// Returns true if a kernel release is suspect. A host does not request a reboot for that release.
     pub(crate) fn has_suspect_kernel(&self) -> bool {
         let mut versions = self.canary_holds.keys();

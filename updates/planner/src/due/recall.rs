@@ -4,7 +4,7 @@
 use crate::input::{activation, versions};
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Ban, Change, Probe, RecordState, Rollbacks, Symptom, Version};
-use updates_api::{PackageName, TransactionId, UpdateImpact};
+use updates_api::{PackageName, TransactionId};
 
 use crate::input::{NodeInput, PlanInput};
 
@@ -107,12 +107,7 @@ pub(crate) fn recalls<'a>(
                 _ => Urgency::Never,
             };
             // An eviction could move the failing workload to another node with the same version.
-            let is_disruptive = update.period.booted
-                || update
-                    .packages
-                    .iter()
-                    .any(|p| UpdateImpact::of_package(p.name()).is_some());
-            let drains = urgency != Urgency::Now || is_disruptive;
+            let drains = urgency != Urgency::Now || activation::needs_drain(update.period);
             recalls.push(Recall {
                 ban,
                 package,

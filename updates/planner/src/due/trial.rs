@@ -101,12 +101,16 @@ fn next_trial(
         None
     };
 
+    // The drain before a boot also restarts the pods.
+    let restarts_pods =
+        case.failure.period.workload.is_some() || case.needs_restart && !case.needs_boot;
+
     Some(DueTrial {
         packages,
         patches,
         kernel,
         is_drained: is_drained(node, case, input),
-        has_workload: case.is_open() && case.failure.period.workload.is_some(),
+        has_workload: case.is_open() && restarts_pods,
         boots: case.needs_boot && case.failure.aftermath != Aftermath::WorkloadBroken,
     })
 }

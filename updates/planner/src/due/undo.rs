@@ -29,14 +29,27 @@ pub(crate) fn open_failure<'a>(
         .rfind(|attempt| attempt.first().is_some_and(|first| first.change.is_late()))?;
     let [period] = attempt else { return None };
 
-    let is_withheld = |version: &Version| {
-        rules.is_suspect(version)
-            || matches!(version, Version::Package(package) if rules.is_banned(package))
-    };
     let is_open = period.failure.is_some()
-        && period.versions.iter().any(is_withheld)
+        && period
+            .versions
+            .iter()
+            .any(|version| rules.is_withheld(version))
         && (period.change == Change::Relapse || activation::runs_any(node, &period.versions));
     is_open.then_some(period)
+}
+
+/// Returns the failure that has followed the last rollback of `node`, while its versions are suspect.
+pub(crate) fn relapse<'a>(node: &NodeInput<'a>, rules: &UpdateFilter<'_>) -> Option<&'a Period> {
+    let period = node
+        .evidence()
+        .iter()
+        .rfind(|period| period.change.is_late())?;
+    let stands = period.change == Change::Relapse
+        && period
+            .versions
+            .iter()
+            .any(|version| rules.is_suspect(version));
+    stands.then_some(period)
 }
 
 /// Returns the response that is due on `node`, regardless of maintenance windows.
@@ -55,20 +68,7 @@ pub(crate) fn due(
         return None;
     }
 
-    let is_unfit = match node.watch().and_then(|watch| watch.failure) {
-        Some(WatchFailure::Unfit) => true,
-        // A node that works after its rollback is the missing comparison.
-        Some(WatchFailure::Uncompared) => {
-            failure.result.has_failed()
-                && diagnosis.evidence.iter().any(|period| {
-                    period.change == Change::Rollback
-                        && period.result == PeriodResult::Passed
-                        && period.node != node.name()
-                        && !period.versions.is_disjoint(&failure.versions)
-                })
-        }
-        None => false,
-    };
+    let is_unfit = is_unfit(node, failure, &diagnosis.evidence);
     let needs_person = diagnosis.experiments.iter().any(|experiment| {
         experiment.case.ruling == Ruling::AskPerson
             && !experiment.case.versions.is_disjoint(&failure.versions)
@@ -86,6 +86,24 @@ pub(crate) fn due(
 
     let updates = activation::reversible_updates(node, &versions, input);
     (is_unfit || !needs_person && !updates.is_empty()).then_some(Undo { updates, is_unfit })
+}
+
+/// Returns true if a comparison confirms the open `failure` of `node`. `evidence` is that of the cluster.
+pub(crate) fn is_unfit(node: &NodeInput<'_>, failure: &Period, evidence: &[Period]) -> bool {
+    match node.watch().and_then(|watch| watch.failure) {
+        Some(WatchFailure::Unfit) => true,
+        // A node that works after its rollback is the missing comparison.
+        Some(WatchFailure::Uncompared) => {
+            failure.result.has_failed()
+                && evidence.iter().any(|period| {
+                    period.change == Change::Rollback
+                        && period.result == PeriodResult::Passed
+                        && period.node != node.name()
+                        && !period.versions.is_disjoint(&failure.versions)
+                })
+        }
+        None => false,
+    }
 }
 
 /// Returns the other versions that can have caused a `failure` after the end of an update: those of the same

@@ -129,8 +129,17 @@ pub fn simulate_updates(
     }
 }
 
+fn passing_sample(now: Timestamp) -> Sample {
+    Sample {
+        started_at: now,
+        finished_at: now,
+        result: SampleResult::Passed(None),
+        load: None,
+    }
+}
+
 /// Returns the missing security fixes of each node at `now`, by node name. Only the controller
-/// observes alerts, etcd and cluster operations, so such a cause comes from the `stored` status.
+/// observes alerts, samples, etcd and cluster operations, so such a cause comes from the `stored` status.
 pub fn current_fixes(
     spec: &UpdateManagerSpec,
     stored: &UpdateManagerStatus,
@@ -138,11 +147,19 @@ pub fn current_fixes(
     locks: &[UpdateSlot],
     now: Timestamp,
 ) -> BTreeMap<String, FixReport> {
+    let sample = passing_sample(now);
+    let inputs: Vec<_> = nodes
+        .iter()
+        .map(|node| NodeInput {
+            sample: Some(&sample),
+            ..NodeInput::from(node)
+        })
+        .collect();
     let input = PlanInput {
         spec: Some(spec),
         standings: &stored.standings,
         cluster_reports: &[],
-        nodes: &nodes.iter().map(NodeInput::from).collect::<Vec<_>>(),
+        nodes: &inputs,
         locks: &locks.iter().map(UpdateSlot::lock).collect::<Vec<_>>(),
         etcd: &EtcdState::External,
         operation: &OperationState::Idle,
@@ -248,12 +265,7 @@ impl Simulation<'_> {
     fn decide_next(&self) -> SimulatedDecision {
         let baseline = Baseline::empty(self.now);
         let moves = MoveObservation::Chosen(Vec::new());
-        let sample = Sample {
-            started_at: self.now,
-            finished_at: self.now,
-            result: SampleResult::Passed(None),
-            load: None,
-        };
+        let sample = passing_sample(self.now);
         let nodes: Vec<_> = self
             .nodes
             .iter()

@@ -87,7 +87,10 @@ fn describe_trial(case: &Case, node: &str) -> String {
 
 fn describe_decision(case: &Case, exposed_nodes: &[String]) -> String {
     let obstacle = match case.failure.aftermath {
-        Aftermath::NodeBroken if case.failure.rollback.is_some() => {
+        Aftermath::NodeBroken
+            if case.failure.rollback.is_some()
+                || case.failure.period.change == updates_api::api::Change::Relapse =>
+        {
             "No node can safely run a trial"
         }
         Aftermath::NotRolledBack | Aftermath::NodeBroken | Aftermath::Pending => {

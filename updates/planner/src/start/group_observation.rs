@@ -303,7 +303,7 @@ impl<'a> GroupObservation<'a> {
 
     fn add_node(&mut self, node: &NodeInput<'a>, harmed: bool, ctx: &PlanContext<'_, '_>) {
         self.nodes += 1;
-        if let Some((reason, restarts_soak)) = find_problem(node, harmed, ctx.now) {
+        if let Some((reason, restarts_soak)) = find_problem(node, harmed, ctx) {
             let reason = format!("{}: {reason}", node.name());
             self.add_problem(HealthProblem {
                 reason,
@@ -611,7 +611,7 @@ impl<'k> UpdateTracker<'k> {
 fn find_problem(
     node: &NodeInput<'_>,
     harmed: bool,
-    now: Timestamp,
+    ctx: &PlanContext<'_, '_>,
 ) -> Option<(&'static str, bool)> {
     match node.transaction() {
         Some(t) if t.is_broken() => {
@@ -636,7 +636,9 @@ fn find_problem(
         .is_some_and(updates_api::api::Watch::is_disturbed)
     {
         Some(("the node has not passed the checks of its watch", true))
-    } else if is_agent_silent(status, now) {
+    } else if crate::watch::lacks_good_sample(node, ctx.rules) {
+        Some(("the watch waits for the result of its checks", false))
+    } else if is_agent_silent(status, ctx.now) {
         Some(("the update agent has stopped reporting", false))
     } else if listings.iter().any(Option::is_some) {
         Some(("the check for updates failed", false))

@@ -133,10 +133,11 @@ impl<'i> ActiveUpdate<'i, '_> {
                     let is_sampled = node.transaction().is_none()
                         && undo::open_failure(node, self.ctx.rules).is_none();
                     let lacks_result = watch.failing_since.is_some()
-                        || node.sample.is_none_or(|sample| {
-                            sample.started_at < *at
-                                || sample.has_failed() && watch.message.is_none()
-                        });
+                        || node.sample.is_none_or(|sample| sample.started_at < *at)
+                        || matches!(
+                            crate::watch::next_step(node, self.ctx),
+                            Some(crate::plan::WatchStep::Store { .. })
+                        );
                     (is_sampled && lacks_result)
                         .then(|| format!("the checks of node {name} with its new pods"))
                 }

@@ -16,6 +16,7 @@ use updates_api::{ArrivalState, Sample, SampleResult};
 pub(crate) use self::start::after_transaction;
 use crate::context::PlanContext;
 use crate::due::eligibility::transaction_id;
+use crate::due::filter::UpdateFilter;
 use crate::due::undo;
 use crate::input::NodeInput;
 use crate::input::activation::{self, Activation};
@@ -50,7 +51,7 @@ pub(crate) fn next_step(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Opti
 
     let watched = Watched { node, watch, ctx };
     if watched.is_obsolete() {
-        return Some(END);
+        return Some(watched.on_release().unwrap_or(END));
     }
     if !node.ready {
         return watched.on_unready();
@@ -76,6 +77,20 @@ pub(crate) fn pending_decision(node: &NodeInput<'_>, now: Timestamp) -> Option<T
     watch.failing_since.as_ref().or(hold_end).map(|time| time.0)
 }
 
+/// Returns true if the last sample of a probed node has failed or is old, as after an outage of the controller.
+pub(crate) fn lacks_good_sample(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> bool {
+    let Some(watch) = node.watch().filter(|watch| watch.baseline.is_some()) else {
+        return false;
+    };
+
+    let last = node
+        .sample
+        .map_or(watch.since.0, |sample| sample.finished_at);
+    let is_old = rules.now.duration_since(last) > MAX_SAMPLE_INTERVAL * 2;
+    (is_old || node.sample.is_some_and(Sample::has_failed))
+        && undo::open_failure(node, rules).is_none()
+}
+
 /// A watched node during one pass of the planner.
 struct Watched<'w> {
     node: &'w NodeInput<'w>,
@@ -99,14 +114,28 @@ impl Watched<'_> {
             .find(|period| period.transaction == self.watch.transaction)
     }
 
+    /// Returns the time of the outage that has started the watch again, unless that longer watch has ended,
+    /// or its versions were replaced.
+    fn first_outage(&self) -> Option<Timestamp> {
+        let at = self.watch.outage_at.as_ref()?.0;
+        let counts = self.watch.subject != WatchSubject::Update
+            || at >= self.watch.since.0
+            || self.ctx.now.duration_since(at) < start::length(self.node, self.ctx)
+                && activation::of_node(self.node)
+                    .iter()
+                    .any(|update| update.period.since.0 <= at);
+        counts.then_some(at)
+    }
+
     /// Returns the updates whose watch has not ended, newest first.
     fn activations(&self) -> Vec<Activation<'_>> {
         let length = start::length(self.node, self.ctx);
+        let watched_at = self.first_outage().unwrap_or(self.ctx.now);
         let mut activations = activation::of_node(self.node);
         activations.retain(|Activation { period, .. }| {
             period.transaction == self.watch.transaction
                 || self.watch.subject == WatchSubject::Update
-                    && self.ctx.now.duration_since(period.since.0) < length
+                    && watched_at.duration_since(period.since.0) < length
         });
         activations
     }
@@ -152,11 +181,15 @@ impl Watched<'_> {
         // The setting can have changed since the start.
         let (length, start) = (
             start::length(self.node, ctx),
-            watch.outage_at.as_ref().unwrap_or(&watch.since),
+            watch.outage_at.iter().fold(&watch.since, Ord::max),
         );
         let is_over = watch.until.0 <= ctx.now || ctx.now.duration_since(start.0) >= length;
         let awaits_sample = if self.node.ready {
             pending_decision(self.node, ctx.now).is_some()
+                || !length.is_zero()
+                    && lacks_good_sample(self.node, ctx.rules)
+                    && (self.node.sample.is_none()
+                        || ctx.now.duration_since(watch.until.0) < RESULT_TIMEOUT)
         } else {
             // The outage of a canary counts even if the canary returns after a short watch.
             watch.hold.is_some()
@@ -169,6 +202,26 @@ impl Watched<'_> {
             .last()
             .is_some_and(|period| period.change.rolls_back());
         is_over && !awaits_sample || has_rolled_back && self.activations().is_empty()
+    }
+
+    /// Starts an ordinary watch if the node still runs versions that are no longer suspect.
+    fn on_release(&self) -> Option<WatchStep> {
+        let (watch, versions) = (self.watch, self.versions());
+        let was_suspect = match watch.subject {
+            WatchSubject::Update => watch.failure.is_some(),
+            WatchSubject::Trial => true,
+            WatchSubject::Rollback => false,
+        };
+        if !was_suspect
+            || versions.is_empty()
+            || versions
+                .iter()
+                .any(|version| self.ctx.rules.is_withheld(version))
+        {
+            return None;
+        }
+
+        start::after_release(self.node, watch, self.period()?, self.ctx).map(store)
     }
 
     /// Returns the latest sample, unless the node has changed since its start.
@@ -230,9 +283,7 @@ impl Watched<'_> {
         let (failure, message) = match &sample.result {
             SampleResult::Passed(message) => (None, message.as_ref()),
             SampleResult::Failed(checks) => (Some(WatchFailure::Unfit), Some(checks)),
-            SampleResult::Uncompared(checks)
-                if !self.ctx.input.other_nodes(self.node).any(may_be_faulty) =>
-            {
+            SampleResult::Uncompared(checks) if !self.has_faulty_peer() => {
                 (Some(WatchFailure::Uncompared), Some(checks))
             }
             SampleResult::Uncompared(checks) | SampleResult::Unknown(checks) => {
@@ -257,6 +308,18 @@ impl Watched<'_> {
             watch.hold.take_if(|hold| hold.until.0 <= sample.started_at);
         }
         (watch != *self.watch).then(|| store(watch))
+    }
+
+    /// Returns true if another node can be the cause of a failure that no comparison has confirmed.
+    fn has_faulty_peer(&self) -> bool {
+        let removed = match self.watch.subject {
+            WatchSubject::Rollback => self.versions(),
+            WatchSubject::Update | WatchSubject::Trial => BTreeSet::new(),
+        };
+        self.ctx
+            .input
+            .other_nodes(self.node)
+            .any(|other| may_be_faulty(other) || activation::runs_any(other, &removed))
     }
 
     /// Returns true if a sample without a result would clear a recent failure, or end the wait of other nodes.

@@ -1,11 +1,12 @@
 //! Counts the crashes of a watched node, and the periods in which the node was not ready.
 
+use crate::due::undo;
 use crate::node_status::{Hold, hold_reasons};
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::NodeCordon;
 use updates_api::SampleResult;
-use updates_api::api::{PeriodResult, Watch, WatchFailure};
+use updates_api::api::{PeriodResult, Watch, WatchFailure, WatchSubject};
 
 use super::{END, Watched, start, store};
 use crate::diagnosis::COMMON_CAUSE_WINDOW;
@@ -84,7 +85,16 @@ impl Watched<'_> {
     /// Starts the watch again after the first outage, and fails the watch after the second.
     fn count_outage(&self, cause: &str) -> Option<WatchStep> {
         let (mut watch, now) = (self.after_outage(), self.ctx.now);
-        let Some(previous) = watch.outage_at.replace(Time(now)) else {
+
+        // A host that is known to fail by itself says nothing about its later updates.
+        if watch.subject == WatchSubject::Update
+            && undo::relapse(self.node, self.ctx.rules).is_some()
+        {
+            return Some(store(watch));
+        }
+
+        watch.outage_at = Some(Time(now));
+        let Some(previous) = self.first_outage() else {
             watch.until = Time(
                 now.checked_add(watch.until.0.duration_since(watch.since.0))
                     .ok()?,
@@ -108,7 +118,7 @@ impl Watched<'_> {
             [crashed_at, unready_since]
                 .into_iter()
                 .flatten()
-                .any(|at| (previous.0 - COMMON_CAUSE_WINDOW..=now + MIN_UNREADY_TIME).contains(&at))
+                .any(|at| (previous - COMMON_CAUSE_WINDOW..=now + MIN_UNREADY_TIME).contains(&at))
         };
 
         if self.nodes_without_update().any(had_outage) {

@@ -4,12 +4,13 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::WindowGate;
 use updates_api::api::{
-    Baseline, CanaryHold, PeriodResult, RollbackOutcome, UpdateTransaction, Watch, WatchSubject,
+    Baseline, CanaryHold, Period, PeriodResult, RollbackOutcome, UpdateTransaction, Watch,
+    WatchSubject,
 };
 
 use crate::context::PlanContext;
 use crate::diagnosis::time_to_fail;
-use crate::due::filter::canary_wait::{SHORT_WAIT, canary_versions};
+use crate::due::filter::canary_wait::{SHORT_WAIT, canary_versions, retain_untried};
 use crate::due::trial;
 use crate::input::{NodeInput, activation};
 
@@ -40,6 +41,11 @@ pub(crate) fn after_transaction(
         return previous;
     }
 
+    // The versions of the previous update still run, so a further update must not excuse their first outage.
+    let outage_at = match (&previous, subject) {
+        (Some(watch), WatchSubject::Update) => watch.outage_at.clone(),
+        _ => None,
+    };
     let (previous_hold, previous_baseline) =
         previous.map_or((None, None), |watch| (watch.hold, watch.baseline));
     let hold = match subject {
@@ -75,10 +81,41 @@ pub(crate) fn after_transaction(
         },
         boot_id,
         down_since: None,
+        outage_at,
+        failing_since: None,
+        message: None,
+        failure: None,
+    })
+}
+
+/// Returns the ordinary watch that replaces a trial or a failed `watch` of `period`, after a release of its
+/// versions. The release proves nothing, so the node is a canary again.
+pub(super) fn after_release(
+    node: &NodeInput<'_>,
+    watch: &Watch,
+    period: &Period,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<Watch> {
+    let mut versions = period.versions.clone();
+    retain_untried(&mut versions, node, ctx.input);
+    let until = hold_end(node, SignedDuration::ZERO, ctx);
+    let holds = activation::needs_drain(period) && !versions.is_empty() && until > ctx.now;
+
+    Some(Watch {
+        subject: WatchSubject::Update,
+        since: Time(ctx.now),
+        until: Time(ctx.now.checked_add(length(node, ctx)).ok()?),
+        hold: holds.then_some(CanaryHold {
+            versions,
+            until: Time(until),
+        }),
+        boot_id: node.status()?.boot_id.clone(),
+        down_since: None,
         outage_at: None,
         failing_since: None,
         message: None,
         failure: None,
+        ..watch.clone()
     })
 }
 
@@ -87,7 +124,7 @@ fn subject_of<'a>(
     node: &NodeInput<'a>,
     t: &'a UpdateTransaction,
     ctx: &PlanContext<'_, '_>,
-) -> Option<(&'a updates_api::api::Period, WatchSubject, SignedDuration)> {
+) -> Option<(&'a Period, WatchSubject, SignedDuration)> {
     match t.periods.as_slice() {
         [failure, ..]
             if failure.change.is_late()

@@ -135,6 +135,11 @@ impl Pod {
         matches!(self.container, Container::Running { .. })
     }
 
+    /// Returns true if the container runs, or keeps running and crashing.
+    pub fn has_started(&self) -> bool {
+        self.is_running() || matches!(self.container, Container::Waiting(_, CRASH_LOOP))
+    }
+
     /// Returns true if the pod really is ready, and is not terminating.
     pub fn is_ready(&self) -> bool {
         self.container.is_ready() && !self.is_deleted()

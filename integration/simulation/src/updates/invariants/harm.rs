@@ -51,24 +51,37 @@ impl Model {
         }
     }
 
-    /// Counts an unplanned boot during a watch. The first such boot starts the watch again.
+    /// Records an unplanned boot. The first such boot starts the watch again. The second makes the
+    /// versions suspect, unless a host without them has rebooted too.
     pub(in crate::updates) fn record_crash(&mut self, now: Timestamp, id: HostId) {
-        let crashes = self.judge.crashes.entry(id).or_default();
-        let watch = WATCH_DURATION * if *crashes == 0 { 1 } else { 2 };
-        *crashes += usize::from(
-            self.judge
-                .last_update
-                .get(&id)
-                .is_some_and(|at| now < *at + watch),
-        );
+        let judge = &mut self.judge;
+        judge.last_crash.insert(id, now);
+        let is_recent = |at: &Timestamp| now < *at + WATCH_DURATION;
+        let Some(first) = judge.first_crash.get(&id).copied().filter(is_recent) else {
+            if judge.last_update.get(&id).is_some_and(is_recent) {
+                judge.first_crash.insert(id, now);
+            }
+            return;
+        };
+
+        let has_common_cause = judge.last_crash.iter().any(|(other, at)| {
+            first <= *at && self.hosts[other].installed != self.hosts[&id].installed
+        });
+        if !has_common_cause {
+            judge.second_crash.insert(id, now);
+        }
     }
 
-    /// Returns true if a host has a fault now, or has had a second unplanned boot during its watch.
     pub(super) fn is_faulty(&self, id: HostId) -> bool {
         let host = &self.hosts[&id];
-        host.has_own_problem()
-            || !host.harmed_by.is_empty()
-            || self.judge.crashes.get(&id) > Some(&1)
+        host.has_own_problem() || !host.harmed_by.is_empty()
+    }
+
+    /// Returns true if the job of a host has a cause to roll back.
+    pub(super) fn is_unfit(&self, id: HostId) -> bool {
+        self.judge.troubled.contains(&id)
+            || self.hosts[&id].phase.is_some()
+                && (self.is_faulty(id) || self.judge.second_crash.contains_key(&id))
     }
 
     /// Returns false for a late fault that can start after the other nodes have stopped waiting for the

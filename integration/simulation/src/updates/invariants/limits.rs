@@ -108,12 +108,9 @@ impl Model {
 
     /// Checks the time of an action. `protects` is true if the action helps against an unfit node.
     fn judge_time(&mut self, now: Timestamp, id: HostId, action: &'static str, protects: bool) {
-        let host = &self.hosts[&id];
-        let is_unfit =
-            self.judge.troubled.contains(&id) || host.phase.is_some() && self.is_faulty(id);
         let is_permitted = self.windows.is_open(now)
             || self.judge.limits.jobs.contains(&id)
-            || (protects && is_unfit);
+            || (protects && self.is_unfit(id));
         if !is_permitted {
             let text = format!("{action} on {} outside a window", NAMES[id]);
             self.violate(now, Invariant::WindowsAreRespected, action, text);

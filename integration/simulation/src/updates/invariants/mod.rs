@@ -71,6 +71,9 @@ impl Model {
 
             if host.phase.is_none() {
                 self.judge.troubled.remove(id);
+                if self.judge.second_crash.get(id) < self.judge.last_update.get(id) {
+                    self.judge.second_crash.remove(id);
+                }
             } else if self.is_faulty(*id) || now < self.judge.faults_until {
                 self.judge.troubled.insert(*id);
             }
@@ -145,7 +148,6 @@ impl Model {
     pub(super) fn judge_installation(&mut self, now: Timestamp, id: HostId, before: &Versions) {
         let builds = self.added_builds(before, &self.hosts[&id].installed);
         self.limit_installation(now, id, &builds);
-        self.judge.crashes.remove(&id);
         self.judge.attempted.entry(id).or_default().extend(&builds);
 
         if builds.iter().any(|build| self.builds[*build].is_bad()) {
@@ -236,7 +238,7 @@ impl Model {
             is_tied && !pod.is_ready()
         });
 
-        if !self.judge.troubled.contains(&id) && !has_failing_pod && !has_lost_witness {
+        if !self.is_unfit(id) && !has_failing_pod && !has_lost_witness {
             let text = format!("{} is rolled back, although the node works", NAMES[id]);
             self.violate(now, Invariant::NoFalseBlame, "rollback", text);
         }

@@ -1,7 +1,7 @@
 //! Decides which notification is due. This module does no I/O.
 //!
 //! A ban and a finding that needs an administrator are announced at once. Everything else is part of
-//! one summary after each maintenance window.
+//! one summary after each maintenance window, and after a rollback outside a window.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use config::{pluralize, shorten_list};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    Finding, Notified, Overview, Reason, RollbackOutcome, UpdateManagerSpec, UpdateRun,
+    Change, Finding, Notified, Overview, Reason, RollbackOutcome, UpdateManagerSpec, UpdateRun,
 };
 use updates_api::{WindowGate, window_gate};
 use updates_planner::node_status::whole_seconds;
@@ -83,9 +83,13 @@ pub(super) fn due(
     keys.extend(before.findings.iter().filter(|_| is_busy).cloned());
 
     let default = UpdateManagerSpec::default();
-    let spec = manager.and_then(|manager| manager.spec.as_ref().ok());
-    let waited = now.duration_since(summary_time(spec.unwrap_or(&default), before.summary_at.0));
-    let is_summary = !waited.is_negative() && (!is_busy || waited >= MAX_SUMMARY_DELAY);
+    let spec = manager
+        .and_then(|manager| manager.spec.as_ref().ok())
+        .unwrap_or(&default);
+    let waited = now.duration_since(summary_time(spec, before.summary_at.0));
+    let informed_at = (&before.summary_at).max(&before.ban_at);
+    let is_due = !waited.is_negative() || is_outdated(cluster, spec, informed_at, now);
+    let is_summary = is_due && (!is_busy || waited >= MAX_SUMMARY_DELAY);
 
     let mut lines = Vec::new();
     if is_summary {
@@ -170,6 +174,39 @@ pub(in crate::controller) fn keys_of(finding: &Finding) -> Vec<String> {
         }
         Some(reason) => vec![reason.to_string()],
     }
+}
+
+/// Returns true if no window is open, and a node has rolled back automatically since `last`. The notification of
+/// that time can have announced fixes that the node now lacks until the next window.
+fn is_outdated(
+    cluster: &ObservedCluster,
+    spec: &UpdateManagerSpec,
+    last: &Time,
+    now: Timestamp,
+) -> bool {
+    let (earlier, later): (Vec<_>, Vec<_>) = cluster
+        .updates
+        .values()
+        .flat_map(|update| &update.spec.evidence)
+        .filter(|period| {
+            period.change == Change::Rollback
+                && (0..SECONDS_PER_DAY).contains(&now.duration_since(period.since.0).as_secs())
+        })
+        .partition(|period| period.since <= *last);
+
+    // The other nodes of a fleet can follow with the same rollback.
+    let announced: BTreeSet<_> = earlier.iter().flat_map(|period| &period.versions).collect();
+    let has_rollback = later
+        .iter()
+        .flat_map(|period| &period.versions)
+        .any(|version| !announced.contains(version));
+
+    let windows: Vec<_> = spec.all_windows().cloned().collect();
+    has_rollback
+        && matches!(
+            window_gate(&windows, &spec.blackouts, now),
+            WindowGate::Closed(_)
+        )
 }
 
 /// Returns the end of the first maintenance window after `last`. Without such a window, returns the

@@ -228,7 +228,7 @@ pub(crate) fn canary_versions(
 }
 
 /// Removes the versions that another node runs. A node that has gone down may have died of its versions.
-pub(super) fn retain_untried(
+pub(crate) fn retain_untried(
     versions: &mut BTreeSet<Version>,
     node: &NodeInput<'_>,
     input: &PlanInput<'_>,

@@ -1,7 +1,7 @@
 //! Finds the pending reboots that must not happen, or that other nodes must not wait for.
 
 use updates_api::BannedPackages;
-use updates_api::api::{PeriodResult, Version};
+use updates_api::api::{Change, PeriodResult, Version};
 
 use crate::diagnosis::{Aftermath, Case, Diagnosis};
 use crate::due::permission::Permission;
@@ -83,7 +83,7 @@ fn is_undone(node: &NodeInput<'_>, case: &Case) -> bool {
         (None, Aftermath::InstallFailed) => case.versions.iter().all(|version| {
             !version.is_kernel() && versions::outstanding(node).any(|v| v == *version)
         }),
-        (None, _) => false,
+        (None, _) => case.failure.period.change == Change::Relapse,
     }
 }
 

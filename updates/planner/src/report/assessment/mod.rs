@@ -166,7 +166,10 @@ impl Assessor<'_> {
             .and_then(|report| report.patches.as_ref());
 
         let mut assessment = NodeAssessment {
-            packages: self.suspension.clone().unwrap_or(packages),
+            packages: match &self.suspension {
+                Some(suspension) if !self.node.is_broken() => suspension.clone(),
+                _ => packages,
+            },
             patches: self.suspension.clone().unwrap_or(patches),
             available: u32::try_from(available.count()).unwrap_or(u32::MAX),
             unchecked: self

@@ -3,36 +3,34 @@
 use std::collections::BTreeSet;
 
 use updates_api::RecoveryWait;
-use updates_api::api::{Change, PeriodResult, Reason, Version, WatchFailure, describe_versions};
+use updates_api::api::{PeriodResult, Reason, Version, WatchSubject, describe_versions};
 use updates_api::time_format::TIME_FORMAT;
 
 use super::{Assessor, PackageBuilds};
 use crate::due::permission::Permission;
 use crate::due::undo;
-use crate::input::activation;
+use crate::input::activation::{self, Activation};
 use crate::node_status::Cause;
 
 impl Assessor<'_> {
     /// Returns a failure after the last update, or the checks that do not pass during its watch.
     pub(super) fn watch_cause(&self) -> Option<Cause> {
         let name = self.node.name();
-        let last = self
-            .node
-            .evidence()
-            .iter()
-            .rfind(|period| period.change.is_late());
-        if let Some(period) = last
-            && period.change == Change::Relapse
-            && period
+        if let Some(period) = undo::relapse(self.node, self.rules) {
+            let version = period
                 .versions
                 .iter()
-                .any(|version| self.rules.is_suspect(version))
-        {
+                .find(|version| self.rules.is_suspect(version))?;
             let message = format!(
                 "the node also fails without the update: {}",
                 period.failure.as_ref()?.message
             );
-            return Some(Cause::new(Reason::Broken, &message).needs_action(true));
+            return Some(Cause {
+                remedy: Some(format!(
+                    "Repair {name}. Then run `smartup updates unban {version}` to install the update again."
+                )),
+                ..Cause::new(Reason::Broken, &message).needs_action(true)
+            });
         }
 
         let watch = self.node.watch()?;
@@ -44,8 +42,9 @@ impl Assessor<'_> {
                 describe_versions(&period.versions),
                 period.failure.as_ref()?.message
             );
-            let starts_soon = watch.failure == Some(WatchFailure::Unfit)
-                || !matches!(self.scope.group.gate, updates_api::WindowGate::Closed(_));
+            let starts_soon =
+                undo::is_unfit(self.node, period, &self.input.standings.canary.evidence)
+                    || !matches!(self.scope.group.gate, updates_api::WindowGate::Closed(_));
             return Some(Cause {
                 remedy: Some(format!(
                     "To roll the update back now, run `smartup updates rollback {name}`."
@@ -60,34 +59,46 @@ impl Assessor<'_> {
             });
         }
 
-        let message = format!(
-            "A check does not pass on {name} during the watch after its update ({})",
-            watch.message.as_ref()?
-        );
+        let checks = watch.message.as_ref()?;
+        if watch.subject == WatchSubject::Rollback {
+            return Some(Cause {
+                remedy: Some(format!("Check {name}.")),
+                ..Cause::new(
+                    None,
+                    &format!("A check does not pass on {name} after its rollback ({checks})"),
+                )
+            });
+        }
+
+        let update = self.describe_update(activation::of_node(self.node).first()?);
         Some(Cause {
             remedy: Some(format!(
-                "If the update is the cause, run `smartup updates rollback {name}`."
+                "If that update is the cause, run `smartup updates rollback {name}`."
             )),
-            ..Cause::new(None, &message)
+            ..Cause::new(
+                None,
+                &format!("A check does not pass on {name}, which got {update} ({checks})"),
+            )
         })
+    }
+
+    /// Returns the versions and the time of an update.
+    fn describe_update(&self, update: &Activation<'_>) -> String {
+        let versions: BTreeSet<_> = update.versions.iter().copied().cloned().collect();
+        let time = self
+            .rules
+            .spec
+            .format_time(update.period.since.0, TIME_FORMAT);
+        format!("{} on {time}", describe_versions(&versions))
     }
 
     /// Returns the advice for a node that has gone down soon after an update.
     pub(super) fn outage_remedy(&self) -> Option<String> {
         let (_, update) = activation::before_outage(self.node, self.rules.spec)?;
         Some(format!(
-            "Check the host, which got {} on {}. If that update is the cause, run `smartup updates rollback --offline` on the host. \
+            "Check the host, which got {}. If that update is the cause, run `smartup updates rollback --offline` on the host. \
              To continue without the node, run `smartup updates suspend {}`.",
-            describe_versions(
-                &update
-                    .versions
-                    .into_iter()
-                    .cloned()
-                    .collect::<BTreeSet<_>>()
-            ),
-            self.rules
-                .spec
-                .format_time(update.period.since.0, TIME_FORMAT),
+            self.describe_update(&update),
             self.node.name()
         ))
     }
@@ -99,20 +110,10 @@ impl Assessor<'_> {
             .filter_map(|node| activation::of_node(node).into_iter().next())
             .max_by_key(|update| &update.period.since)?;
 
-        let (name, versions) = (
-            &update.period.node,
-            update
-                .versions
-                .into_iter()
-                .cloned()
-                .collect::<BTreeSet<_>>(),
-        );
+        let name = &update.period.node;
         Some(format!(
-            "The workload fails on {name}, which got {} on {}. If that update is the cause, run `smartup updates rollback {name}`. ",
-            describe_versions(&versions),
-            self.rules
-                .spec
-                .format_time(update.period.since.0, TIME_FORMAT)
+            "The workload fails on {name}, which got {}. If that update is the cause, run `smartup updates rollback {name}`. ",
+            self.describe_update(&update)
         ))
     }
 
