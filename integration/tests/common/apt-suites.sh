@@ -3,9 +3,14 @@ set -e
 mkdir -p /srv/suites/installed /srv/suites/main /srv/suites/security /srv/suites/vendor
 cd /srv/suites
 
-# package REPOSITORY NAME VERSION [FIELD...] builds an empty package for the architecture $ARCH.
+# package REPOSITORY NAME VERSION [FIELD...] builds an empty package for the architecture $ARCH. $CHANGE is the text of its changelog.
 package() {
+  rm -rf build
   mkdir -p build/DEBIAN
+  if [ -n "${CHANGE:-}" ]; then
+    mkdir -p "build/usr/share/doc/$2"
+    printf '%s (%s) lab; urgency=high\n\n  * %b\n' "$2" "$3" "$CHANGE" | gzip > "build/usr/share/doc/$2/changelog.Debian.gz"
+  fi
   file=$1/$2_$3_${ARCH:-all}.deb
   printf 'Package: %s\nVersion: %s\nArchitecture: %s\nMaintainer: lab\n' "$2" "$3" "${ARCH:-all}" > build/DEBIAN/control
   shift 3

@@ -131,6 +131,7 @@ index_rpms() {
     echo '</updates>'; } > $root/updateinfo.xml
   modifyrepo_c --mdtype=updateinfo $root/updateinfo.xml $root/repo/repodata > /dev/null
 }
+install -D -m 644 /dev/null /etc/smartup/repositories-provide-fixes
 url=http://127.0.0.1:8079
 cat > /etc/systemd/system/repository.service <<END
 [Service]

@@ -52,6 +52,7 @@ fn lists_missing_updates(variant: Variant) -> Result<()> {
     for case in [
         superseded_versions,
         fixes_without_a_security_repository,
+        fixes_by_content,
         dependencies_and_marks,
         blocked_fixes,
         updater_policy,
@@ -59,7 +60,7 @@ fn lists_missing_updates(variant: Variant) -> Result<()> {
     ] {
         case(host)?;
         host.sh(r"dpkg-query -W -f '${binary:Package} ${Maintainer}\n' | sed -n 's/ lab$//p' | xargs dpkg --force-hold -P
-            rm -rf /srv/suites /etc/apt/*.d/case /var/lib/apt/lists/_srv*; apt-get clean")?;
+            rm -rf /srv/suites /var/cache/smartup /etc/apt/*.d/case /var/lib/apt/lists/_srv*; apt-get clean")?;
     }
     lab.down()
 }
@@ -79,6 +80,7 @@ fn expect(host: &Host, selection: &str, expected: &str) -> Result<AvailableUpgra
     let describe = |upgrade: &PackageUpgrade| {
         let kind = match (&upgrade.security, &upgrade.installed) {
             (Some(fix), _) if fix.inherited => " inherited",
+            (Some(fix), _) if fix.keeps_stage_delay => " delayed fix",
             (Some(_), _) => " fix",
             (None, None) => " new",
             (None, Some(_)) => "",
@@ -153,6 +155,32 @@ fn fixes_without_a_security_repository(host: &Host) -> Result<()> {
 
     let blocked = "moved=2 fix RepositoryNotSelected, replaced=3 inherited RepositoryNotSelected";
     expect(host, r#"{"repositories": ["*-Security"]}"#, blocked).map(drop)
+}
+
+/// The point releases of Debian 12 and 13 fix CVEs that never pass through the security archive.
+fn fixes_by_content(host: &Host) -> Result<()> {
+    prepare(
+        host,
+        r"for p in backport major plain point; do package installed $p 1.0; done; package main backport 1.0
+          CHANGE='Fix a typo.\nplain (1.0) lab; urgency=high\n  * Fix CVE-2026-1000.'; package main plain 1.1
+          CHANGE='Fix CVE-2026-2000.'; package main point 1.1; package main major 2.0; package vendor backport 1.1
+          printf 'Package: *\nPin: release o=Vendor\nPin-Priority: 100\n' > /etc/apt/preferences.d/case
+          publish",
+    )?;
+    let all = "major=2.0 delayed fix, plain=1.1, point=1.1 fix";
+    expect(host, "{}", all)?;
+    let excluded =
+        "major=2.0 delayed fix RepositoryNotSelected, point=1.1 fix RepositoryNotSelected";
+    expect(host, r#"{"repositories": ["*-Security"]}"#, excluded)?;
+
+    host.sh("rm /srv/suites/main/*.deb")?;
+    let cached = expect(host, "{}", all)?;
+    ensure!(cached.unreachable.is_empty(), "{cached:?}");
+
+    host.sh("rm -r /var/cache/smartup/changelogs")?;
+    let unread = expect(host, "{}", "major=2.0, plain=1.1, point=1.1")?;
+    ensure!(unread.unreachable.len() == 1, "{unread:?}");
+    Ok(())
 }
 
 fn dependencies_and_marks(host: &Host) -> Result<()> {

@@ -43,6 +43,7 @@ for deb in *.deb; do
     printf 'Filename: ./%s\nSize: %s\nSHA256: %s\n\n' "$deb" "$(stat -c %s "$deb")" "$(sha256sum "$deb" | cut -d ' ' -f 1)"
 done > Packages
 echo 'deb [trusted=yes] file:/srv/repo ./' > /etc/apt/sources.list
+install -D -m 644 /dev/null /etc/smartup/repositories-provide-fixes
 "#;
 
 /// A script that installs and starts a socket-activated service. The service takes a second to

@@ -118,6 +118,28 @@ pub(super) async fn replaced_files(host: &K3sHost) -> Result<ReplacedFiles> {
         .files)
 }
 
+/// Returns the binaries and libraries that the running services have loaded from packages.
+///
+/// # Errors
+/// Fails if the processes cannot be listed.
+pub(super) fn loaded_files(host: &Machine) -> Result<BTreeSet<String>> {
+    let root = root_inode(host, 1);
+    let mut files = BTreeSet::new();
+    for process in process_ids(host)? {
+        // A process can exit at any time.
+        let read = |file| {
+            host.fs
+                .read_to_string(format!("/proc/{process}/{file}"))
+                .unwrap_or_default()
+        };
+        let is_service = process == 1 || read("cgroup").contains("/system.slice/");
+        if is_service && root_inode(host, process) == root {
+            files.extend(read("maps").lines().filter_map(packaged_code));
+        }
+    }
+    Ok(files)
+}
+
 /// Returns true if this host is one of smartup's VIP servers, and certainly does not hold the VIP.
 fn is_vip_backup(host: &Machine) -> bool {
     match ServerAddress::of_host(host) {
@@ -234,16 +256,20 @@ fn root_inode(host: &Machine, process: u32) -> Option<(u64, u64)> {
 /// Returns the path if a line of `maps` (`proc_pid_maps(5)`) is an executable mapping of a deleted
 /// package file.
 fn replaced_code(line: &str) -> Option<String> {
+    packaged_code(line.strip_suffix(" (deleted)")?)
+}
+
+/// Returns the path if a line of `maps` is an executable mapping of a package file.
+fn packaged_code(line: &str) -> Option<String> {
     let mut fields = line.split_ascii_whitespace();
     let permissions = fields.nth(1)?;
     let path = fields.nth(3)?;
-    let is_replaced = permissions.contains('x')
-        && line.ends_with(" (deleted)")
+    let is_code = permissions.contains('x')
         && PACKAGE_PATH_PREFIXES
             .iter()
             .any(|directory| path.starts_with(directory))
         && !path.starts_with(LOCAL_PATH_PREFIX);
-    is_replaced.then(|| path.to_owned())
+    is_code.then(|| path.to_owned())
 }
 
 #[cfg(test)]

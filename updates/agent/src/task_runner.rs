@@ -34,7 +34,7 @@ use super::task::{
     BootTarget, CheckResult, HostTask, InstallItems, RecoveryOutlook, TaskKind, TaskLog,
     TaskOutput, TaskResult, TaskUnit, host_uptime, reboot_need, shorten_text,
 };
-use super::update_check::{find_packages, name_fixes, query_upgrades};
+use super::update_check::{find_packages, query_upgrades};
 
 /// The interval between two checks for task progress, and for inhibitor locks.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -491,6 +491,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
     async fn check_updates(&self, listing: bool, rules: &HostRules) -> CheckResult {
         let mut unreachable = Vec::new();
         let mut forecast = None;
+        let mut unclassified = false;
         let manager = self.manager().ok();
 
         let (packages, patches) = if listing {
@@ -501,11 +502,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                             updates_packages::rollback::forecast(&self.host, manager, &available)
                                 .await,
                         );
-                        let mut found =
+                        unclassified = available.unclassified;
+                        let found =
                             find_packages(&self.host, manager, available, &mut unreachable).await;
-                        if let Ok(found) = &mut found {
-                            name_fixes(&self.host, manager, found).await;
-                        }
                         Some(found.map_err(|e| shorten_text(&e.chain())))
                     }
                     Err(e) => Some(Err(shorten_text(&e.chain()))),
@@ -542,7 +541,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         CheckResult {
             recovery,
             replaced_updater: replaced_updater.as_deref().map(shorten_text),
-            unclassified: manager.as_deref().is_some_and(|m| !m.marks_fixes()),
+            unclassified,
             packages,
             unreachable,
             patches,

@@ -1,5 +1,6 @@
 //! Scheduling of update checks, and processing of the check results.
 
+use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use jiff::{SignedDuration, Timestamp};
@@ -11,12 +12,14 @@ use updates_api::api::{
 };
 use updates_api::{
     CveId, FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId, UpdateImpact,
+    is_kernel_source,
 };
 use updates_packages::{
     AvailableUpgrades, PackageManager, PackageUpgrade, REBOOT_SENTINELS, database_paths,
+    packaged_paths,
 };
 
-use super::outdated_services::replaced_files;
+use super::outdated_services::{loaded_files, replaced_files};
 use super::state_dir::StateDir;
 use super::task::shorten_text;
 
@@ -288,27 +291,63 @@ pub(super) async fn find_packages(
                 .cloned();
         }
     }
+
+    omit_unrelated_kernel_ids(&mut found);
+    // The marks only affect the order of the report.
+    if let Err(e) = mark_fixes_in_use(host, manager, &mut found).await {
+        tracing::warn!(
+            "cannot determine which fixes affect running services: {}",
+            e.chain()
+        );
+    }
     Ok(found)
 }
 
-/// Adds the CVE IDs that the repository metadata lacks to the security fixes in `found`. A failure
-/// leaves those IDs unknown, and must not stop the installation of the fixes.
-pub(super) async fn name_fixes(
-    host: &Machine,
-    manager: &dyn PackageManager,
-    found: &mut [FoundUpdate<PackageName>],
-) {
-    if found.iter().all(|update| update.security.is_none()) {
+/// Removes the kernel's IDs from its headers and tools, unless the host also lacks a kernel.
+fn omit_unrelated_kernel_ids(found: &mut [FoundUpdate<PackageName>]) {
+    if found.iter().any(|update| update.name.is_kernel()) {
         return;
     }
 
-    let named = async {
-        StateDir::of(host).first_seen()?.restore_names(found);
-        manager.name_fixes(host, found).await
-    };
-    if let Err(e) = named.await {
-        tracing::warn!("the CVE IDs of some fixes are unknown: {}", e.chain());
+    for update in found {
+        if update.source.as_deref().is_some_and(is_kernel_source)
+            && let Some(fix) = &mut update.security
+            && !fix.in_use
+        {
+            fix.names.clear();
+            fix.count = Some(0);
+            fix.severity = None;
+        }
     }
+}
+
+/// Marks the fixes for the packages whose code a running service has loaded.
+async fn mark_fixes_in_use(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    found: &mut [FoundUpdate<PackageName>],
+) -> system::Result<()> {
+    let vulnerable: BTreeSet<_> = found
+        .iter()
+        .filter(|update| update.security.is_some())
+        .filter_map(|update| update.installed.clone())
+        .collect();
+    if vulnerable.is_empty() {
+        return Ok(());
+    }
+    let files = loaded_files(host)?;
+    if files.is_empty() {
+        return Ok(());
+    }
+
+    let paths = files.iter().flat_map(|file| packaged_paths(file)).collect();
+    let loaded = manager.owners(host, &paths, &vulnerable).await?;
+    for update in found {
+        if let (Some(fix), Some(installed)) = (&mut update.security, &update.installed) {
+            fix.in_use |= loaded.contains(installed);
+        }
+    }
+    Ok(())
 }
 
 fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageName> {
@@ -333,8 +372,8 @@ fn require_each_other(found: &mut [FoundUpdate<PackageName>]) {
 /// Lists the package updates that this host lacks under its own policy, and installs nothing. If the
 /// update agent runs on the host, the updates have the dates that the update agent has recorded.
 ///
-/// Also returns the builds that fix each of the `cves`. Without `cves`, the listing has the IDs of
-/// all fixes instead. `progress` receives a description of each slow step.
+/// Also returns the builds that fix each of the `cves`. `progress` receives a description of each
+/// slow step.
 ///
 /// # Errors
 /// Fails if the package manager fails, or if the recorded dates cannot be read.
@@ -344,16 +383,13 @@ pub async fn check_packages(
     cves: Vec<CveId>,
     progress: impl Fn(&str),
 ) -> system::Result<(UpdateListing<PackageName>, Vec<FixBuilds>)> {
-    progress("refreshing the package lists");
+    progress("reading the package lists and the changelogs or advisories");
     let mut unreachable = Vec::new();
     let available = query_upgrades(host, manager, &PackageSelection::default()).await?;
-    let mut found = find_packages(host, manager, available, &mut unreachable).await?;
+    let unclassified = available.unclassified;
+    let found = find_packages(host, manager, available, &mut unreachable).await?;
 
     let builds = if cves.is_empty() {
-        if found.iter().any(|update| update.security.is_some()) {
-            progress("reading the CVE IDs of the security fixes");
-        }
-        name_fixes(host, manager, &mut found).await;
         Vec::new()
     } else {
         progress("searching the changelogs or advisories");
@@ -369,7 +405,7 @@ pub async fn check_packages(
     let mut seen = StateDir::of(host).first_seen()?;
     let listing = UpdateListing {
         unreachable,
-        unclassified: !manager.marks_fixes(),
+        unclassified,
         ..seen.list_packages(found, host.now())
     };
     Ok((listing, builds))
@@ -691,5 +727,22 @@ mod tests {
 
         let [a, b, c] = names;
         assert_eq!(found.map(|update| update.requires), [[c], [a], [b]]);
+    }
+
+    /// In Debian 12, linux-libc-dev contains the whole changelog of the kernel.
+    #[test]
+    fn headers_have_the_ids_of_the_kernel_only_next_to_a_kernel() {
+        let mut found = ["linux-libc-dev=2", "linux-image-amd64=2"].map(|name| FoundUpdate {
+            source: Some("linux".to_owned()),
+            security: Some(updates_api::api::SecurityFix::named([
+                "CVE-2026-1000".to_owned()
+            ])),
+            ..name.parse::<PackageName>().unwrap().into()
+        });
+
+        for (length, count) in [(2, 1), (1, 0)] {
+            omit_unrelated_kernel_ids(&mut found[..length]);
+            assert_eq!(found[0].security.as_ref().unwrap().count, Some(count));
+        }
     }
 }

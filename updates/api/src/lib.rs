@@ -30,7 +30,7 @@ pub use bans::BanLists;
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;
-pub use builds::package::{BannedPackages, PackageName, advisory_name};
+pub use builds::package::{BannedPackages, PackageName, advisory_name, is_kernel_source};
 pub use builds::publication_dates::PublicationDates;
 pub use builds::seen::{FoundUpdate, SeenUpdates};
 pub use disrupted::{Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait};

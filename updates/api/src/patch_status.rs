@@ -128,6 +128,8 @@ pub struct MissingFix {
     pub date: Option<Timestamp>,
     /// Time since which the host has lacked the oldest fix of the package.
     pub since: Timestamp,
+    /// True if the running kernel or a running service lacks the fix.
+    pub in_use: bool,
     /// Cause and remedy, if something on the host prevents the fix.
     pub block: Option<(BlockCause, String)>,
 }
@@ -147,15 +149,18 @@ impl MissingFix {
             severity: fix.severity,
             date: fix.date.map(|date| date.0),
             since: builds.iter().filter_map(AvailableUpdate::fix_since).min()?,
+            in_use: fix.in_use,
             block: None,
         })
     }
 
     /// Converts an update that the host cannot install. Returns `None` if the update is not a fix.
     pub fn of_blocked(blocked: &BlockedUpdate<PackageName>) -> Option<Self> {
+        let fix = Self::of_builds(std::slice::from_ref(&blocked.update))?;
         Some(Self {
             block: Some((blocked.cause, blocked.message.clone())),
-            ..Self::of_builds(std::slice::from_ref(&blocked.update))?
+            in_use: fix.in_use || blocked.cause == BlockCause::NotRunning,
+            ..fix
         })
     }
 }

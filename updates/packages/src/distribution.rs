@@ -2,14 +2,82 @@
 
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use system::{Machine, OS_RELEASE_PATHS, os_release_field};
+use system::{Machine, OS_RELEASE_PATHS, Result, os_release_field};
 use updates_api::Distribution;
+
+use crate::{AvailableUpgrades, UnreachableRepository};
 
 /// The files with which Ubuntu Pro enables Expanded Security Maintenance.
 const ESM_SOURCES: [&str; 2] = [
     "/etc/apt/sources.list.d/ubuntu-esm-infra.list",
     "/etc/apt/sources.list.d/ubuntu-esm-infra.sources",
 ];
+
+/// The fields of os-release(5) that identify a numbered release.
+#[derive(Debug)]
+pub(crate) struct Release {
+    /// `ID`, and the distribution whose codename a derivative names.
+    pub ids: Vec<String>,
+    pub version: String,
+    /// The release's own codename, and the codename of the release that it is derived from.
+    pub codenames: Vec<String>,
+}
+
+impl Release {
+    /// Returns `None` for a rolling release, and for a host without os-release.
+    pub(crate) fn of_host(host: &Machine) -> Result<Option<Self>> {
+        for path in OS_RELEASE_PATHS {
+            if let Some(text) = host.fs.read_text(path)? {
+                return Ok(Self::parse(&text));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn parse(os_release: &str) -> Option<Self> {
+        let field = |key: &str| os_release_field(os_release, key);
+        let words = |keys: &[&str]| -> Vec<String> {
+            keys.iter()
+                .filter_map(|key| field(key))
+                .flat_map(str::split_whitespace)
+                .map(str::to_owned)
+                .collect()
+        };
+
+        let codenames = words(&["VERSION_CODENAME", "UBUNTU_CODENAME", "DEBIAN_CODENAME"]);
+        if field("RELEASE_TYPE") == Some("development")
+            || codenames.iter().any(|name| name.ends_with("rolling"))
+        {
+            return None;
+        }
+
+        let mut ids = words(&["ID"]);
+        ids.extend(field("UBUNTU_CODENAME").map(|_| "ubuntu".to_owned()));
+        ids.extend(field("DEBIAN_CODENAME").map(|_| "debian".to_owned()));
+        Some(Self {
+            ids,
+            version: field("VERSION_ID")?.to_owned(),
+            codenames,
+        })
+    }
+
+    /// Returns a listing without updates, for a host whose candidate `build` is of a later release.
+    pub(crate) fn refuse_upgrade(&self, build: impl std::fmt::Display) -> AvailableUpgrades {
+        let problem = UnreachableRepository {
+            name: "release upgrade".to_owned(),
+            reason: format!(
+                "the host runs release {} of its distribution, but the repositories offer {build} \
+                 from a later release, so smartup installs no package; complete the release \
+                 upgrade, or remove the repositories of the later release or lower their priority",
+                self.version
+            ),
+        };
+        AvailableUpgrades {
+            unreachable: vec![problem],
+            ..AvailableUpgrades::default()
+        }
+    }
+}
 
 /// Returns the release in os-release(5). The end of support is `SUPPORT_END`, or else the date in
 /// the package distro-info-data. Returns `None` for a rolling release, which has no version, and if

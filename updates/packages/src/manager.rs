@@ -221,21 +221,6 @@ pub trait PackageManager {
         Ok(SourcePackages::new())
     }
 
-    /// Adds the IDs to the security fixes in `found` whose IDs are unknown, if the repository
-    /// metadata of the tool has no IDs. After a failure, `found` has the IDs that were readable.
-    async fn name_fixes(
-        &self,
-        _host: &Machine,
-        _found: &mut [FoundUpdate<PackageName>],
-    ) -> Result<()> {
-        Ok(())
-    }
-
-    /// Returns true if the tool knows which updates are security fixes.
-    fn marks_fixes(&self) -> bool {
-        true
-    }
-
     /// Returns the command with which an administrator installs the security fixes without smartup,
     /// or `None` if the tool does not know which updates are fixes.
     fn manual_command(&self) -> Option<&'static str> {

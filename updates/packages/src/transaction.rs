@@ -26,8 +26,7 @@ pub struct PackageUpgrade {
     pub download: Option<u64>,
     /// The impact of the upgrade on the node, or `None` if the package has no known impact.
     pub impact: Option<UpdateImpact>,
-    /// The security fixes in the upgrade, or `None` if the distribution marks no fixes. Always
-    /// `None` with pacman.
+    /// The security fixes in the upgrade, or `None` for an ordinary upgrade.
     pub security: Option<SecurityFix>,
     /// The other builds, new packages included, that an installation of this build pulls in
     /// directly.
@@ -53,12 +52,14 @@ pub struct AvailableUpgrades {
     pub upgrades: Vec<PackageUpgrade>,
     /// The upgrades that cannot be installed.
     pub blocked: Vec<BlockedUpgrade>,
-    /// The repositories that could not be refreshed. The list of upgrades still uses the cached
-    /// metadata of such repositories.
+    /// The reasons why the lists may be incomplete. If a repository could not be refreshed, the
+    /// lists use its cached metadata.
     pub unreachable: Vec<UnreachableRepository>,
+    /// True if nothing identifies the security fixes, so that any upgrade can be a fix.
+    pub unclassified: bool,
 }
 
-/// A package repository whose metadata could not be refreshed.
+/// A source of updates that is unreachable, unusable or missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[display("{name}: {reason}")]
 pub struct UnreachableRepository {

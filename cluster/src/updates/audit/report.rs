@@ -117,8 +117,11 @@ pub(super) struct Fix {
 }
 
 #[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct MissingEntry {
     pub source: String,
+    /// True if the running kernel or a running service lacks the fix.
+    pub in_use: bool,
     /// The remedy for a cause on the host, which the message of the status includes.
     #[serde(skip)]
     pub remedy: Option<String>,
@@ -147,6 +150,7 @@ impl NodeReport {
             if let Some(remedy) = &remedy {
                 status.message = format!("{} ({remedy})", status.message);
             }
+            let in_use = fix.in_use;
             let fix = Fix {
                 from: fix.installed,
                 to: fix.build,
@@ -158,6 +162,7 @@ impl NodeReport {
             };
             missing.push(MissingEntry {
                 source,
+                in_use,
                 remedy,
                 fix,
                 status,

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use config::{pluralize, shorten_list};
 use host::format_table;
 use jiff::Timestamp;
-use updates_api::api::{Severity, State};
-use updates_api::{Notice, PatchStatus};
+use updates_api::api::{SecurityFix, Severity, State};
+use updates_api::{Notice, PatchStatus, is_kernel_source};
 
 use super::report::{MissingEntry, NodeReport, Report};
 use crate::console::shorten_names;
@@ -30,6 +30,8 @@ struct Row<'a> {
     /// The lower bound for the number of IDs, because each node reports only 16 IDs.
     id_count: usize,
     has_unknown_ids: bool,
+    in_use: bool,
+    has_kernel: bool,
     nodes: BTreeSet<&'a str>,
 }
 
@@ -38,6 +40,8 @@ impl<'a> Row<'a> {
         let fix = &entry.fix;
         self.source = &entry.source;
         self.nodes.insert(node);
+        self.in_use |= entry.in_use;
+        self.has_kernel |= fix.to.is_kernel();
         self.severity = self.severity.max(fix.severity);
         let date = fix.date.or(fix.missing_since);
         self.date = self.date.into_iter().chain(date).min();
@@ -50,8 +54,10 @@ impl<'a> Row<'a> {
 
     /// Lists the newest IDs that fit into `width` characters, and counts the other IDs.
     fn ids_cell(&self, width: usize) -> String {
+        let mut newest: Vec<_> = self.ids.iter().copied().collect();
+        newest.sort_by(|a, b| SecurityFix::cmp_ids(b, a));
         let listing = |shown: usize| {
-            let ids: Vec<_> = self.ids.iter().rev().take(shown).copied().collect();
+            let ids: Vec<_> = newest.iter().take(shown).copied().collect();
             let ids = ids.join(" ");
             match self.id_count - shown {
                 0 if self.has_unknown_ids => format!("{ids} +?"),
@@ -65,6 +71,9 @@ impl<'a> Row<'a> {
             Some(cell) => cell,
             None if self.id_count > 0 => pluralize(self.id_count, "ID"),
             None if self.has_unknown_ids => "unknown".to_owned(),
+            None if is_kernel_source(self.source) && !self.has_kernel => {
+                "only headers or tools".to_owned()
+            }
             None => "none named".to_owned(),
         }
     }
@@ -80,7 +89,8 @@ impl<'a> Row<'a> {
     }
 }
 
-/// Formats the report. The table starts with the highest severity, and then with the oldest fix.
+/// Formats the report. The table starts with the running kernel and the running services. Each
+/// part starts with the highest severity, and then with the oldest fix.
 pub fn format_report(report: &Report) -> String {
     let nodes = &report.nodes;
     let mut rows: BTreeMap<_, Row<'_>> = BTreeMap::new();
@@ -90,7 +100,12 @@ pub fn format_report(report: &Report) -> String {
             .add(&node.node, entry);
     }
     let mut rows: Vec<_> = rows.into_values().collect();
-    rows.sort_by_key(|row| (Reverse(row.severity), row.date.unwrap_or(Timestamp::MAX)));
+    rows.sort_by_key(|row| {
+        (
+            Reverse((row.in_use && row.has_kernel, row.in_use, row.severity)),
+            row.date.unwrap_or(Timestamp::MAX),
+        )
+    });
 
     let mut conclusion = summary(nodes, &rows, report.headline.is_some());
     conclusion.extend(report.notices.iter().map(describe_notice));
@@ -133,6 +148,7 @@ fn fix_table(rows: &[Row<'_>], node_count: usize) -> String {
     };
 
     add_column("package", &|row, _| Some(row.source.to_owned()));
+    add_column("running", &|row, _| row.in_use.then(|| "yes".to_owned()));
     add_column("severity", &|row, _| Some(row.severity?.to_string()));
     add_column("fix date", &|row, _| {
         Some(row.date?.strftime("%Y-%m-%d").to_string())

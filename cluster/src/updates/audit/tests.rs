@@ -93,7 +93,7 @@ fn the_report_distinguishes_missing_installed_and_unknown() {
     sudo      2026-11-01   h1      none named
     tar       -            h1      unknown
 
-    unknown: the check for updates failed, or a package repository is unreachable
+    unknown: the check for updates failed, or is incomplete
       on h3
     blocked: something on the host blocks a package
       sudo on h1
@@ -115,7 +115,7 @@ fn the_report_distinguishes_missing_installed_and_unknown() {
     h1,missing,tar,1,2,,,,,,Pending,HostManaged,,"available, but not installed",,2026-11-21T01:00:00Z
     h1,installed,ssh,1,2,CVE-2026-1 CVE-2026-2,,,,2026-11-01T01:00:00Z,,,,the update succeeded,2026-11-03T01:00:00Z,2026-11-21T01:00:00Z
     h2,node,,,,,,,,,UpToDate,,,up to date,,2026-11-21T01:00:00Z
-    h3,node,,,,,,,,,Unknown,CheckFailed,,"unknown: the check for updates failed, or a package repository is unreachable",,
+    h3,node,,,,,,,,,Unknown,CheckFailed,,"unknown: the check for updates failed, or is incomplete",,
     h3,error,,,,,,,,,,,,"'=1, ""2""",,
     "#);
 }
@@ -300,4 +300,23 @@ fn a_host_of_the_config_selects_its_node() {
 
     let nodes = select(vec![aliased, host("h2", &[])], &["node1".into()]).unwrap();
     assert!(nodes.iter().map(|n| n.node.as_str()).eq(["h1"]));
+}
+
+#[test]
+fn the_running_kernel_and_running_services_come_first() {
+    let running =
+        json!({ "names": ["CVE-2026-10000", "CVE-2026-9999"], "count": 2, "inUse": true });
+    let listing = json!({ "available": [
+        fix("git", "git", &json!({ "count": 0, "severity": "critical" })),
+        fix("libc6", "glibc", &running),
+        fix("linux-image-amd64", "linux", &running),
+    ]});
+
+    let text = format_report(&report(vec![checked("h1", &[], listing)]));
+    insta::assert_snapshot!(text.split("\n\n").next().unwrap(), @r"
+    PACKAGE   RUNNING   SEVERITY   CVE
+    linux     yes       -          CVE-2026-10000 CVE-2026-9999
+    glibc     yes       -          CVE-2026-10000 CVE-2026-9999
+    git       -         critical   none named
+    ");
 }

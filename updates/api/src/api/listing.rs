@@ -22,8 +22,8 @@ pub struct UpdateListing<T> {
     /// Error of the last check for updates. Unset if the check succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Repositories that were unreachable during the last successful check, each with its error.
-    /// The list of updates from these repositories may be out of date.
+    /// Reasons why the last successful check may have missed updates, such as an unreachable
+    /// repository or the lack of a security repository.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<String>,
     /// Updates that the last successful check found, including new dependencies. A package can
@@ -100,8 +100,7 @@ pub struct AvailableUpdate<T> {
     /// node first saw the update.
     #[schemars(schema_with = "schema::time_schema")]
     pub since: Time,
-    /// Security fixes in the update. Unset if the distribution does not mark the update as a
-    /// security update.
+    /// Security fixes in the update. Unset for an ordinary update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "SecurityFix")]
     pub security: Option<SecurityFix>,
@@ -143,6 +142,13 @@ impl<T> AvailableUpdate<T> {
             source: None,
             disruptive_trigger: false,
         }
+    }
+
+    /// Returns true if the update is a fix to which the delay of security fixes applies.
+    pub fn has_security_delay(&self) -> bool {
+        self.security
+            .as_ref()
+            .is_some_and(|fix| !fix.keeps_stage_delay)
     }
 
     /// Returns the time since which the host has lacked a security fix that the update includes, or
@@ -193,6 +199,7 @@ impl Severity {
 
 /// Security fixes in an update.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct SecurityFix {
     /// Up to 16 vulnerability or advisory IDs, e.g. `CVE-2026-12345`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -218,12 +225,18 @@ pub struct SecurityFix {
     /// True if the build is an ordinary update that includes the fix of an older build.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub inherited: bool,
+    /// True if the build waits for the stage delay like an ordinary update. Applies to a new major
+    /// version or kernel series from outside the distribution's security repository.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_stage_delay: bool,
+    /// True if the fix is for the running kernel, or for code that a running service has loaded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_use: bool,
 }
 
 impl SecurityFix {
     /// Returns a security fix with exactly the given vulnerability or advisory IDs. Drops IDs longer
-    /// than 64 bytes. Keeps only the last 16 IDs in lexicographic order, which favors the CVEs of
-    /// recent years.
+    /// than 64 bytes. Keeps only the 16 highest IDs, which are the newest.
     pub fn named(names: impl IntoIterator<Item = String>) -> Self {
         const MAX_NAMES: usize = 16;
         const MAX_NAME_LENGTH: usize = 64;
@@ -232,6 +245,7 @@ impl SecurityFix {
         let count = u32::try_from(names.len()).ok();
         let mut names = Vec::from_iter(names);
         names.retain(|name| name.len() <= MAX_NAME_LENGTH);
+        names.sort_by(|a, b| Self::cmp_ids(a, b));
         names.drain(..names.len().saturating_sub(MAX_NAMES));
 
         Self {
@@ -239,6 +253,11 @@ impl SecurityFix {
             count,
             ..Self::default()
         }
+    }
+
+    /// Orders IDs by their numbers, so that `CVE-2026-9999` precedes `CVE-2026-10000`.
+    pub fn cmp_ids(a: &str, b: &str) -> std::cmp::Ordering {
+        uapi_version::strverscmp(a, b)
     }
 
     /// Combines the IDs, the ratings and the dates of several fixes. The number of IDs is a lower
@@ -252,6 +271,7 @@ impl SecurityFix {
             count: counts.and_then(|counts| counts.into_iter().chain(union.count).max()),
             severity: fixes.iter().filter_map(|fix| fix.severity).max(),
             date: fixes.iter().filter_map(|fix| fix.date.clone()).min(),
+            in_use: fixes.iter().any(|fix| fix.in_use),
             ..union
         }
     }

@@ -123,7 +123,7 @@ words! {
         HostManaged,
         /// The update agent has not reported a recent check for updates.
         NotReported,
-        /// The check for updates failed, or a package repository is unreachable.
+        /// The check for updates failed, or is incomplete.
         CheckFailed,
         /// Something on the host blocks a package.
         BlockedOnHost,

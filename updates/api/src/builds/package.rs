@@ -109,6 +109,29 @@ impl PackageName {
         }
     }
 
+    /// Returns the major version and the minor version, e.g. `(6, Some(12))` for `1:6.12.9-1`.
+    /// Returns `None` if the version starts with a date or a letter.
+    pub fn series(&self) -> Option<(u32, Option<u32>)> {
+        const FIRST_YEAR: u32 = 1970;
+        let number = |part: &str| {
+            part.split(|c: char| !c.is_ascii_digit())
+                .next()?
+                .parse()
+                .ok()
+        };
+
+        let version = self.version();
+        let (_, version) = split_epoch(&version)?;
+        let mut parts = version.split(['-', '+', '~']).next()?.split('.');
+        let major = number(parts.next()?).filter(|major| *major < FIRST_YEAR)?;
+        Some((major, parts.next().and_then(number)))
+    }
+
+    /// Returns the first number of [`Self::series`].
+    pub fn major_version(&self) -> Option<u32> {
+        self.series().map(|(major, _)| major)
+    }
+
     /// Returns true if both builds have the same package name and architecture.
     pub fn is_same_package(&self, other: &Self) -> bool {
         self.package() == other.package()
@@ -239,6 +262,12 @@ pub fn advisory_name(source: &str) -> &str {
     } else {
         source
     }
+}
+
+/// Returns true for the source package of the kernel in Debian, Ubuntu, RHEL or SUSE. Headers and
+/// tools are built from the same source.
+pub fn is_kernel_source(source: &str) -> bool {
+    matches!(advisory_name(source), "linux" | "kernel" | "kernel-source")
 }
 
 /// Packages that must not be installed: banned builds, and all builds of excluded packages. A ban

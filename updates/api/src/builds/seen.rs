@@ -74,9 +74,6 @@ struct Sighting {
     /// Security fixes that the host lacks until this build runs, including those of older builds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pending: Option<SecurityFix>,
-    /// Security fixes whose IDs are known, with the installed build that lacked the fixes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    named: Option<(String, SecurityFix)>,
 }
 
 impl SeenUpdates {
@@ -94,24 +91,6 @@ impl SeenUpdates {
         sightings
             .filter_map(|(name, sighting)| Some((name.parse().ok()?, sighting.fix.clone()?)))
             .collect()
-    }
-
-    /// Adds the IDs that an earlier check has found, so that a host downloads each changelog once.
-    /// The IDs depend on the installed build.
-    pub fn restore_names(&self, found: &mut [FoundUpdate<PackageName>]) {
-        for update in found {
-            let sighting = self.0.get(&update.name.to_string());
-            let installed = update.installed.as_ref().map(ToString::to_string);
-            if let Some((lacking, named)) = sighting.and_then(|sighting| sighting.named.as_ref())
-                && installed.as_ref() == Some(lacking)
-                && let Some(fix) = update.security.as_mut().filter(|fix| fix.count.is_none())
-            {
-                *fix = SecurityFix {
-                    inherited: fix.inherited,
-                    ..named.clone()
-                };
-            }
-        }
     }
 
     /// Records the live patches that a check found at `now`, and returns their listing.
@@ -213,7 +192,6 @@ impl SeenUpdates {
             last: now,
             fix: None,
             pending: None,
-            named: None,
         });
         sighting.first = found.published.unwrap_or(sighting.first);
         sighting.last = now;
@@ -221,11 +199,6 @@ impl SeenUpdates {
         // A fix stays a fix if a point release moves the build out of the security repository.
         if found.security.as_ref().is_some_and(|fix| !fix.inherited) {
             sighting.fix.clone_from(&found.security);
-        }
-        if let (Some(installed), Some(fix)) = (&found.installed, &found.security)
-            && fix.count.is_some()
-        {
-            sighting.named = Some((installed.to_string(), fix.clone()));
         }
 
         AvailableUpdate {
@@ -426,21 +399,6 @@ mod tests {
         // The service restarts before the installation of build 5.
         assert_eq!(missing_since(vec![build(4, 5)], 3), None);
         assert_eq!(missing_since(vec![not_running(5)], 4), None);
-    }
-
-    #[test]
-    fn the_ids_of_a_fix_are_reused_until_the_installed_build_changes() {
-        let fix = |installed, security| FoundUpdate {
-            security: Some(security),
-            ..build(installed, 3)
-        };
-        let named = SecurityFix::named(["CVE-2026-1000".to_owned()]);
-        let mut seen = SeenUpdates::default();
-        check(&mut seen, fix(1, named.clone()), 0);
-
-        let mut found = [1, 2].map(|installed| fix(installed, SecurityFix::default()));
-        seen.restore_names(&mut found);
-        assert_eq!(found, [fix(1, named), fix(2, SecurityFix::default())]);
     }
 
     #[test]

@@ -1,23 +1,27 @@
 //! Reads the changelogs inside Debian packages. `apt-get changelog` is no alternative, because it
 //! requires a server that mirrors do not provide.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
-use system::{CommandOutput, Error, Machine, Result};
+use jiff::{SignedDuration, Timestamp};
+use system::{CommandOutput, Context as _, Error, Machine, Result};
 use tokio::time::Instant;
 use updates_api::{FoundUpdate, PackageName};
 
+use super::WITH_CACHE;
+use super::control::Build;
 use crate::download_space::check_cache_space;
 use crate::output::command_error;
+use crate::reboot::kernel::changed_at;
 
-/// Downloads the builds after `$1` within `$1` seconds. For each complete download, prints
+/// Runs `apt-get download` with the arguments after `$1`, for at most `$1` seconds. For each file, prints
 /// `@NAME=VERSION`, and then the headings, CVE IDs and trailers of the changelog on separate lines.
 ///
 /// A native package has only `changelog.gz` (Debian Policy, section 12.7). The directory has a fixed
-/// name, so that the next run removes the files of a killed run.
+/// name, so that the next run resumes a download that has timed out.
 const READ_CHANGELOGS: &str = r#"
 set -euo pipefail
 seconds=$1
@@ -25,25 +29,31 @@ shift
 exec 9< /var/cache
 flock -w "$seconds" 9
 directory=/var/cache/smartup-changelog
-rm -rf $directory
-trap 'rm -rf $directory' EXIT
 install -d -o _apt $directory
 cd $directory
 
 status=0
 timeout --foreground "$seconds" apt-get -qq download "$@" >&2 || status=$?
-[ $status != 124 ] || echo 'E: the download timed out' >&2
+[ $status != 124 ] || { echo 'E: the download timed out' >&2; exit $status; }
+trap 'rm -rf $directory' EXIT
 
 digest() {
   LC_ALL=C grep -aoE '^[a-z0-9][^ ]* \([^ ]+\) [^;]*;|^ -- .*|CVE-[0-9]{4}-[0-9]{4,}' || [ $? = 1 ]
 }
 shopt -s nullglob
 for package in ./*.deb; do
-  files=$(dpkg-deb --fsys-tarfile "$package" | tar -t | sort) || continue
+  rm -f ./*.gz
+  # tar fails if either name is absent. dpkg-deb detects a truncated package.
+  dpkg-deb --fsys-tarfile "$package" | {
+    tar -x --wildcards --no-anchored --no-wildcards-match-slash --to-command 'cat > "${TAR_FILENAME##*/}"' \
+      'usr/share/doc/*/changelog'{.Debian,}.gz 2> /dev/null || cat > /dev/null
+  } || continue
   text=
-  if file=$(grep -m1 -E 'usr/share/doc/[^/]+/changelog(\.Debian)?\.gz$' <<< "$files"); then
-    text=$(dpkg-deb --fsys-tarfile "$package" | tar -xO -- "$file" | gzip -dcf | digest) || continue
-  fi
+  for file in changelog{.Debian,}.gz; do
+    [ -e "$file" ] || continue
+    text=$(gzip -dcf "$file" | digest) || continue 2
+    break
+  done
   dpkg-deb -W --showformat '@${Package}=${Version}\n' "$package"
   echo "$text"
 done
@@ -52,17 +62,18 @@ exit $status
 
 /// The size in bytes up to which one apt process downloads several packages. apt takes about a
 /// second to start, and a large package must not use up the time of the small packages.
-const BATCH_SIZE: u64 = 16 << 20;
+const BATCH_SIZE: u64 = 32 << 20;
 
-/// The limits for the downloads of all changelogs together.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Budget {
-    pub time: Duration,
-    pub bytes: u64,
-}
+/// The timeout for all downloads together. A check for updates has 15 minutes, and can read twice.
+const READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+/// The directory with the output of [`READ_CHANGELOGS`] for each build that was downloaded.
+const CACHE: &str = "/var/cache/smartup/changelogs";
+/// The age after which the file of a build that is no longer pending is deleted.
+const CACHE_TTL: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 /// One entry of a changelog (deb-changelog(5)).
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Entry {
     /// The name and the version of the source package.
     pub heading: PackageName,
@@ -73,6 +84,7 @@ pub(super) struct Entry {
 /// One version of a source package.
 #[derive(Debug)]
 pub(super) struct Source<'a> {
+    pub name: PackageName,
     /// The pending builds with their sizes in bytes, from small to large.
     builds: Vec<(u64, &'a FoundUpdate<PackageName>)>,
     /// The number of builds that were downloaded.
@@ -83,13 +95,42 @@ pub(super) struct Source<'a> {
 
 impl<'a> Source<'a> {
     /// Returns a source package whose changelog is unread. Each build has its size in bytes.
-    pub(super) fn new(mut builds: Vec<(u64, &'a FoundUpdate<PackageName>)>) -> Self {
+    pub(super) fn new(
+        name: PackageName,
+        mut builds: Vec<(u64, &'a FoundUpdate<PackageName>)>,
+    ) -> Self {
         builds.sort_by_key(|(size, _)| *size);
         Self {
+            name,
             builds,
             tried: 0,
             changelog: Ok(Vec::new()),
         }
+    }
+
+    /// Groups updates by the source package in their records.
+    pub(super) fn group<'b>(
+        updates: impl IntoIterator<Item = (&'a FoundUpdate<PackageName>, &'b Build)>,
+    ) -> Vec<Self> {
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (update, build) in updates {
+            let source = build.source().unwrap_or_else(|| update.name.clone());
+            groups
+                .entry(source)
+                .or_default()
+                .push((build.size.unwrap_or(0), update));
+        }
+        groups
+            .into_iter()
+            .map(|(name, builds)| Self::new(name, builds))
+            .collect()
+    }
+
+    /// Returns the part of the changelog that starts with the version `older`.
+    fn changelog_from(&self, older: &PackageName) -> Option<Vec<Entry>> {
+        let entries = self.changelog.as_ref().ok()?;
+        let start = entries.iter().position(|entry| entry.heading == *older)?;
+        entries.get(start..).map(<[_]>::to_vec)
     }
 
     pub(super) fn updates(&self) -> impl Iterator<Item = &'a FoundUpdate<PackageName>> {
@@ -105,80 +146,142 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Reads the changelog of each source package, starting with the smallest downloads. A changelog
-/// that is unreadable or exceeds the `budget` becomes an error.
-pub(super) async fn read_changelogs(host: &Machine, sources: &mut [Source<'_>], budget: Budget) {
+/// Reads the changelog of each source package, starting with the smallest downloads. A build is
+/// downloaded only once. A changelog that is unreadable within [`READ_TIMEOUT`] becomes an error.
+pub(super) async fn read_changelogs(host: &Machine, sources: &mut [Source<'_>]) {
     let download = async |builds: Vec<String>, bytes: u64, time: Duration| {
         check_cache_space(host, bytes)?;
 
         let seconds = time.as_secs().to_string();
-        let mut argv = vec!["bash", "-c", READ_CHANGELOGS, "bash", &seconds];
+        let mut argv = vec!["bash", "-c", READ_CHANGELOGS, "bash", &seconds, WITH_CACHE];
         argv.extend(builds.iter().map(String::as_str));
         host.run_monitored(&argv).await
     };
-    read_in_batches(sources, budget, download).await;
+    read_in_batches(host, sources, download).await;
+
+    if let Err(error) = prune_cache(host, sources) {
+        tracing::warn!("{}", error.chain());
+    }
 }
 
 async fn read_in_batches(
+    host: &Machine,
     sources: &mut [Source<'_>],
-    mut budget: Budget,
     download: impl AsyncFn(Vec<String>, u64, Duration) -> Result<CommandOutput>,
 ) {
+    sources.sort_by(|a, b| b.name.cmp_build(&a.name));
     let started = Instant::now();
     loop {
-        let mut unread = Vec::new();
-        for source in &mut *sources {
-            if let Some((size, build)) = source.next_build() {
-                unread.push((size, build, source));
-            }
-        }
-        unread.sort_by_key(|(size, ..)| *size);
-
-        let (mut count, mut bytes) = (0, 0_u64);
-        for (size, ..) in &unread {
-            let total = bytes.saturating_add(*size);
-            if total > budget.bytes || (count > 0 && total > BATCH_SIZE) {
-                break;
-            }
-            (count, bytes) = (count + 1, total);
-        }
-
-        let time = budget.time.saturating_sub(started.elapsed());
-        if count == 0 || time.as_secs() == 0 {
-            for (_, build, source) in unread {
-                source.changelog = Err(Error::failed(format!(
-                    "cannot read the changelog of {build} within the limits for time and size"
-                )));
-            }
+        let mut unread: Vec<_> = sources
+            .chunk_by_mut(|a, b| a.name.is_same_package(&b.name))
+            .filter_map(|versions| next_unread(host, versions))
+            .filter_map(|source| Some((source.next_build()?, source)))
+            .collect();
+        if unread.is_empty() {
             return;
         }
+        unread.sort_by_key(|((size, _), _)| *size);
 
-        unread.truncate(count);
-        budget.bytes -= bytes;
-        let builds = unread.iter().map(|(_, build, _)| build.to_string());
-        let builds: Vec<_> = builds.collect();
-        let output = download(builds, bytes, time).await;
-        for (_, build, source) in unread {
+        let mut builds = Vec::new();
+        let mut bytes = 0_u64;
+        for ((size, build), _) in &unread {
+            if !builds.is_empty() && bytes.saturating_add(*size) > BATCH_SIZE {
+                break;
+            }
+            builds.push(build.to_string());
+            bytes += size;
+        }
+        unread.truncate(builds.len());
+
+        let time = READ_TIMEOUT.saturating_sub(started.elapsed());
+        let output = if time.as_secs() == 0 {
+            Err(Error::failed("the download of the changelogs timed out"))
+        } else {
+            download(builds, bytes, time).await
+        };
+
+        for ((_, build), source) in unread {
+            let digest = output
+                .as_ref()
+                .map_err(Clone::clone)
+                .and_then(|output| digest_of(build, output));
+            if let Ok(digest) = &digest
+                && let Err(error) = store(host, build, digest)
+            {
+                tracing::warn!("{}", error.chain());
+            }
             source.tried += 1;
-            source.changelog = match &output {
-                Ok(output) => changelog_of(build, output),
-                Err(error) => Err(error.clone()),
-            };
+            source.changelog = digest.map(|digest| parse_entries(digest.lines()));
         }
     }
 }
 
-/// Returns the changelog of one build in the output of [`READ_CHANGELOGS`].
-fn changelog_of(build: &PackageName, output: &CommandOutput) -> Result<Vec<Entry>> {
-    let marker = format!("@{}={}", build.name(), build.version());
-    let mut lines = output.stdout.lines();
-    if !lines.any(|line| line == marker) {
+/// Returns the newest version of a source package that needs a download. `versions` starts with the
+/// newest version, whose changelog usually contains the changelogs of the others.
+fn next_unread<'s, 'a>(
+    host: &Machine,
+    versions: &'s mut [Source<'a>],
+) -> Option<&'s mut Source<'a>> {
+    let mut newer: Vec<&Source<'_>> = Vec::new();
+    for source in versions {
+        while let Some((_, build)) = source.next_build() {
+            if let Some(entries) = newer
+                .iter()
+                .find_map(|newer| newer.changelog_from(&source.name))
+            {
+                source.changelog = Ok(entries);
+            } else if let Ok(digest) = host.fs.read_to_string(cache_path(build)) {
+                source.tried += 1;
+                source.changelog = Ok(parse_entries(digest.lines()));
+            } else {
+                return Some(source);
+            }
+        }
+        newer.push(source);
+    }
+    None
+}
+
+fn cache_path(build: &PackageName) -> PathBuf {
+    Path::new(CACHE).join(build.to_string())
+}
+
+fn store(host: &Machine, build: &PackageName, digest: &str) -> Result<()> {
+    host.fs
+        .create_dir_all(CACHE)
+        .context(format!("cannot create {CACHE}"))?;
+    host.fs
+        .write_atomically(cache_path(build), digest.as_bytes(), 0o644)
+}
+
+fn prune_cache(host: &Machine, sources: &[Source<'_>]) -> Result<()> {
+    let pending: BTreeSet<_> = sources
+        .iter()
+        .flat_map(Source::updates)
+        .map(|update| cache_path(&update.name))
+        .collect();
+
+    for path in host.fs.entries(CACHE)? {
+        let is_old =
+            changed_at(host, &path).is_some_and(|at| host.now().duration_since(at) > CACHE_TTL);
+        if is_old && !pending.contains(&path) {
+            host.fs.remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the lines for one build in the output of [`READ_CHANGELOGS`].
+fn digest_of(build: &PackageName, output: &CommandOutput) -> Result<String> {
+    let marker = format!("@{}={}\n", build.name(), build.version());
+    let Some((_, rest)) = output.stdout.split_once(&marker) else {
         let action = format!("read the changelog of {build}");
         return Err(command_error(&action, output));
-    }
-    Ok(parse_entries(
-        lines.take_while(|line| !line.starts_with('@')),
-    ))
+    };
+    Ok(rest
+        .split_once("\n@")
+        .map_or(rest, |(own, _)| own)
+        .to_owned())
 }
 
 /// Parses the lines that [`READ_CHANGELOGS`] prints for one changelog.
@@ -217,20 +320,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_changelog_that_was_not_downloaded_is_an_error() {
-        let [link, library, lost, large, huge] =
-            ["link=2", "library=2", "lost=2", "large=2", "huge=2"]
+    async fn each_source_package_is_downloaded_once_and_a_failed_download_is_an_error() {
+        let root = tempfile::tempdir().unwrap();
+        let host = Machine::at(root.path());
+        let [link, library, older, lost, large] =
+            ["link=2", "library=2", "library=1", "lost=2", "large=2"]
                 .map(|name| FoundUpdate::from(name.parse::<PackageName>().unwrap()));
-        let mut sources = [
-            vec![(2, &library), (1, &link)],
-            vec![(3, &lost)],
-            vec![(BATCH_SIZE, &large)],
-            vec![(2 * BATCH_SIZE, &huge)],
-        ]
-        .map(Source::new);
-        let budget = Budget {
-            time: Duration::from_secs(600),
-            bytes: 3 * BATCH_SIZE,
+        let unread = || {
+            [
+                ("ssl=2", vec![(2, &library), (1, &link)]),
+                ("ssl=1", vec![(1, &older)]),
+                ("lost=2", vec![(3, &lost)]),
+                ("large=2", vec![(BATCH_SIZE, &large)]),
+            ]
+            .map(|(name, builds)| Source::new(name.parse().unwrap(), builds))
         };
 
         let batches = RefCell::new(Vec::new());
@@ -239,19 +342,24 @@ mod tests {
             Ok(CommandOutput {
                 code: Some(100),
                 stdout: "@link=2\n\n@library=2\nssl (2) stable;\nCVE-2026-1000\n \
-                         -- A (B) <a@b>  Fri, 03 Apr 2026 14:29:32 +0200\n@large=2\n\n"
+                         -- A (B) <a@b>  Fri, 03 Apr 2026 14:29:32 +0200\nssl (1) stable;\n@large=2\n\n"
                     .to_owned(),
                 stderr: "E: Failed to fetch lost".to_owned(),
             })
         };
-        read_in_batches(&mut sources, budget, download).await;
+        read_in_batches(&host, &mut unread(), &download).await;
+        assert_eq!(batches.take(), ["link=2 lost=2", "library=2", "large=2"]);
 
-        assert_eq!(*batches.borrow(), ["link=2 lost=2", "library=2", "large=2"]);
-        let [read, lost, empty, skipped] = sources.map(|source| source.changelog);
-        assert!(lost.is_err() && skipped.is_err() && empty.unwrap().is_empty());
+        let mut sources = unread();
+        read_in_batches(&host, &mut sources, &download).await;
+        assert_eq!(batches.take(), ["lost=2"]);
+
+        let [read, older, lost, empty] = sources.map(|source| source.changelog);
+        assert!(lost.is_err() && empty.unwrap().is_empty());
+        assert_eq!(older.unwrap().len(), 1);
 
         let entries = read.unwrap();
-        assert_eq!(entries.len(), 1);
+        assert_eq!(entries.len(), 2);
         assert!(entries[0].cves.iter().eq(["CVE-2026-1000"]));
         assert_eq!(entries[0].date, "2026-04-03T12:29:32Z".parse().ok());
     }

@@ -1,28 +1,16 @@
 //! Finds CVE IDs in the changelogs of Debian packages, because apt's indexes contain no IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use system::{Error, Machine, Result};
-use updates_api::api::{BlockCause, FixBuilds, SecurityFix};
+use updates_api::api::{FixBuilds, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact, advisory_name};
 
-use super::changelog_reader::{Budget, Entry, Source, read_changelogs};
+use super::changelog_reader::{Entry, Source, read_changelogs};
+use super::control::Build;
+use super::{WITH_CACHE, native_architecture, query};
 use crate::SourcePackages;
 use crate::output::check_output;
-
-/// The limits for naming the fixes in one check for updates. The size covers a kernel of about
-/// 100 MB, and the 10 MB that the other fixes of half a year take on Debian 12.
-const CHECK_BUDGET: Budget = Budget {
-    time: Duration::from_secs(120),
-    bytes: 256 << 20,
-};
-/// The limits for a lookup that an administrator has requested. The update agent stops a lookup
-/// after 10 minutes.
-const LOOKUP_BUDGET: Budget = Budget {
-    time: Duration::from_secs(8 * 60),
-    bytes: u64::MAX,
-};
 
 /// Prints the name of each installed package whose changelog contains the word `$1`.
 const SEARCH_INSTALLED: &str = r#"
@@ -46,47 +34,36 @@ pub(super) async fn installed_sources(host: &Machine) -> Result<SourcePackages> 
     Ok(out.stdout.lines().filter_map(parse).collect())
 }
 
-/// Adds the CVE IDs and the date to each security fix in `found` whose IDs are unknown. The IDs of a
-/// fix stay unknown if its changelog is unreadable, and the first such error is returned.
-pub(super) async fn name_fixes(
+/// Returns the IDs that each upgrade among `updates` adds to the `installed` builds, and the first
+/// error. The IDs are unknown if the changelog is unreadable. Omits an upgrade without a new entry.
+pub(super) async fn read_fixes(
     host: &Machine,
-    found: &mut [FoundUpdate<PackageName>],
-) -> Result<()> {
-    let listed: Vec<_> = found
+    updates: &[(FoundUpdate<PackageName>, &Build)],
+    installed: &[Build],
+) -> (BTreeMap<PackageName, SecurityFix>, Option<Error>) {
+    let installed: SourcePackages = installed
         .iter()
-        .filter(|update| !matches!(update.blocked, Some((BlockCause::NotRunning, _))))
+        .filter_map(|build| Some((build.package()?, build.source()?)))
         .collect();
-    let unnamed: BTreeSet<_> = listed
-        .iter()
-        .filter(|update| (update.security.as_ref()).is_some_and(|fix| fix.count.is_none()))
-        .map(|update| update.name.clone())
-        .collect();
-    if unnamed.is_empty() {
-        return Ok(());
-    }
 
-    let installed = installed_sources(host).await?;
-    let mut sources = pending_sources(host, &listed).await?;
+    // A rebuild of the installed source package has no new entry.
+    let mut sources = Source::group(updates.iter().map(|(update, build)| (update, *build)));
     sources.retain(|source| {
-        source.updates().any(|update| {
-            let upgrades = upgrades_for(update, &listed);
-            upgrades.iter().any(|build| unnamed.contains(build))
-                && predecessor(update, &installed).is_some()
-        })
+        source
+            .updates()
+            .filter_map(|update| predecessor(update, &installed))
+            .any(|(_, old)| *old != source.name)
     });
-    read_changelogs(host, &mut sources, CHECK_BUDGET).await;
+    read_changelogs(host, &mut sources).await;
 
-    let mut named = fixes_by_build(&sources, &listed, &installed);
-    let error = (sources.into_iter()).find_map(|source| source.changelog.err());
-    for update in found.iter_mut().filter(|u| unnamed.contains(&u.name)) {
-        if let (Some(fix), Some(details)) = (&mut update.security, named.remove(&update.name)) {
-            *fix = SecurityFix {
-                inherited: fix.inherited,
-                ..details
-            };
-        }
-    }
-    error.map_or(Ok(()), Err)
+    let listed: Vec<_> = updates.iter().map(|(update, _)| update).collect();
+    let fixes = fixes_by_build(&sources, &listed, &installed);
+    (
+        fixes,
+        sources
+            .into_iter()
+            .find_map(|source| source.changelog.err()),
+    )
 }
 
 /// Returns the fixes that each upgrade provides according to the changelogs of `sources`. The
@@ -156,7 +133,7 @@ pub(super) async fn look_up(
 ) -> Result<Vec<FixBuilds>> {
     let mut results: Vec<_> = cves.iter().map(|id| FixBuilds::new(id.as_str())).collect();
     let mut sources = pending_sources(host, listed).await?;
-    read_changelogs(host, &mut sources, LOOKUP_BUDGET).await;
+    read_changelogs(host, &mut sources).await;
     for source in &sources {
         for result in &mut results {
             add_builds(result, source, listed, installed);
@@ -215,36 +192,28 @@ async fn pending_sources<'a>(
         return Ok(Vec::new());
     }
 
-    let mut argv = vec!["apt-cache".to_owned(), "show".to_owned()];
-    argv.extend(listed.iter().map(|update| update.name.to_string()));
-    let out = host.run_monitored(&argv).await?;
-    check_output("read package metadata", &out)?;
+    let names = listed.iter().map(|update| update.name.to_string());
+    let records = query(
+        host,
+        "read package metadata",
+        &["apt-cache", WITH_CACHE, "show"],
+        names,
+    )
+    .await?;
+    let builds = Build::parse_all(&records, &native_architecture(host).await?);
+    let builds: BTreeMap<_, _> = builds
+        .iter()
+        .filter_map(|build| Some((build.package()?, build)))
+        .collect();
 
-    let records: BTreeMap<_, _> = out.stdout.split("\n\n").filter_map(parse_record).collect();
-    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut described = Vec::new();
     for &update in listed {
-        let build = &update.name;
-        let (source, size) = records
-            .get(&format!("{}={}", build.name(), build.version()))
-            .ok_or_else(|| Error::failed(format!("apt has no metadata for {build}")))?;
-        groups.entry(source).or_default().push((*size, update));
+        let build = builds
+            .get(&update.name)
+            .ok_or_else(|| Error::failed(format!("apt has no metadata for {}", update.name)))?;
+        described.push((update, *build));
     }
-    Ok(groups.into_values().map(Source::new).collect())
-}
-
-/// Parses a record of `apt-cache show` into `name=version`, and the source and size.
-fn parse_record(record: &str) -> Option<(String, (String, u64))> {
-    let field = |name| record.lines().find_map(|line| line.strip_prefix(name));
-    let name = field("Package: ")?;
-    let version = field("Version: ")?;
-
-    // The field omits a name or version that equals that of the binary package.
-    let source = match field("Source: ").unwrap_or(name) {
-        source if source.ends_with(')') => source.to_owned(),
-        source => format!("{source} ({version})"),
-    };
-    let size = field("Size: ")?.parse().ok()?;
-    Some((format!("{name}={version}"), (source, size)))
+    Ok(Source::group(described))
 }
 
 /// Adds the builds of a source package to `result` if their changelog names the CVE ID. The newest
@@ -337,7 +306,7 @@ CVE-2026-3000
     }
 
     fn source<'a>(update: &'a FoundUpdate<PackageName>, changelog: &str) -> Source<'a> {
-        let mut source = Source::new(vec![(0, update)]);
+        let mut source = Source::new(update.name.clone(), vec![(0, update)]);
         source.changelog = Ok(parse_entries(changelog.lines()));
         source
     }
@@ -388,7 +357,7 @@ CVE-2026-3000
         };
 
         let fix = fix_of(&sources).unwrap();
-        let names = ["CVE-2026-10001", "CVE-2026-2000", "CVE-2026-3000"];
+        let names = ["CVE-2026-2000", "CVE-2026-3000", "CVE-2026-10001"];
         assert_eq!(fix.names, names);
         assert_eq!(fix.date.unwrap().0.to_string(), "2026-11-01T10:00:00Z");
 

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 
 use deb_version::compare_versions;
 use derive_more::Display;
+use updates_api::PackageName;
 
 /// A reference to a real or virtual package, such as `libc6 (>= 2.36)`.
 #[derive(Debug)]
@@ -69,6 +70,8 @@ pub(super) struct Build {
     pub version: String,
     /// The architecture. A package for all architectures counts as native.
     pub arch: String,
+    /// The field `Source`, which omits a name or version that equals that of the package.
+    source: Option<String>,
     multi_arch: String,
     /// The download size in bytes.
     pub size: Option<u64>,
@@ -106,6 +109,7 @@ impl Build {
                 "version" => value.clone_into(&mut build.version),
                 "architecture" if value != "all" => value.clone_into(&mut build.arch),
                 "multi-arch" => value.clone_into(&mut build.multi_arch),
+                "source" => build.source = Some(value.to_owned()),
                 "size" => build.size = value.parse().ok(),
                 "phased-update-percentage" => build.phased = value != "100",
                 "status" => {
@@ -128,6 +132,25 @@ impl Build {
             format!("{}:{}", build.name, build.arch)
         };
         build
+    }
+
+    /// Returns `None` if the name or the version violates Debian's policy.
+    pub(super) fn package(&self) -> Option<PackageName> {
+        self.to_string().parse().ok()
+    }
+
+    /// Returns the name and the version of the source package. A package whose `Source` is invalid
+    /// counts as its own source.
+    pub(super) fn source(&self) -> Option<PackageName> {
+        let field = self.source.as_ref().unwrap_or(&self.name);
+        let (name, version) = field
+            .trim_end_matches(')')
+            .split_once(" (")
+            .unwrap_or((field, &self.version));
+        format!("{name}={version}")
+            .parse()
+            .ok()
+            .or_else(|| self.package())
     }
 
     /// Returns the name of the package and the names of the virtual packages that it provides.

@@ -1,6 +1,5 @@
 //! Lists the updates that a host lacks.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Error, Machine, Result};
@@ -12,8 +11,10 @@ use crate::apt::offer::{Block, Offer, Restrictions};
 use crate::apt::policy::Policy;
 use crate::apt::refresh::refresh_repositories;
 use crate::apt::requirements::{Installed, Requirements, requirements};
-use crate::apt::versions::{Source, Sources, VersionTable, parse_sources};
-use crate::apt::{query, simulated_changes};
+use crate::apt::versions::{Sources, VersionTable, parse_sources};
+use crate::apt::{Apt, WITH_CACHE, fixes, query, release, simulated_changes};
+use crate::distribution::Release;
+use crate::fix_sources::KernelPackages;
 use crate::{AvailableUpgrades, BlockedUpgrade, PackageUpgrade, UnreachableRepository};
 
 const ACTION: &str = "list available updates";
@@ -32,7 +33,8 @@ pub(crate) async fn available(
     let cache = Cache {
         host,
         native: native.trim(),
-        sources: parse_sources(&query(host, ACTION, &["apt-cache"], ["policy"]).await?),
+        sources: parse_sources(&query(host, ACTION, &["apt-cache", WITH_CACHE], ["policy"]).await?),
+        release: Release::of_host(host)?,
         policy: Policy::effective(host, selection).await?,
         held: builds
             .iter()
@@ -42,28 +44,36 @@ pub(crate) async fn available(
     };
     builds.retain(|build| build.installed);
 
-    let installed = Installed::new(&builds);
     let ids = builds.iter().map(|build| build.id.clone()).collect();
-    let mut offers = cache.offers_with_dependencies(ids, &installed).await?;
-    restore_fixes(&mut offers, known_fixes);
+    let tables = cache.tables(&ids).await?;
+    if let Some(own) = &cache.release
+        && let Some(build) = release::candidate_of_later_release(&tables, &cache.sources, own)
+    {
+        return Ok(own.refuse_upgrade(build));
+    }
+
+    let packages = builds.iter().filter_map(Build::package).collect();
+    let kernel = KernelPackages::of_host(&Apt, host, &packages).await?;
+    let kernel_ids = fixes::kernel_ids(&kernel, &builds);
+    let is_tracked = fixes::is_kernel_tracked(&kernel, &kernel_ids, &tables);
+    unreachable.extend(release::missing_source(
+        host,
+        &cache.sources,
+        cache.release.as_ref(),
+    )?);
+    unreachable.extend(kernel.missing_source(host, is_tracked)?);
+
+    let installed = Installed::new(&builds);
+    let mut offers = cache.offers_with_dependencies(tables, &installed).await?;
+    fixes::restore_known(&mut offers, known_fixes);
     defer_phased_updates(host, &mut offers).await?;
     unreachable.extend(remove_invalid_names(&mut offers));
 
-    let security_only = selection.security_only == Some(true);
-    if security_only
-        && !cache.sources.values().any(Source::is_security)
-        && offers.iter().any(|offer| offer.tracked)
-    {
-        unreachable.push(UnreachableRepository {
-            name: "security repository".to_owned(),
-            reason: "cannot identify security fixes, because no package index has `-security` in \
-                     its label, suite or codename; add a security repository, or unset \
-                     host.packages.securityOnly"
-                .to_owned(),
-        });
-    }
-
     let requirements = requirements(&installed, &offers);
+    unreachable
+        .extend(fixes::identify(host, &mut offers, &requirements, &builds, &kernel_ids).await);
+
+    let security_only = selection.security_only == Some(true);
     Ok(AvailableUpgrades {
         unreachable,
         ..select(&offers, &requirements, security_only)?
@@ -75,6 +85,7 @@ struct Cache<'a> {
     host: &'a Machine,
     native: &'a str,
     sources: Sources,
+    release: Option<Release>,
     policy: Policy,
     held: BTreeSet<String>,
 }
@@ -87,6 +98,7 @@ impl Cache<'_> {
         // By default, apt treats an unknown name such as `libstdc++5` as a regular expression.
         let argv = [
             "apt-cache",
+            WITH_CACHE,
             "-o",
             "APT::Cmd::Pattern-Only=true",
             command,
@@ -95,21 +107,23 @@ impl Cache<'_> {
         query(self.host, ACTION, &argv, names).await
     }
 
-    /// Returns the offers for the packages `names` and for their missing dependencies. The offers
-    /// are sorted by package, and then from the oldest to the newest version.
-    async fn offers_with_dependencies(
-        &self,
-        mut names: BTreeSet<String>,
+    async fn tables(&self, names: &BTreeSet<String>) -> Result<Vec<VersionTable<'_>>> {
+        VersionTable::parse_all(&self.query("policy", names).await?, &self.sources)
+    }
+
+    /// Returns the offers in `tables`, and those for their missing dependencies. The offers are
+    /// sorted by package, and then from the oldest to the newest version.
+    async fn offers_with_dependencies<'s>(
+        &'s self,
+        mut tables: Vec<VersionTable<'s>>,
         installed: &Installed<'_>,
     ) -> Result<Vec<Offer>> {
-        let mut requested = names.clone();
+        let mut requested: BTreeSet<_> = tables.iter().map(|table| table.id.clone()).collect();
         let mut packages = BTreeMap::new();
 
-        while !names.is_empty() {
-            let output = self.query("policy", &names).await?;
-            let tables = VersionTable::parse_all(&output, &self.sources)?;
+        while !tables.is_empty() {
             let virtual_names = tables.iter().filter(|table| table.candidate.is_none());
-            names = self
+            let mut names = self
                 .providers(&virtual_names.map(|t| t.id.clone()).collect())
                 .await?;
 
@@ -130,6 +144,7 @@ impl Cache<'_> {
 
             names.retain(|name| requested.insert(name.clone()));
             packages.extend(offers);
+            tables = self.tables(&names).await?;
         }
 
         Ok(packages.into_values().flatten().collect())
@@ -164,6 +179,7 @@ impl Cache<'_> {
         let names: Vec<_> = builds.iter().map(|build| build.name.as_str()).collect();
         let restrictions = Restrictions {
             policy: &self.policy,
+            release: self.release.as_ref(),
             exclusions: self.policy.exclusions(self.host, &names).await?,
             held: &self.held,
         };
@@ -182,30 +198,9 @@ impl Cache<'_> {
     }
 }
 
-/// Marks the oldest offer that includes each known fix that the host lacks. A point release can
-/// remove a fix from the security archive.
-fn restore_fixes(offers: &mut [Offer], known_fixes: &[(PackageName, SecurityFix)]) {
-    for (fix, _) in known_fixes {
-        for offer in offers.iter_mut().filter(|o| o.build.name == fix.name()) {
-            let compare = |version: &String| {
-                let build: PackageName = format!("{}={version}", offer.build.id).parse().ok()?;
-                build.is_same_package(fix).then(|| build.cmp_version(fix))
-            };
-            if offer.installed.as_ref().and_then(compare) == Some(Ordering::Less)
-                && let Some(order) = compare(&offer.build.version)
-                && order.is_ge()
-            {
-                offer.inherited = order.is_gt() && (offer.inherited || !offer.security);
-                offer.security = true;
-                break;
-            }
-        }
-    }
-}
-
 /// Removes the upgrades whose phased rollout has not reached the host. Only apt can determine that.
 async fn defer_phased_updates(host: &Machine, offers: &mut Vec<Offer>) -> Result<()> {
-    let is_phased = |o: &Offer| o.build.phased && o.installed.is_some() && !o.security;
+    let is_phased = |o: &Offer| o.build.phased && o.installed.is_some() && !o.adds_fix;
     if !offers.iter().any(is_phased) {
         return Ok(());
     }
@@ -232,7 +227,7 @@ fn remove_invalid_names(offers: &mut Vec<Offer>) -> Vec<UnreachableRepository> {
             return true;
         };
 
-        if offer.installed.is_some() && (offer.tracked || offer.security) {
+        if offer.installed.is_some() && ((offer.tracked && offer.selected) || offer.adds_fix) {
             errors.push(UnreachableRepository {
                 name: format!("the repository of {id}"),
                 reason: format!("{error}; upgrade the package on the host"),
@@ -250,8 +245,6 @@ struct Entry<'a> {
     index: usize,
     offer: &'a Offer,
     requirements: &'a Requirements,
-    /// True if the build includes a security version that is newer than the installed version.
-    is_fix: bool,
 }
 
 impl Entry<'_> {
@@ -281,10 +274,7 @@ impl Entry<'_> {
             published: None,
             download: build.size,
             impact: UpdateImpact::of_package(&build.name),
-            security: self.is_fix.then(|| SecurityFix {
-                inherited: !self.offer.security || self.offer.inherited,
-                ..SecurityFix::default()
-            }),
+            security: self.offer.security.clone(),
             requires: requires
                 .map(|o| name(o.build.to_string()))
                 .collect::<Result<_>>()?,
@@ -299,16 +289,12 @@ fn select(
     security_only: bool,
 ) -> Result<AvailableUpgrades> {
     let mut entries = Vec::new();
-    let mut last_fixed = None;
+
     for (index, (offer, requirements)) in offers.iter().zip(requirements).enumerate() {
-        if offer.security && offer.installed.is_some() {
-            last_fixed = Some(&offer.build.id);
-        }
         entries.push(Entry {
             index,
             offer,
             requirements,
-            is_fix: last_fixed == Some(&offer.build.id),
         });
     }
 
@@ -319,7 +305,7 @@ fn select(
         // If a security version is blocked, the next installable version provides its fix.
         let mut lacks_fix = false;
         for entry in package {
-            lacks_fix |= entry.offer.security;
+            lacks_fix |= entry.offer.adds_fix;
             if entry.block().is_none() && (lacks_fix || !security_only) {
                 pending.push(entry);
                 lacks_fix = false;
@@ -344,10 +330,10 @@ fn select(
             .take_while(|e| !listed.contains_key(&e.index));
         let lacking: Vec<_> = newer.collect();
 
-        let fix = lacking.iter().find(|entry| entry.offer.security);
+        let fix = lacking.iter().find(|entry| entry.offer.adds_fix);
         let ordinary = lacking
             .iter()
-            .find(|entry| entry.offer.tracked && !security_only);
+            .find(|entry| entry.offer.tracked && entry.offer.selected && !security_only);
 
         if let Some(entry) = fix.or(ordinary)
             && let Some(block) = entry.block()
@@ -371,6 +357,6 @@ fn select(
             .map(|entry| entry.upgrade(offers))
             .collect::<Result<_>>()?,
         blocked,
-        unreachable: Vec::new(),
+        ..AvailableUpgrades::default()
     })
 }

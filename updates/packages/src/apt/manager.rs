@@ -212,14 +212,6 @@ impl PackageManager for Apt {
         changelogs::installed_sources(host).await
     }
 
-    async fn name_fixes(
-        &self,
-        host: &Machine,
-        found: &mut [FoundUpdate<PackageName>],
-    ) -> Result<()> {
-        changelogs::name_fixes(host, found).await
-    }
-
     fn manual_command(&self) -> Option<&'static str> {
         Some("apt-get upgrade --with-new-pkgs")
     }

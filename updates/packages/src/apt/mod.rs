@@ -5,6 +5,7 @@ mod changelog_reader;
 mod changelogs;
 mod conffiles;
 mod control;
+mod fixes;
 mod kernels;
 mod listing;
 mod manager;
@@ -12,6 +13,7 @@ mod offer;
 mod policy;
 mod rebuild;
 mod refresh;
+mod release;
 mod requirements;
 mod rollback;
 mod triggers;
@@ -35,6 +37,10 @@ pub(crate) struct Apt;
 pub(crate) const DATABASE: &str = "/var/lib/dpkg/status";
 /// The lock of `apt-get update`. `DPkg::Lock::Timeout` does not apply to this lock.
 const LISTS_LOCK: &str = "/var/lib/apt/lists/lock";
+
+/// Enables apt's binary cache at its default location. Minimal images disable the cache, so that each
+/// query parses all package lists again.
+const WITH_CACHE: &str = "-oDir::Cache::pkgcache=pkgcache.bin";
 
 /// Options for every apt-get command. The options forbid package removals, keep locally modified
 /// configuration files, wait up to 120 seconds for the dpkg lock, and keep dpkg in the process

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use updates_api::api::BlockCause;
+use updates_api::api::{BlockCause, SecurityFix};
 
 use crate::apt::control::Build;
 use crate::apt::policy::{Exclusions, Policy};
+use crate::apt::release::provides_fixes;
 use crate::apt::versions::{DEFAULT_PRIORITY, Version, VersionTable};
+use crate::distribution::Release;
 
 /// The reason why a build cannot be installed.
 #[derive(Debug, Clone)]
@@ -22,14 +24,15 @@ pub(super) struct Offer {
     pub build: Build,
     /// The installed version of the package.
     pub installed: Option<String>,
-    /// True if a security archive has this version, or if this is the oldest offer that includes a
-    /// known fix.
-    pub security: bool,
-    /// True if `security` is due to an older build that has left the repositories.
-    pub inherited: bool,
-    /// True if the host normally gets updates from the repository of the build. False, for example,
-    /// for backports.
+    /// True if the build has a fix that neither the installed build nor an older offer has.
+    pub adds_fix: bool,
+    /// All fixes of the build that the host lacks.
+    pub security: Option<SecurityFix>,
+    /// True if apt normally takes the updates of the package from the repository of the build. False,
+    /// for example, for the backport of a package that was installed from the main archive.
     pub tracked: bool,
+    /// True if the update policy allows the repository of the build.
+    pub selected: bool,
     /// The setting that prevents every installation of the build.
     pub block: Option<Block>,
     /// The setting that allows the build only as a dependency of another update.
@@ -39,6 +42,7 @@ pub(super) struct Offer {
 /// The settings of a host that restrict updates.
 pub(super) struct Restrictions<'a> {
     pub policy: &'a Policy,
+    pub release: Option<&'a Release>,
     pub exclusions: Exclusions,
     pub held: &'a BTreeSet<String>,
 }
@@ -71,11 +75,17 @@ impl Restrictions<'_> {
                 .sources
                 .iter()
                 .any(|s| s.priority >= DEFAULT_PRIORITY);
+            let is_marked = table.installed.is_some()
+                && version
+                    .sources
+                    .iter()
+                    .any(|source| provides_fixes(source, self.release));
             offers.push(Offer {
                 installed: table.installed.clone(),
-                security: version.sources.iter().any(|source| source.is_security()),
-                inherited: false,
-                tracked: self.selects(version) && (!pinned || (has_own_pin && regular)),
+                adds_fix: is_marked,
+                security: is_marked.then(SecurityFix::default),
+                tracked: !pinned || (has_own_pin && regular),
+                selected: self.selects(version),
                 block: self.block(&build, version, pinned),
                 dependency_only: self.whitelist_block(&build),
                 build,

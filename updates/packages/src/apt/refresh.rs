@@ -67,7 +67,9 @@ fn parse_failure(line: &str) -> Option<UnreachableRepository> {
 
 fn remedy(reason: &str) -> &'static str {
     let mentions = |words: &[&str]| words.iter().any(|word| reason.contains(word));
-    if mentions(&["changed its"]) {
+    if mentions(&["changed its 'Codename'"]) {
+        "the suite now refers to another release, so name the host's release by its codename in /etc/apt"
+    } else if mentions(&["changed its"]) {
         "if you trust the change, run `apt-get update --allow-releaseinfo-change` on the host"
     } else if mentions(&["signature", "signed", "sqv"]) {
         "verify the repository's signing key, and install the key on the host"

@@ -20,6 +20,22 @@ pub(super) struct Source {
 }
 
 impl Source {
+    /// Describes a repository by the text of its Release file.
+    pub(super) fn of_release_file(text: &str) -> Self {
+        let mut source = Self::default();
+        for (letter, prefix) in [
+            ("o", "Origin: "),
+            ("l", "Label: "),
+            ("a", "Suite: "),
+            ("n", "Codename: "),
+        ] {
+            if let Some(value) = text.lines().find_map(|line| line.strip_prefix(prefix)) {
+                source.release.insert(letter.to_owned(), value.to_owned());
+            }
+        }
+        source
+    }
+
     /// Returns a field of the Release file, such as `o` for the origin. A missing field is empty.
     pub(super) fn field(&self, letter: &str) -> &str {
         self.release.get(letter).map_or("", String::as_str)

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 
 use system::{Machine, Result};
-use updates_api::api::{BlockCause, PackageSelection};
+use updates_api::api::{BlockCause, PackageSelection, SecurityFix};
 
 use super::{
     PackageInfo, build_from_info, dry_run, find_successors, installed_build, parse_infos,
     parse_newer, read_installed, read_repositories, read_upgrades, refresh_repositories,
     upgrade_of,
 };
+use crate::fix_sources::KernelPackages;
 use crate::{AvailableUpgrades, BlockedUpgrade, PackageTransaction, PackageUpgrade};
 
 /// Refreshes the repositories, and lists the updates that the host lacks.
@@ -83,6 +84,24 @@ pub(crate) async fn available(
 
     found.upgrades.sort_by(|a, b| a.package.cmp(&b.package));
     Ok(found)
+}
+
+/// Lists a newer kernel as a fix. The fix keeps the stage delay, because it pulls in all upgrades.
+pub(super) fn mark_kernel_fixes(found: &mut AvailableUpgrades, kernel: &KernelPackages) {
+    let blocked = found.blocked.iter_mut().map(|entry| &mut entry.upgrade);
+    for upgrade in found.upgrades.iter_mut().chain(blocked) {
+        if upgrade
+            .installed
+            .as_ref()
+            .is_some_and(|old| kernel.builds.contains(old))
+        {
+            upgrade.security = Some(SecurityFix {
+                keeps_stage_delay: true,
+                in_use: true,
+                ..SecurityFix::default()
+            });
+        }
+    }
 }
 
 /// Returns the total size in bytes of the package files of a transaction.

@@ -8,6 +8,7 @@ use updates_api::PackageName;
 use updates_api::api::{PackageSelection, SecurityFix};
 
 use super::{LOCK, Pacman, listing};
+use crate::fix_sources::KernelPackages;
 use crate::output::{check_output, query_owners, split_build};
 use crate::prepare::locks::is_open;
 use crate::{
@@ -21,10 +22,6 @@ impl PackageManager for Pacman {
         "pacman"
     }
 
-    fn marks_fixes(&self) -> bool {
-        false
-    }
-
     async fn refresh(&self, host: &Machine) -> Result<Vec<UnreachableRepository>> {
         super::refresh_repositories(host).await?;
         Ok(Vec::new())
@@ -36,7 +33,14 @@ impl PackageManager for Pacman {
         selection: &PackageSelection,
         _known_fixes: &[(PackageName, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
-        listing::available(host, selection).await
+        let mut found = listing::available(host, selection).await?;
+        let kernel = KernelPackages::of_host(self, host, &self.installed(host).await?).await?;
+        listing::mark_kernel_fixes(&mut found, &kernel);
+        found
+            .unreachable
+            .extend(kernel.missing_source(host, !kernel.builds.is_empty())?);
+        found.unclassified = true;
+        Ok(found)
     }
 
     async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {

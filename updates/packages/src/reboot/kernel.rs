@@ -205,7 +205,7 @@ fn select_withheld(
 
 /// Returns the release and the installation time of each installed kernel. Skips module directories
 /// without a `kernel` subdirectory, which are leftovers of removed kernels.
-fn installed_kernels(host: &Machine) -> Vec<(String, Timestamp)> {
+pub(crate) fn installed_kernels(host: &Machine) -> Vec<(String, Timestamp)> {
     let directories = MODULES.iter().filter_map(|path| host.fs.entries(path).ok());
     let kernels = directories.flatten().filter_map(|entry| {
         let at = changed_at(host, entry.join("kernel"))?;

@@ -154,7 +154,7 @@ fn waiting(build: PackageName, message: String) -> FoundUpdate<PackageName> {
 /// Returns the paths under which a package may list the successor of a replaced file. The replaced
 /// file can have a temporary suffix of rpm or dpkg. An update of `libz.so.1.2` may keep only the link
 /// `libz.so.1`. Older packages list `/lib` instead of `/usr/lib`.
-fn packaged_paths(file: &str) -> impl Iterator<Item = &str> {
+pub fn packaged_paths(file: &str) -> impl Iterator<Item = &str> {
     let file = [";", ".dpkg-"].iter().fold(file, |file, suffix| {
         file.split_once(suffix).map_or(file, |(file, _)| file)
     });

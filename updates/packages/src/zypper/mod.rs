@@ -200,15 +200,13 @@ async fn list_security_fixes(host: &Machine) -> Result<Fixes> {
     }
 }
 
-/// Returns the CVE IDs and the rating of each needed security patch, by name. The XML
-/// output of zypper contains patches of all categories, regardless of the requested category.
+/// Returns the CVE IDs and the rating of each needed security patch, by name. A patch of another
+/// category counts if it names a CVE.
 fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Advisories>> {
     let document = parse_xml(xml)?;
-    let patches = document.descendants().filter(|node| {
-        node.has_tag_name("update")
-            && node.attribute("category") == Some("security")
-            && node.attribute("status") == Some("needed")
-    });
+    let patches = document
+        .descendants()
+        .filter(|node| node.has_tag_name("update") && node.attribute("status") == Some("needed"));
     let named = patches.filter_map(|patch| {
         let issues = patch
             .descendants()
@@ -218,6 +216,9 @@ fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Advisories>> {
             ids: issues.collect(),
             severity: patch.attribute("severity").and_then(Severity::of_advisory),
         };
+        if advisories.ids.is_empty() && patch.attribute("category") != Some("security") {
+            return None;
+        }
         Some((patch.attribute("name")?.to_owned(), advisories))
     });
     Ok(named.collect())

@@ -265,7 +265,11 @@ impl<'a> UpdateFilter<'a> {
         if node.starts_early {
             fix_delay = (fix_delay - DEFAULT_FIX_DELAY).max(SignedDuration::ZERO);
         }
-        let as_fix = fix_since.map(|at| later(at, fix_delay));
+        let as_fix = if item.has_security_delay() {
+            fix_since.map(|at| later(at, fix_delay))
+        } else {
+            None
+        };
         let earlier = overdue.into_iter().chain(as_fix);
         earlier.fold(later(item.since.0, delay), Timestamp::min)
     }

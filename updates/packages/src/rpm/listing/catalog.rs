@@ -96,6 +96,8 @@ pub(crate) struct Catalog {
     /// The builds that the host's configuration locks or excludes.
     pub blocks: BTreeMap<PackageName, Block>,
     pub fixes: Fixes,
+    /// The names of the packages that make up the kernel of the running flavor.
+    pub kernel_names: BTreeSet<String>,
     /// The priority of each repository that has one.
     pub priorities: BTreeMap<String, i32>,
 }

@@ -4,6 +4,7 @@
 mod capability;
 pub(crate) mod catalog;
 mod graph;
+mod release;
 mod selection;
 #[cfg(test)]
 mod tests;
@@ -11,12 +12,14 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Machine, Result};
-use updates_api::api::{PackageSelection, SecurityFix};
+use updates_api::api::{BlockCause, PackageSelection, SecurityFix};
 use updates_api::{BannedPackages, PackageName};
 
 use self::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use self::graph::Graph;
 use super::frontend::{Frontend, Policy};
+use crate::distribution::Release;
+use crate::fix_sources::{KernelPackages, has_declared_mirror, missing_security_source};
 use crate::output::check_output;
 use crate::resolve::resolve_requested;
 use crate::{AvailableUpgrades, PackageTransaction, UnreachableRepository};
@@ -48,11 +51,21 @@ pub(crate) async fn available(
         None => partial_upgrade(manager, host, &catalog).await?,
     };
     catalog.candidates = full_upgrade.packages().cloned().collect();
+    if let Some(own) = Release::of_host(host)?
+        && let Some(build) = release::candidate_of_later_release(&catalog, &own)
+    {
+        return Ok(own.refuse_upgrade(build));
+    }
     add_dependencies(manager, host, &policy, &mut catalog).await?;
 
-    restore_fixes(&mut catalog, known_fixes);
     let security_only = selection.security_only.unwrap_or(policy.security_only);
-    if security_only && are_fixes_unknown(manager, host, &catalog).await? {
+    let unclassified = catalog.fixes.is_empty() && !manager.has_advisories(host).await?;
+    if unclassified && !has_declared_mirror(host)? {
+        unreachable.push(missing_security_source(
+            "security advisories",
+            "no repository publishes advisories",
+        ));
+    } else if unclassified && security_only && !catalog.candidates.is_empty() {
         unreachable.push(UnreachableRepository {
             name: "security advisories".to_owned(),
             reason: "cannot identify security fixes, because no repository publishes advisories; \
@@ -61,23 +74,39 @@ pub(crate) async fn available(
         });
     }
 
+    let installed = catalog.installed.keys().cloned().collect();
+    let kernel = KernelPackages::of_host(manager, host, &installed).await?;
+    unreachable.extend(kernel.missing_source(host, !kernel.builds.is_empty())?);
+    restore_fixes(&mut catalog, known_fixes);
+    add_kernel_fixes(&mut catalog, &kernel.builds);
+
     Ok(AvailableUpgrades {
         unreachable,
+        unclassified,
         ..selection::select_updates(&catalog, security_only, &selection.repositories)
     })
 }
 
-/// Returns true if updates are pending, but no repository marks its fixes.
-async fn are_fixes_unknown(
-    manager: &impl Frontend,
-    host: &Machine,
-    catalog: &Catalog,
-) -> Result<bool> {
-    if catalog.candidates.is_empty() || !catalog.fixes.is_empty() {
-        return Ok(false);
-    }
+/// Records each newer kernel as a fix. `parts` has the installed builds with the files of the running
+/// flavor. A metapackage has no files, but has the same version.
+fn add_kernel_fixes(catalog: &mut Catalog, parts: &[PackageName]) {
+    let is_part = |build: &&PackageName| {
+        parts.contains(build)
+            || (build.is_kernel() && parts.iter().any(|part| part.cmp_version(build).is_eq()))
+    };
+    catalog.kernel_names = catalog
+        .installed
+        .keys()
+        .filter(is_part)
+        .map(|build| build.name().to_owned())
+        .collect();
 
-    Ok(!manager.has_advisories(host).await?)
+    for build in catalog.offered.keys() {
+        let is_retracted = matches!(catalog.blocks.get(build), Some((BlockCause::Pinned, _)));
+        if catalog.kernel_names.contains(build.name()) && !is_retracted {
+            catalog.fixes.entry(build.clone()).or_default();
+        }
+    }
 }
 
 /// Adds the known fixes that an offered build includes, but that no advisory covers anymore. Fedora

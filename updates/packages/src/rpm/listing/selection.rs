@@ -43,7 +43,7 @@ pub(super) fn select_updates(
     AvailableUpgrades {
         upgrades,
         blocked: blocked.collect(),
-        unreachable: Vec::new(),
+        ..AvailableUpgrades::default()
     }
 }
 
@@ -275,12 +275,25 @@ impl<'a> Selection<'a> {
     }
 
     fn security(&self, new: &PackageName) -> Option<SecurityFix> {
-        let missing = self.missing_fixes(self.installed(new)?);
+        let old = self.installed(new)?;
+        let missing = self.missing_fixes(old);
         let included: Vec<_> = missing.filter(|fix| includes(new, fix)).collect();
         let advisories = included
             .iter()
             .filter_map(|fix| self.catalog.fixes.get(*fix));
+
+        let is_kernel = self.catalog.kernel_names.contains(new.name());
+        let is_series_advised = included.iter().any(|fix| {
+            fix.series() == new.series()
+                && self
+                    .catalog
+                    .fixes
+                    .get(*fix)
+                    .is_some_and(|a| !a.ids.is_empty())
+        });
         Some(SecurityFix {
+            keeps_stage_delay: is_kernel && new.series() != old.series() && !is_series_advised,
+            in_use: is_kernel,
             inherited: included.last()?.cmp_version(new).is_ne(),
             severity: advisories.clone().filter_map(|a| a.severity).max(),
             ..SecurityFix::named(advisories.flat_map(|a| &a.ids).cloned())

@@ -181,3 +181,23 @@ fn a_fix_outlives_its_advisory_until_it_is_installed() {
     super::restore_fixes(&mut catalog, &known);
     assert_eq!(lines(&select_updates(&catalog, true, &[])), ["lacking-3"]);
 }
+
+#[test]
+fn a_newer_kernel_is_a_fix_without_an_advisory_and_a_new_series_keeps_its_delay() {
+    let mut catalog = catalog(&[
+        "kernel-core 6.1.1 installed",
+        "kernel-core 6.1.2",
+        "kernel-core 6.2.0 candidate",
+        "tool 6.1.1 installed",
+        "tool 6.1.2 candidate",
+    ]);
+    super::add_kernel_fixes(
+        &mut catalog,
+        &["kernel-core-6.1.1-1.noarch".parse().unwrap()],
+    );
+
+    let found = select_updates(&catalog, true, &[]);
+    assert_eq!(lines(&found), ["kernel-core-6.1.2", "kernel-core-6.2.0"]);
+    let fixes = found.upgrades.iter().flat_map(|upgrade| &upgrade.security);
+    assert!(fixes.map(|fix| fix.keeps_stage_delay).eq([false, true]));
+}

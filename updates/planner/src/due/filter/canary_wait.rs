@@ -60,7 +60,7 @@ impl<'a> CanaryWaits<'a> {
             waits.first = Some(first.name());
             waits.starts_early = rules.spec.security_delays == SecurityDelays::default()
                 && first.listed_packages().iter().any(|build| {
-                    build.security.is_some()
+                    build.has_security_delay()
                         && scope.drains_for(build)
                         && !rules.is_banned(&build.name)
                 })

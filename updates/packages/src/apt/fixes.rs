@@ -1,0 +1,346 @@
+//! Decides which offers are security fixes: those in a security archive, those whose changelog names
+//! a CVE, and newer kernels.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use system::Machine;
+use updates_api::api::SecurityFix;
+use updates_api::{FoundUpdate, PackageName, is_kernel_source};
+
+use super::changelogs::read_fixes;
+use super::control::Build;
+use super::offer::Offer;
+use super::requirements::Requirements;
+use super::versions::VersionTable;
+use crate::UnreachableRepository;
+use crate::fix_sources::KernelPackages;
+
+/// Returns the IDs of the installed packages that contain `kernel`, and of their metapackages.
+pub(super) fn kernel_ids(kernel: &KernelPackages, installed: &[Build]) -> BTreeSet<String> {
+    let mut ids = BTreeSet::new();
+    let mut pending: Vec<_> = installed
+        .iter()
+        .filter(|build| kernel.builds.iter().any(|part| part.name() == build.name))
+        .collect();
+
+    while let Some(part) = pending.pop() {
+        if !ids.insert(part.id.clone()) {
+            continue;
+        }
+
+        // An application can depend on a metapackage, but not on one release.
+        let is_release = has_release_in_name(kernel, &part.name);
+        pending.extend(installed.iter().filter(|other| {
+            other
+                .depends
+                .iter()
+                .flatten()
+                .any(|relation| relation.name == part.name)
+                && (is_release || other.package().is_some_and(|build| build.is_kernel()))
+        }));
+    }
+    ids
+}
+
+fn has_release_in_name(kernel: &KernelPackages, name: &str) -> bool {
+    kernel
+        .releases
+        .iter()
+        .any(|release| name.contains(&release.to_ascii_lowercase()))
+}
+
+/// Returns true if one of `kernel_ids` keeps its name across releases, and a repository offers at
+/// least its installed version.
+pub(super) fn is_kernel_tracked(
+    kernel: &KernelPackages,
+    kernel_ids: &BTreeSet<String>,
+    tables: &[VersionTable<'_>],
+) -> bool {
+    tables.iter().any(|table| {
+        kernel_ids.contains(&table.id)
+            && !has_release_in_name(kernel, &table.id)
+            && table
+                .versions
+                .first()
+                .is_some_and(|newest| !newest.sources.is_empty())
+    })
+}
+
+/// Marks the oldest offer that includes each known fix that the host lacks. A point release can
+/// remove a fix from the security archive, and not every fix has a CVE ID.
+pub(super) fn restore_known(offers: &mut [Offer], known_fixes: &[(PackageName, SecurityFix)]) {
+    for (fixed, _) in known_fixes.iter().filter(|(_, fix)| !fix.keeps_stage_delay) {
+        for offer in offers.iter_mut().filter(|o| o.build.name == fixed.name()) {
+            let compare = |version: &String| {
+                let build: PackageName = format!("{}={version}", offer.build.id).parse().ok()?;
+                build
+                    .is_same_package(fixed)
+                    .then(|| build.cmp_version(fixed))
+            };
+            if offer.installed.as_ref().and_then(compare) == Some(Ordering::Less)
+                && let Some(order) = compare(&offer.build.version)
+                && order.is_ge()
+            {
+                let inherited = order.is_gt() && !is_marked(offer);
+                offer.adds_fix = true;
+                offer.security = Some(SecurityFix {
+                    inherited,
+                    ..SecurityFix::default()
+                });
+                break;
+            }
+        }
+    }
+}
+
+/// Returns true if exactly this build is known as a fix, regardless of its content.
+fn is_marked(offer: &Offer) -> bool {
+    offer.security.as_ref().is_some_and(|fix| !fix.inherited)
+}
+
+/// Completes the fixes of `offers` from their content. Returns a problem if an unreadable changelog
+/// leaves open whether an upgrade is a fix.
+pub(super) async fn identify(
+    host: &Machine,
+    offers: &mut [Offer],
+    requirements: &[Requirements],
+    installed: &[Build],
+    kernel_ids: &BTreeSet<String>,
+) -> Option<UnreachableRepository> {
+    let updates = updates_to_read(offers, requirements);
+    let (contents, error) = read_fixes(host, &updates, installed).await;
+
+    for package in offers.chunk_by_mut(|a, b| a.build.id == b.build.id) {
+        classify(package, &contents, kernel_ids);
+    }
+
+    let error = error?.chain();
+    tracing::warn!("{error}");
+    let undecided: Vec<_> = offers
+        .iter()
+        .filter(|offer| offer.security.is_none())
+        .filter_map(|offer| offer.build.package())
+        .filter(|build| contents.get(build).is_some_and(|fix| fix.count.is_none()))
+        .map(|build| build.to_string())
+        .collect();
+    if undecided.is_empty() {
+        return None;
+    }
+
+    Some(UnreachableRepository {
+        name: "changelogs".to_owned(),
+        reason: format!(
+            "the fixes in {} are unknown: {error}; check for updates again",
+            config::shorten_list(&undecided, 3, ", ")
+        ),
+    })
+}
+
+/// Returns the upgrades that can be fixes, and the builds that they pull in.
+fn updates_to_read<'a>(
+    offers: &'a [Offer],
+    requirements: &[Requirements],
+) -> Vec<(FoundUpdate<PackageName>, &'a Build)> {
+    let mut pending: Vec<_> = offers
+        .iter()
+        .enumerate()
+        .filter(|(_, offer)| offer.installed.is_some() && (offer.tracked || offer.adds_fix))
+        .collect();
+
+    let mut updates = BTreeMap::new();
+    while let Some((index, offer)) = pending.pop() {
+        let Some(name) = offer.build.package() else {
+            continue;
+        };
+
+        updates.entry(index).or_insert_with(|| {
+            let required: Vec<_> = requirements
+                .get(index)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .filter_map(|at| Some((*at, offers.get(*at)?)))
+                .collect();
+            let update = FoundUpdate {
+                installed: installed_build(offer),
+                requires: required
+                    .iter()
+                    .filter_map(|(_, other)| other.build.package())
+                    .collect(),
+                ..name.into()
+            };
+            pending.extend(required);
+            (update, &offer.build)
+        });
+    }
+    updates.into_values().collect()
+}
+
+fn installed_build(offer: &Offer) -> Option<PackageName> {
+    format!("{}={}", offer.build.id, offer.installed.as_ref()?)
+        .parse()
+        .ok()
+}
+
+/// Sets the fixes of the offers of one package, which start with the oldest version. `contents` has
+/// the IDs in the changelog entries that the host lacks.
+fn classify(
+    package: &mut [Offer],
+    contents: &BTreeMap<PackageName, SecurityFix>,
+    kernel_ids: &BTreeSet<String>,
+) {
+    // The installed build, and then the newest build from a security archive.
+    let Some(mut base) = package.first().and_then(installed_build) else {
+        return;
+    };
+    let mut older_count = 0;
+    let mut has_fix = false;
+
+    for offer in package {
+        let Some(build) = offer.build.package() else {
+            continue;
+        };
+        let content = contents.get(&build).cloned().unwrap_or_default();
+        let count = content
+            .count
+            .or_else(|| content.names.len().try_into().ok())
+            .unwrap_or(0);
+        let is_kernel = kernel_ids.contains(&offer.build.id);
+
+        let is_own_fix = is_marked(offer) || count > older_count || (is_kernel && offer.tracked);
+        older_count = older_count.max(count);
+        if is_marked(offer) {
+            base = build.clone();
+        }
+
+        let is_major = if is_kernel
+            || offer
+                .build
+                .source()
+                .is_some_and(|source| is_kernel_source(source.name()))
+        {
+            build.series() != base.series()
+        } else {
+            build.major_version() != base.major_version()
+        };
+
+        offer.adds_fix |= is_own_fix;
+        has_fix |= offer.adds_fix;
+        offer.security = has_fix.then_some(SecurityFix {
+            inherited: !is_own_fix,
+            keeps_stage_delay: is_major && (is_kernel || count > 0),
+            in_use: is_kernel,
+            ..content
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Classifies the offers of a package. An offer has its version, the number of CVE IDs that the
+    /// host lacks, and whether a security archive has the offer.
+    fn classified(name: &str, installed: &str, offered: &[(&str, u32, bool)]) -> Vec<&'static str> {
+        let mut contents = BTreeMap::new();
+        let mut offers = Vec::new();
+        for &(version, count, is_marked) in offered {
+            let build = Build::parse_all(&format!("Package: {name}\nVersion: {version}"), "amd64")
+                .remove(0);
+            let ids = (0..count).map(|n| format!("CVE-2026-100{n}"));
+            contents.insert(build.package().unwrap(), SecurityFix::named(ids));
+            offers.push(Offer {
+                build,
+                installed: Some(installed.to_owned()),
+                adds_fix: is_marked,
+                security: is_marked.then(SecurityFix::default),
+                tracked: true,
+                selected: true,
+                block: None,
+                dependency_only: None,
+            });
+        }
+
+        classify(
+            &mut offers,
+            &contents,
+            &["linux-image-amd64".to_owned()].into(),
+        );
+        offers
+            .iter()
+            .map(|offer| match &offer.security {
+                None => "ordinary",
+                Some(fix) if fix.keeps_stage_delay => "delayed fix",
+                Some(fix) if fix.inherited => "inherited",
+                Some(_) => "fix",
+            })
+            .collect()
+    }
+
+    /// Debian 12 fixed CVE-2025-6297 in dpkg with a point release, according to its changelog.
+    #[test]
+    fn a_cve_in_the_changelog_is_a_fix_in_any_repository() {
+        let offered = [
+            ("1.21.22", 0, false),
+            ("1.21.23", 1, false),
+            ("1.21.24", 1, false),
+        ];
+        assert_eq!(
+            classified("dpkg", "1.21.21", &offered),
+            ["ordinary", "fix", "inherited"]
+        );
+    }
+
+    #[test]
+    fn only_a_security_archive_shortens_the_delay_of_a_major_version() {
+        assert_eq!(
+            classified("tool", "1.4-1", &[("2.0-1", 1, false)]),
+            ["delayed fix"]
+        );
+        assert_eq!(
+            classified("tool", "1.4-1", &[("2.0-1", 1, true), ("2.0-2", 2, false)]),
+            ["fix", "fix"]
+        );
+        assert_eq!(
+            classified("tool", "20230311", &[("20250419", 1, false)]),
+            ["fix"]
+        );
+    }
+
+    /// trixie-backports went from Linux 7.2.11 to 7.3.8, and has no security archive.
+    #[test]
+    fn every_newer_kernel_of_the_running_flavor_is_a_fix() {
+        let offered = [
+            ("7.2.12-1~bpo13+1", 0, false),
+            ("7.3.8-1~bpo13+1", 0, false),
+        ];
+        assert_eq!(
+            classified("linux-image-amd64", "7.2.11-1~bpo13+1", &offered),
+            ["fix", "delayed fix"]
+        );
+        assert_eq!(
+            classified("linux-image-rt-amd64", "7.2.11-1~bpo13+1", &offered),
+            ["ordinary", "ordinary"]
+        );
+    }
+
+    #[test]
+    fn a_metapackage_has_any_name_and_an_application_is_no_metapackage() {
+        let installed = Build::parse_all(
+            "Package: image-6.1-board\nVersion: 1\n\n\
+             Package: board-latest\nVersion: 1\nDepends: image-6.1-board\n\n\
+             Package: application\nVersion: 1\nDepends: board-latest",
+            "arm64",
+        );
+        let kernel = KernelPackages {
+            releases: ["6.1-board".to_owned()].into(),
+            builds: vec![installed[0].package().unwrap()],
+        };
+        assert!(
+            kernel_ids(&kernel, &installed)
+                .iter()
+                .eq(["board-latest", "image-6.1-board"])
+        );
+    }
+}

@@ -1,0 +1,192 @@
+//! Compares the repositories of a host with its release.
+
+use system::{Machine, Result};
+use uapi_version::strverscmp;
+use updates_api::PackageName;
+
+use super::versions::{DEFAULT_PRIORITY, Source, Sources, VersionTable};
+use crate::UnreachableRepository;
+use crate::distribution::Release;
+use crate::fix_sources::{has_declared_mirror, missing_security_source};
+
+const LISTS: &str = "/var/lib/apt/lists";
+
+/// Returns true for the security archive of the host's release, or of a vendor.
+pub(super) fn provides_fixes(source: &Source, release: Option<&Release>) -> bool {
+    source.is_security() && !release.is_some_and(|release| is_other_release(source, release))
+}
+
+/// Returns true if `source` belongs to the host's distribution, but not to its release.
+fn is_other_release(source: &Source, release: &Release) -> bool {
+    let codename = source.field("n");
+    let is_own = |own: &String| codename.split(['-', '/']).any(|word| word == own);
+
+    is_distribution(source, release)
+        && !codename.is_empty()
+        && !release.codenames.is_empty()
+        && !release.codenames.iter().any(is_own)
+}
+
+fn is_distribution(source: &Source, release: &Release) -> bool {
+    release
+        .ids
+        .contains(&source.field("o").to_ascii_lowercase())
+}
+
+/// Returns a candidate of a later release, as `name=version`. A repository with a lower priority than
+/// the host's release does not count, because the administrator has chosen its packages.
+pub(super) fn candidate_of_later_release(
+    tables: &[VersionTable<'_>],
+    sources: &Sources,
+    release: &Release,
+) -> Option<String> {
+    let own_priority = sources
+        .values()
+        .filter(|source| {
+            is_distribution(source, release)
+                && release.codenames.iter().any(|own| own == source.field("n"))
+        })
+        .map(|source| source.priority)
+        .max()
+        .unwrap_or(DEFAULT_PRIORITY);
+
+    // Debian testing and unstable have no version.
+    let is_later = |source: &&Source| {
+        let version = source.field("v");
+        is_other_release(source, release)
+            && (version.is_empty() || strverscmp(version, &release.version).is_gt())
+    };
+
+    tables.iter().find_map(|table| {
+        let candidate = table
+            .newer()
+            .find(|version| Some(&version.number) == table.candidate.as_ref())?;
+        let old = format!("{}={}", table.id, table.installed.as_ref()?);
+        let new = format!("{}={}", table.id, candidate.number);
+
+        let is_preferred = candidate
+            .sources
+            .iter()
+            .any(|source| source.priority >= own_priority);
+        let is_upgrade = candidate.sources.iter().all(is_later)
+            || replaces_base(&old.parse().ok()?, &new.parse().ok()?);
+        (is_preferred && is_upgrade).then_some(new)
+    })
+}
+
+/// Recognizes a later release on a mirror that has its own origin and codename. Debian and Ubuntu
+/// keep these numbers for the life of a release.
+fn replaces_base(old: &PackageName, new: &PackageName) -> bool {
+    match new.name() {
+        "base-files" => new.major_version() != old.major_version(),
+        "libc6" => new.series() != old.series() && new.major_version() == old.major_version(),
+        _ => false,
+    }
+}
+
+/// Describes a host that has neither a security repository nor a declared mirror.
+pub(super) fn missing_source(
+    host: &Machine,
+    sources: &Sources,
+    release: Option<&Release>,
+) -> Result<Option<UnreachableRepository>> {
+    if sources
+        .values()
+        .any(|source| provides_fixes(source, release))
+    {
+        return Ok(None);
+    }
+
+    let empty = empty_repositories(host)?;
+    let has_repository = !sources.is_empty() || !empty.is_empty();
+    if empty.iter().any(|source| provides_fixes(source, release))
+        || (has_repository && has_declared_mirror(host)?)
+    {
+        return Ok(None);
+    }
+
+    let problem = if has_repository {
+        "no repository for the host's release has `-security` in its label, suite or codename"
+    } else {
+        "apt has no repository"
+    };
+    Ok(Some(missing_security_source(
+        "security repository",
+        problem,
+    )))
+}
+
+/// Returns the repositories without any package, which `apt-cache policy` omits. The security archive
+/// of a new release starts empty.
+fn empty_repositories(host: &Machine) -> Result<Vec<Source>> {
+    let mut sources = Vec::new();
+    for path in host.fs.entries(LISTS)? {
+        if path.to_string_lossy().ends_with("Release")
+            && let Some(text) = host.fs.read_text(&path)?
+        {
+            // The line of an index has its checksum, its size and its path.
+            let mut indexes = text
+                .lines()
+                .filter(|line| line.starts_with(' ') && line.ends_with("Packages"));
+            if indexes.all(|line| line.split_whitespace().nth(1) == Some("0")) {
+                sources.push(Source::of_release_file(&text));
+            }
+        }
+    }
+    Ok(sources)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apt::versions::parse_sources;
+
+    const BOOKWORM: &str = "ID=debian\nVERSION_ID=\"12\"\nVERSION_CODENAME=bookworm";
+
+    /// The fields are those that apt 2.6 prints for the archives of Debian 11 to 13 and testing.
+    #[test]
+    fn only_a_preferred_later_release_is_an_upgrade() {
+        let release = Release::parse(BOOKWORM).unwrap();
+        for (package, priority, fields, is_refused) in [
+            ("tool", 500, "v=13,o=Debian,n=trixie-security", true),
+            ("tool", 990, "o=Debian,a=testing,n=forky", true),
+            ("tool", 100, "o=Debian,a=testing,n=forky", false),
+            ("tool", 500, "v=11,o=Debian,n=bullseye-security", false),
+            (
+                "tool",
+                500,
+                "v=12-updates,o=Debian,n=bookworm-updates",
+                false,
+            ),
+            ("tool", 500, "o=Vendor,n=trixie", false),
+            ("libc6", 500, "o=Company,n=production", true),
+        ] {
+            let sources = parse_sources(&format!(
+                " 500 own\n release v=12.15,o=Debian,n=bookworm\n {priority} other\n release {fields}\n"
+            ));
+            let table = format!(
+                "{package}:\n  Installed: 2.36-9\n  Candidate: 2.41-12\n     2.41-12 990\n        {priority} other\n"
+            );
+            let tables = VersionTable::parse_all(&table, &sources).unwrap();
+
+            let found = candidate_of_later_release(&tables, &sources, &release);
+            assert_eq!(found.is_some(), is_refused, "{fields}");
+        }
+    }
+
+    /// The os-release of Debian testing has a codename, but no `VERSION_ID`.
+    #[test]
+    fn a_rolling_distribution_has_no_release() {
+        assert!(Release::parse("ID=debian\nVERSION_CODENAME=forky").is_none());
+    }
+
+    #[test]
+    fn the_security_archive_of_another_release_provides_no_fixes() {
+        let release = Release::parse(BOOKWORM);
+        for (codename, provides) in [("bookworm", true), ("bullseye", false)] {
+            let source =
+                Source::of_release_file(&format!("Origin: Debian\nCodename: {codename}-security"));
+            assert_eq!(provides_fixes(&source, release.as_ref()), provides);
+        }
+    }
+}
