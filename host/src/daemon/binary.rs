@@ -12,7 +12,7 @@ use templates::daemon::UNIT;
 
 /// The path of the binary for the node daemon, the handover and the scheduled backups. The name
 /// `smartup` would hide the user's own binary in root's `PATH`.
-pub(crate) const BINARY_PATH: &str = updates_agent::INSTALLED_BINARY;
+pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-node";
 
 /// A step that installs the running binary as [`BINARY_PATH`]. Only the node daemon then needs a
 /// restart, because the other units start a new process for each task.

@@ -1,8 +1,6 @@
 //! The update agent's queries and changes of the host: task units, critical services and keepalived.
 
 use std::collections::BTreeSet;
-
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +16,6 @@ use super::services::{ServiceState, stopped_services};
 use super::state_dir::{ServicesBefore, StateDir, binary_path};
 use super::task::{HostTask, TaskKind, TaskLog, TaskUnit, host_uptime};
 
-/// The binary that a setup installs for the units of a host.
-pub const INSTALLED_BINARY: &str = "/usr/local/sbin/smartup-node";
 /// The interval at which the task units are polled while a task runs.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which a terminating pod waits for its last task. The task continues afterwards.
@@ -278,16 +274,15 @@ pub(super) async fn start_task(host: &Machine, unit: TaskUnit, task: HostTask) -
 }
 
 /// Copies the smartup binary to the host if necessary, and returns the path on the host.
+///
+/// A hard link to the node daemon's binary would share its SELinux label. After a `restorecon` of
+/// `/var/lib`, systemd could no longer start the daemon.
 pub(super) fn install_binary(host: &Machine) -> Result<String> {
     StateDir::of(host).create_directories()?;
     let path = binary_path();
 
     let copy = || {
         if host.fs.has_content_of(&path, host.open_current_exe()?)? {
-            return Ok(());
-        }
-        // A link is impossible if the host has another version, or `/var` is another file system.
-        if matches!(link_installed_binary(host, &path), Ok(true)) {
             return Ok(());
         }
 
@@ -300,26 +295,6 @@ pub(super) fn install_binary(host: &Machine) -> Result<String> {
         path.display()
     ))?;
     Ok(path.display().to_string())
-}
-
-/// Replaces `path` with a hard link to [`INSTALLED_BINARY`]. Returns false and changes nothing if that
-/// file differs from the running binary. An upgrade replaces the installed file without writing to it.
-fn link_installed_binary(host: &Machine, path: &Path) -> std::io::Result<bool> {
-    let installed = Path::new(INSTALLED_BINARY);
-    if !host
-        .fs
-        .has_content_of(installed, host.open_current_exe()?)?
-    {
-        return Ok(false);
-    }
-
-    let temporary = path.with_extension("link");
-    let removed = host.fs.remove_file(&temporary);
-    removed.map_err(std::io::Error::other)?;
-
-    host.fs.hard_link(installed, &temporary)?;
-    host.fs.rename(&temporary, path)?;
-    host.fs.sync_parent(path).map(|()| true)
 }
 
 /// Stops a task unit and all its processes.
@@ -409,6 +384,7 @@ pub(super) fn storage_services(host: &Machine) -> Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
 
@@ -430,5 +406,25 @@ mod tests {
             storage_services(&Machine::at(root.path())).unwrap(),
             ["vstorage-csd.c.1025.service", "vstorage-mdsd.service"]
         );
+    }
+
+    /// With selinux-policy 38.1.46 (RHEL 9) in enforcing mode, `restorecon -R /var/lib/smartup` gave
+    /// both names of a hard link the type `var_lib_t`. The node daemon then failed with `203/EXEC`.
+    #[test]
+    fn the_task_binary_shares_no_inode_with_the_node_daemon() {
+        let root = tempfile::tempdir().unwrap();
+        let host = Machine::at(root.path());
+        let daemon = root.path().join("usr/local/sbin/smartup-node");
+        fs::create_dir_all(daemon.parent().unwrap()).unwrap();
+        fs::copy(host.current_exe().unwrap(), &daemon).unwrap();
+
+        let path = install_binary(&host).unwrap();
+
+        assert!(
+            host.fs
+                .same_content(&path, "/usr/local/sbin/smartup-node")
+                .unwrap()
+        );
+        assert_eq!(host.fs.metadata(&path).unwrap().nlink(), 1);
     }
 }

@@ -82,7 +82,6 @@ use self::update_check::{
 use self::vip::{ServerAddress, VipLocation, VipProbe};
 
 pub use self::history::{StoredHistory, UpdateRecord};
-pub use self::host::INSTALLED_BINARY;
 pub use self::recovery::{LocalRollback, extend_trial, remove_recovery_files, run_guard};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};
