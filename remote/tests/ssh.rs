@@ -105,6 +105,34 @@ async fn streams_stdin_and_stdout_concurrently_and_keeps_the_stderr_tail() {
     }
 }
 
+/// The STIGs of RHEL 9 and Ubuntu 22.04 restrict sshd to NIST curves and Diffie-Hellman groups. With
+/// the defaults of russh 0.66.1, OpenSSH 9.2 found no common algorithm, or chose an 8,192-bit group.
+#[tokio::test]
+async fn negotiates_a_nist_curve_with_a_fips_host() {
+    for (groups, curve) in [
+        ("", "ecdh-sha2-nistp256"),
+        ("", "ecdh-sha2-nistp384"),
+        ("", "ecdh-sha2-nistp521"),
+        (
+            "diffie-hellman-group-exchange-sha256,",
+            "ecdh-sha2-nistp256",
+        ),
+    ] {
+        let config = format!(
+            "KexAlgorithms {groups}{curve}\nCiphers aes256-ctr\nMACs hmac-sha2-512\nLogLevel DEBUG3"
+        );
+        let sshd = Sshd::start(&["ecdsa"], &config);
+        sshd.trust_host_key("ecdsa");
+
+        let connection = sshd.connect().await.unwrap();
+        assert_eq!(output(&connection, "true").await.1, CommandExit::Code(0));
+
+        let log = sshd.read("sshd.log");
+        assert!(log.contains(&format!("kex: algorithm: {curve}")), "{log}");
+        assert!(log.contains("will use strict KEX ordering"), "{log}");
+    }
+}
+
 #[tokio::test]
 async fn waiting_closes_stdin_and_discards_stdout() {
     let sshd = Sshd::start(&["ed25519"], "");

@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use russh::keys::ssh_key::EcdsaCurve;
 use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{Algorithm, Certificate, HashAlg, PublicKeyOrCertificate};
-use russh::{Preferred, client};
+use russh::{Preferred, client, kex};
 use system::{Context as _, Error, ErrorReason, Result};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -36,6 +36,27 @@ const HOST_KEY_ALGORITHMS: [Algorithm; 6] = [
     Algorithm::Rsa {
         hash: Some(HashAlg::Sha256),
     },
+];
+
+/// The accepted key exchanges, in order of preference. The default of russh omits the NIST curves,
+/// which FIPS hosts need. The Diffie-Hellman groups come last, because a large group takes seconds
+/// of CPU time for each login.
+const KEY_EXCHANGES: &[kex::Name] = &[
+    kex::MLKEM768X25519_SHA256,
+    kex::CURVE25519,
+    kex::CURVE25519_PRE_RFC_8731,
+    kex::ECDH_SHA2_NISTP256,
+    kex::ECDH_SHA2_NISTP384,
+    kex::ECDH_SHA2_NISTP521,
+    kex::DH_GEX_SHA256,
+    kex::DH_G18_SHA512,
+    kex::DH_G17_SHA512,
+    kex::DH_G16_SHA512,
+    kex::DH_G15_SHA512,
+    kex::DH_G14_SHA256,
+    // These names enable RFC 8308, and the strict key exchange that prevents CVE-2023-48795.
+    kex::EXTENSION_SUPPORT_AS_CLIENT,
+    kex::EXTENSION_OPENSSH_STRICT_KEX_AS_CLIENT,
 ];
 
 /// A verifier for the SSH host key that a single host presents during the handshake.
@@ -74,7 +95,7 @@ impl HostKeyVerifier {
         self.closed_guard.token().clone()
     }
 
-    /// Returns the host key algorithms to offer. The algorithms of known keys come first, so that a
+    /// Returns the algorithms to offer. The host key algorithms of known keys come first, so that a
     /// host with several keys presents a known key (like `order_hostkeyalgs` in OpenSSH).
     /// Certificate algorithms are offered only if a CA is known for the host.
     pub(in crate::ssh) fn preferred_algorithms(&self) -> Preferred {
@@ -88,6 +109,7 @@ impl HostKeyVerifier {
             }
         }
         Preferred {
+            kex: KEY_EXCHANGES.into(),
             key: types.into(),
             host_key_certificates: certificates.into(),
             ..Preferred::default()
