@@ -9,5 +9,5 @@ runcmd:
     trap 'rm -f /run/agent.token /root/smartup.tar.gz' EXIT
     curl --fail --location --retry 5 --output /root/smartup.tar.gz TARBALL_URL
     echo 'TARBALL_SHA256  /root/smartup.tar.gz' | sha256sum --check
-    tar -xf /root/smartup.tar.gz -C /usr/local/bin --strip-components 1 --wildcards --no-wildcards-match-slash '*/smartup'
+    tar -xf /root/smartup.tar.gz -C /usr/bin --strip-components 1 --wildcards --no-wildcards-match-slash '*/smartup'
     smartup join --role agent --join-token-file /run/agent.token --k3s-version v1.36.3+k3s1

@@ -178,3 +178,23 @@ fn every_feature_in_the_comparison_names_an_existing_test() {
         .collect();
     assert!(untested.is_empty(), "yes, but no test: {untested:#?}");
 }
+
+/// The sudoers file of RHEL 9 sets `secure_path = /sbin:/bin:/usr/sbin:/usr/bin`, so `sudo smartup`
+/// does not find a binary in `/usr/local/bin`.
+#[test]
+fn the_documented_installations_are_in_the_secure_path_of_rhel() {
+    for page in [
+        include_str!("../../../../README.md"),
+        include_str!("../../../../docs/getting-started/installation.md"),
+    ] {
+        let commands: Vec<_> = page
+            .lines()
+            .filter(|line| line.starts_with("sudo install ") || line.starts_with("$ install "))
+            .collect();
+
+        assert!(!commands.is_empty());
+        for command in commands {
+            assert!(command.contains(" /usr/bin/"), "{command}");
+        }
+    }
+}
