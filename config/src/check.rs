@@ -40,6 +40,7 @@ pub enum PreflightCheck {
     Writable,
     Clock,
     Selinux,
+    Fapolicyd,
     ExistingK3s,
     K3sVersion,
     Cgroups,
@@ -119,6 +120,10 @@ impl PreflightCheck {
             Self::Selinux => (
                 "Checks that the k3s SELinux policy is installed if SELinux is enabled",
                 "Fails if SELinux is enforcing now or after the next boot. Otherwise warns",
+            ),
+            Self::Fapolicyd => (
+                "Checks whether fapolicyd is running, which can prevent k3s from starting",
+                "Warns",
             ),
             Self::ExistingK3s => (
                 "Checks that no other tool has installed k3s or Kubernetes",

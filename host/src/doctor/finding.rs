@@ -99,6 +99,11 @@ pub const CHECKS: &[DoctorCheck] = &[
             permissive.",
     },
     DoctorCheck {
+        name: "fapolicyd",
+        scope: CheckScope::Host,
+        description: "Checks whether fapolicyd is running, which can prevent k3s from starting.",
+    },
+    DoctorCheck {
         name: "existing-k3s",
         scope: CheckScope::Host,
         description: "Checks that no other tool manages k3s or Kubernetes on the host.",

@@ -86,6 +86,7 @@ impl DoctorProbe {
                 "disk",
                 "clock",
                 "selinux",
+                "fapolicyd",
             ],
             Self::NetworkOverlap => &["network-overlap"],
             Self::Fsync => &["fsync"],

@@ -61,6 +61,7 @@ pub fn host_checks(
     found.push(check_disk(host, Path::new("/var/lib")));
     found.push(check_clock(&host.fs));
     found.extend(selinux::check_policy(host));
+    found.extend(check_fapolicyd(&host.fs));
     found
 }
 
@@ -81,7 +82,8 @@ fn check_memory_cgroup(is_enabled: bool) -> PreflightFinding {
     }
     let error = Error::failed("k3s requires the memory cgroup, which is disabled").hint(
         "add `cgroup_enable=memory cgroup_memory=1` to the kernel command line, and reboot. On a \
-         Raspberry Pi, append both parameters to the line in /boot/firmware/cmdline.txt",
+         Raspberry Pi, append both parameters to the line in /boot/firmware/cmdline.txt, or in \
+         /boot/firmware/current/cmdline.txt on Ubuntu 25.10 and later",
     );
     PreflightFinding::fail(PreflightCheck::MemoryCgroup, &error)
 }
@@ -149,7 +151,8 @@ fn check_disk(host: &Host, path: &Path) -> PreflightFinding {
 /// for a running daemon such as chronyd or ntpd.
 fn check_clock(fs: &FileSystem) -> PreflightFinding {
     let synced = matches!(fs.exists("/run/systemd/timesync/synchronized"), Ok(true));
-    if synced || is_time_daemon_running(fs) {
+    let daemons = ["chronyd", "ntpd", "ptp4l", "systemd-timesyn"];
+    if synced || matches!(is_any_running(fs, &daemons), Ok(true)) {
         PreflightFinding::ok(PreflightCheck::Clock, "time synchronization is active")
     } else {
         PreflightFinding::warn(
@@ -160,13 +163,31 @@ fn check_clock(fs: &FileSystem) -> PreflightFinding {
     }
 }
 
-/// Returns true if a time synchronization daemon is running.
-fn is_time_daemon_running(fs: &FileSystem) -> bool {
-    let names = ["chronyd", "ntpd", "ptp4l", "systemd-timesyn"];
-    fs.entries("/proc").into_iter().flatten().any(|p| {
-        fs.read_to_string(p.join("comm"))
-            .is_ok_and(|c| names.contains(&c.trim()))
-    })
+/// Warns if fapolicyd is running, because its default rules deny the binaries that k3s unpacks.
+fn check_fapolicyd(fs: &FileSystem) -> Option<PreflightFinding> {
+    let message = match is_any_running(fs, &["fapolicyd"]) {
+        Ok(false) => return None,
+        Ok(true) => "fapolicyd is running, and can prevent k3s from starting".to_owned(),
+        Err(e) => format!(
+            "cannot determine whether fapolicyd is running: {}",
+            e.chain()
+        ),
+    };
+
+    Some(PreflightFinding::warn(
+        PreflightCheck::Fapolicyd,
+        message,
+        "make sure that the rules in /etc/fapolicyd/rules.d allow the binaries of k3s, of its \
+         containers and of smartup. See https://github.com/k3s-io/k3s/issues/9008",
+    ))
+}
+
+/// Returns true if a process has one of the `names`. The kernel truncates names to 15 bytes.
+fn is_any_running(fs: &FileSystem, names: &[&str]) -> Result<bool> {
+    Ok(fs.entries("/proc")?.iter().any(|process| {
+        fs.read_to_string(process.join("comm"))
+            .is_ok_and(|name| names.contains(&name.trim()))
+    }))
 }
 
 #[cfg(test)]
@@ -192,5 +213,20 @@ mod tests {
         assert_eq!(verdict(v2.path()), CheckVerdict::Fail);
         fs::write(&controllers, "cpuset cpu io memory pids\n").unwrap();
         assert_eq!(verdict(v2.path()), CheckVerdict::Ok);
+    }
+
+    /// On RHEL with the DISA STIG, k3s does not start until fapolicyd has additional rules (k3s issue
+    /// 9008, reported from December 2023 to July 2026).
+    #[test]
+    fn a_running_fapolicyd_causes_a_warning() {
+        let root = tempfile::tempdir().unwrap();
+        let process = root.path().join("proc/812");
+        fs::create_dir_all(&process).unwrap();
+
+        for (name, expected) in [("sshd\n", None), ("fapolicyd\n", Some(CheckVerdict::Warn))] {
+            fs::write(process.join("comm"), name).unwrap();
+            let found = check_fapolicyd(&FileSystem::at(root.path()));
+            assert_eq!(found.map(|finding| finding.verdict), expected);
+        }
     }
 }
