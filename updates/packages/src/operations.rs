@@ -8,6 +8,7 @@ use updates_api::{BannedPackages, PackageName};
 
 use crate::download_space::check_cache_space;
 use crate::reboot::boot_checks;
+use crate::reboot::loaded_files::LoadedFiles;
 use crate::resolve::{ResolvedUpdate, resolve_requested};
 use crate::{PackageManager, PackageTransaction};
 
@@ -62,7 +63,8 @@ impl dyn PackageManager + '_ {
         self.download_packages(host, &transaction.wanted).await
     }
 
-    /// Installs exactly the given transaction from the downloaded packages.
+    /// Installs exactly the given transaction from the downloaded packages. Requests a reboot if
+    /// the microcode or the modules of the running kernel change, also after a failure.
     ///
     /// # Errors
     /// Returns `Refused` and changes nothing if a new dry run fails or yields a different
@@ -92,7 +94,10 @@ impl dyn PackageManager + '_ {
             }
         }
 
-        self.install_packages(host, transaction).await?;
+        let loaded = LoadedFiles::before_change(host)?;
+        let result = self.install_packages(host, transaction).await;
+        let requested = loaded.request_reboot_if_changed(host, transaction);
+        result.and(requested)?;
 
         let installed = self.installed(host).await?;
         let missing: Vec<_> = transaction

@@ -1,4 +1,5 @@
-//! Classifies the impact of a package update by package name.
+//! Classifies the impact of a package update by package name. The name predicts a drain. The files
+//! that an installation changes determine the reboot.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,6 +8,7 @@ use crate::values::wildcard::matches_wildcard;
 /// Name prefixes of kernel packages that have several flavors.
 const KERNEL_STEMS: &[&str] = &[
     "linux-image",
+    "linux-binary",
     "linux-modules",
     "kernel-core",
     "kernel-modules",
@@ -14,14 +16,25 @@ const KERNEL_STEMS: &[&str] = &[
     "kernel-rt-modules",
     "kernel-default",
     "kernel-uek",
+    "kernel-64k-core",
+    "kernel-64k-modules",
+    "kernel-lt-core",
+    "kernel-lt-modules",
+    "kernel-ml-core",
+    "kernel-ml-modules",
 ];
+/// Name prefixes that denote a kernel only if a version follows, unlike `proxmox-kernel-helper`.
+const VERSIONED_KERNEL_PREFIXES: &[&str] = &["proxmox-kernel-", "pve-kernel-"];
 /// Exact names of kernel packages.
 const KERNEL_PACKAGES: &[&str] = &[
     "kernel",
     "kernel-rt",
     "kernel-azure",
     "kernel-64k",
+    "kernel-lt",
+    "kernel-ml",
     "vzkernel",
+    "proxmox-default-kernel",
     "raspberrypi-kernel",
     "linux",
     "linux-lts",
@@ -29,7 +42,25 @@ const KERNEL_PACKAGES: &[&str] = &[
     "linux-hardened",
     "linux-rt",
     "linux-rt-lts",
+    "linux-aarch64",
+    "linux-rpi",
 ];
+/// Packages with kernel modules, with libraries that must match a module, or with CPU microcode.
+const DRIVER_PACKAGES: &[&str] = &[
+    "*-dkms",
+    "*-dkms-*",
+    "*kmod-*",
+    "*-kmod",
+    "*-kmp-*",
+    "*nvidia*",
+    "*-microcode",
+    "microcode_ctl",
+    "*-ucode",
+    "ucode-amd",
+    "ucode-intel",
+];
+/// Exceptions to [`DRIVER_PACKAGES`], which many hosts without such a driver have.
+const DRIVER_EXCEPTIONS: &[&str] = &["kmod-libs", "kmod-devel", "libkmod*", "*firmware*", "*-doc"];
 const CONTAINERD_PACKAGES: &[&str] = &["containerd", "containerd.io", "runc", "crun"];
 const DOCKER_PACKAGES: &[&str] = &[
     "docker",
@@ -101,6 +132,9 @@ const STORAGE_PACKAGES: &[&str] = &[
 pub enum UpdateImpact {
     /// A kernel update, which requires a reboot.
     Kernel,
+    /// An update of a driver or of CPU microcode. The old version stays loaded until a reboot, and
+    /// may not work with the new libraries.
+    Driver,
     /// A k3s update, which affects Kubernetes on the node. On a server, the update also affects the
     /// API server and etcd.
     K3s,
@@ -121,6 +155,9 @@ impl UpdateImpact {
     pub fn of_package(package: &str) -> Option<Self> {
         if is_kernel(package) {
             Some(Self::Kernel)
+        } else if matches_any(DRIVER_PACKAGES, package) && !matches_any(DRIVER_EXCEPTIONS, package)
+        {
+            Some(Self::Driver)
         } else if package == "k3s-certificates" {
             // Renewing the certificates only restarts k3s, which leaves the pods running.
             None
@@ -130,10 +167,7 @@ impl UpdateImpact {
             Some(Self::Containerd)
         } else if DOCKER_PACKAGES.contains(&package) {
             Some(Self::Docker)
-        } else if NETWORK_PACKAGES
-            .iter()
-            .any(|pattern| matches_wildcard(pattern, package))
-        {
+        } else if matches_any(NETWORK_PACKAGES, package) {
             Some(Self::Network)
         } else if STORAGE_PACKAGES.contains(&package) {
             Some(Self::Storage)
@@ -143,6 +177,12 @@ impl UpdateImpact {
     }
 }
 
+fn matches_any(patterns: &[&str], package: &str) -> bool {
+    patterns
+        .iter()
+        .any(|pattern| matches_wildcard(pattern, package))
+}
+
 /// Returns true if a package contains the kernel. Returns false for related packages such as
 /// headers, tools and macros.
 fn is_kernel(package: &str) -> bool {
@@ -150,6 +190,12 @@ fn is_kernel(package: &str) -> bool {
         || KERNEL_PACKAGES.contains(&package)
         || package.starts_with("linux-generic")
         || package.starts_with("linux-virtual")
+        || VERSIONED_KERNEL_PREFIXES
+            .iter()
+            .filter_map(|prefix| package.strip_prefix(prefix))
+            .any(|rest| {
+                rest.starts_with(|c: char| c.is_ascii_digit()) && !rest.ends_with("-dbgsym")
+            })
 }
 
 /// Returns true if the package name is `stem`, or `stem` followed by a flavor suffix.
@@ -187,6 +233,18 @@ mod tests {
                 "linux-image-amd64 linux-image-6.1.0-30-amd64 linux-modules-6.8.0-31-generic linux-generic-hwe-24.04",
                 Some(UpdateImpact::Kernel),
             ),
+            (
+                "proxmox-default-kernel proxmox-kernel-6.14 proxmox-kernel-6.14.8-2-pve-signed kernel-ml-core",
+                Some(UpdateImpact::Kernel),
+            ),
+            (
+                "zfs-dkms nvidia-dkms-580 libnvidia-ml1 kmod-zfs drbd-kmp-default intel-microcode microcode_ctl amd-ucode",
+                Some(UpdateImpact::Driver),
+            ),
+            (
+                "proxmox-kernel-helper kmod kmod-libs nvidia-gpu-firmware",
+                None,
+            ),
             ("k3s k3s-selinux", Some(UpdateImpact::K3s)),
             (
                 "containerd containerd.io runc",
@@ -205,7 +263,7 @@ mod tests {
                 Some(UpdateImpact::Storage),
             ),
             (
-                "libsystemd0 systemd-timesyncd libnftables1 frr-doc ceph-common zfs-dkms",
+                "libsystemd0 systemd-timesyncd libnftables1 frr-doc ceph-common",
                 None,
             ),
             (

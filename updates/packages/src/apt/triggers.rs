@@ -90,7 +90,8 @@ impl Triggers {
 }
 
 async fn is_disruptive(host: &Machine, trigger: &str, handler: &str) -> bool {
-    let impact = UpdateImpact::of_package(handler).filter(|i| *i != UpdateImpact::Kernel);
+    let impact = UpdateImpact::of_package(handler)
+        .filter(|i| !matches!(i, UpdateImpact::Kernel | UpdateImpact::Driver));
     let is_harmless = impact.is_none() || HARMLESS.iter().any(|path| is_below(trigger, path));
     if trigger == SYSCTL || is_harmless || handler != "systemd" {
         return trigger == SYSCTL || !is_harmless;

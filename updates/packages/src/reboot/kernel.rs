@@ -20,6 +20,10 @@ use crate::rollback::rules::is_part_of_kernel;
 /// release.
 pub(crate) const MODULES: [&str; 2] = ["/usr/lib/modules", "/lib/modules"];
 
+/// Exists if a transaction has changed the modules of the running kernel in this boot. The file
+/// distinguishes a kernel that was replaced in place from a kernel that the host never had.
+const REPLACED: &str = "/run/smartup/kernel-replaced";
+
 /// The running kernel, as reported by uname(2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RunningKernel {
@@ -93,14 +97,23 @@ pub fn intended_kernel(
     Ok(successor(host, manager, &RunningKernel::detect(host)?))
 }
 
+pub(super) fn record_replacement(host: &Machine) -> Result<()> {
+    host.fs
+        .create_dir_all("/run/smartup")
+        .and_then(|()| host.fs.write(REPLACED, ""))
+        .context(format!("cannot write {REPLACED}"))
+}
+
 fn successor(
     host: &Machine,
     manager: Option<&dyn PackageManager>,
     running: &RunningKernel,
 ) -> Option<String> {
+    let was_replaced = manager.is_some_and(PackageManager::replaces_running_kernel)
+        || host.fs.metadata(REPLACED).is_ok();
     match kernel_status(host, running) {
         KernelStatus::Newer(_) => {}
-        KernelStatus::Missing if manager.is_some_and(PackageManager::replaces_running_kernel) => {}
+        KernelStatus::Missing if was_replaced => {}
         _ => return None,
     }
 
@@ -328,6 +341,10 @@ mod tests {
         install(&host, "6.1.0-18-amd64");
         assert_eq!(intended(&Apt), None);
         assert_eq!(intended(&Pacman).unwrap(), "6.1.0-18-amd64");
+
+        // Armbian has one package name for all releases.
+        record_replacement(&host).unwrap();
+        assert_eq!(intended(&Apt).unwrap(), "6.1.0-18-amd64");
 
         for release in ["6.1.0-9-amd64", "6.1.0-10-amd64", "6.1.0-18-rt-amd64"] {
             install(&host, release);

@@ -3,6 +3,7 @@
 pub(crate) mod blocker;
 pub(crate) mod boot_checks;
 pub(crate) mod kernel;
+pub(crate) mod loaded_files;
 pub(crate) mod not_running;
 pub(crate) mod status;
 

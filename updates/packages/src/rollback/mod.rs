@@ -25,6 +25,7 @@ use self::rules::{migrates_data, previous_builds};
 use crate::prepare::cache::{CACHE_LIMIT, cached_paths};
 use crate::prepare::failure_cause::FailedPackages;
 use crate::prepare::store;
+use crate::reboot::loaded_files::LoadedFiles;
 
 use crate::{
     AvailableUpgrades, Downgrade, Downgrader, PackageManager, PackageTransaction, request_reboot,
@@ -455,7 +456,10 @@ async fn apply(
         config: &record.config,
         is_resumed,
     };
-    downgrader.apply(host, downgrade).await?;
+    let loaded = LoadedFiles::before_change(host)?;
+    let result = downgrader.apply(host, downgrade).await;
+    let requested = loaded.request_reboot_if_changed(host, changes);
+    result.and(requested)?;
 
     // Not all tools and package scripts sync their files. A plain `sync` would also wait for network
     // volumes. The exit code is ignored, because a host can lack /boot.

@@ -19,9 +19,6 @@ const DATA_SERVERS: &str = "\
     zabbix-server* zookeeper keydb-server percona-postgresql-1* percona-postgresql-2* \
     postgrespro*-server redis6 redis7 redis-stack-server vstorage-*-server";
 
-/// Parts of the names of packages that can build or replace modules of the running kernel.
-const DRIVER_PACKAGES: [&str; 4] = ["dkms", "kmod-", "-kmp-", "nvidia"];
-
 /// Returns true if a downgrade can leave the package unable to read its data.
 pub(crate) fn migrates_data(package: &PackageName) -> bool {
     let name = package.name().to_ascii_lowercase();
@@ -126,12 +123,10 @@ pub fn only_adds_kernel(update: &PackageTransaction, release: &str) -> bool {
     let mut replaced = update.changes.iter().filter_map(|c| c.from.as_ref());
 
     let outgoing = outgoing_builds(update);
-    let touches_running = update.packages().chain(&outgoing).any(|package| {
-        is_part_of_kernel(package, release)
-            || DRIVER_PACKAGES
-                .iter()
-                .any(|part| package.name().contains(part))
-    });
+    let touches_running = update
+        .packages()
+        .chain(&outgoing)
+        .any(|package| is_part_of_kernel(package, release));
 
     update.impact() == BTreeSet::from([UpdateImpact::Kernel])
         && update.changes.iter().any(adds_kernel)
