@@ -194,8 +194,8 @@ fn existing_k3s(k3s: &K3sHost, host: &Host) -> Result<Option<Handover>> {
 /// that is not a server, or that uses SQLite.
 ///
 /// # Errors
-/// Refuses if etcd would lose its quorum, or if the state of etcd cannot be determined. The error
-/// includes the member counts.
+/// Refuses if etcd would lose its quorum, if the state of etcd cannot be determined, or if the
+/// reset would delete the data of a stopped member that other servers can need.
 pub async fn check_departure(k3s: &K3sHost, host: &Host) -> Result<()> {
     if k3s.uses_sqlite()? {
         return Ok(());
@@ -207,11 +207,11 @@ pub async fn check_departure(k3s: &K3sHost, host: &Host) -> Result<()> {
         None if k3s::owns_data(host) => None,
         _ => return Ok(()),
     };
-    k3s::may_depart(k3s, host, node_ip).await.map_err(|e| {
+    k3s::may_depart(k3s, host, node_ip, k3s::owns_data(host)).await.map_err(|e| {
         let remedy = e.hint.as_deref().unwrap_or("try again");
         let hint = format!(
-            "{remedy}. To accept the loss of etcd quorum, pass --force. To delete the whole \
-             cluster, run `smartup reset -f cluster.yaml`"
+            "{remedy}. To accept the loss of etcd quorum and of data, pass --force. To delete the \
+             whole cluster, run `smartup reset -f cluster.yaml`"
         );
         e.hint(hint)
     })

@@ -86,6 +86,29 @@ impl State {
             peers.collect::<Vec<_>>().join(",")
         );
         disk.write(format!("{DATA}/server/db/etcd/config"), config);
+        self.store_members(cluster);
+    }
+
+    /// Writes the member list to the database of each member of `cluster` that still has its data.
+    fn store_members(&self, cluster: usize) {
+        let members = &self.clusters[cluster].members;
+        let records: Vec<_> = members
+            .iter()
+            .map(|member| {
+                let (id, address) = (member.id, &self.hosts[member.host].address);
+                format!(r#"{{"id":{id},"peerURLs":["https://{address}:2380"]}}"#)
+            })
+            .collect();
+
+        for member in members {
+            if self.stored_member(member.host) == Some((cluster, member.id)) {
+                let disk = &self.hosts[member.host].disk;
+                disk.write(
+                    format!("{DATA}/server/db/etcd/member/snap/db"),
+                    records.concat(),
+                );
+            }
+        }
     }
 
     /// Removes the members from etcd's config file, as k3s does at each start with existing data.
@@ -110,6 +133,7 @@ impl State {
         let members = &mut self.clusters[cluster].members;
         if let Some(index) = members.iter().position(|member| member.id == id) {
             let member = members.remove(index);
+            self.store_members(cluster);
             self.judge_loss(cluster, &member, "left etcd");
         }
     }

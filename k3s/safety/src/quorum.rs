@@ -131,6 +131,28 @@ pub fn has_no_space_alarm(members: &[MemberState]) -> bool {
         .any(|error| error.contains("NOSPACE"))
 }
 
+/// Checks that the data of a stopped member may be deleted. `stored_members` is the number of members
+/// that its database names. Administrators stop k3s when quorum is lost, which is exactly when the
+/// other members can need that data.
+///
+/// # Errors
+/// Returns `Refused` unless the member is known to be the only one.
+pub fn may_erase_stopped(name: &str, stored_members: Result<usize>) -> Result<()> {
+    let refusal = |reason: &str| {
+        Error::refused(format!(
+            "cannot delete the etcd data of {name}: k3s is stopped, and {reason}"
+        ))
+    };
+    let unknown = "smartup cannot determine whether the cluster has other servers";
+
+    match stored_members {
+        Ok(1) => Ok(()),
+        Ok(0) => Err(refusal(unknown)),
+        Ok(_) => Err(refusal("the data names other servers")),
+        Err(cause) => Err(refusal(unknown).because(cause)),
+    }
+}
+
 /// The state of etcd, as observed from a server that is about to stop.
 #[derive(Debug, Clone, Copy)]
 pub enum EtcdView<'a> {

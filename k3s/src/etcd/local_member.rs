@@ -1,28 +1,23 @@
 //! Checks whether etcd keeps quorum if the member on this host stops or leaves the cluster.
 //!
-//! This module collects the evidence, and [`k3s_safety::quorum::may_stop`] decides.
+//! This module collects the evidence, and [`k3s_safety::quorum`] decides.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use config::Role;
-use k3s_safety::quorum::{EtcdView, Quorum, StopPurpose, StopRefusal, may_stop};
+use k3s_safety::quorum::{EtcdView, Quorum, StopPurpose, StopRefusal, may_erase_stopped, may_stop};
 use system::{ActiveState, Error, Host, Result, RetryPolicy};
 
 use crate::etcd::client::{EtcdClient, MemberState, etcd_members};
 use crate::etcd::quota::quota_error;
+use crate::etcd::stored_members::count_stored_members;
 use crate::{K3sHost, paths};
 
 /// The time for which an unknown state of etcd is queried again. With the default timing of k3s, an
 /// election takes up to 10 s.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(10);
 const EVIDENCE_RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// The condition under which a user may stop a stuck server that keeps its data.
-const SAFE_TO_RESTART: &str = "either all other servers are healthy or the cluster is already down";
-/// The condition under which a user may stop a stuck server that then loses its data. A cluster
-/// that is down can need that data to regain its quorum.
-const SAFE_TO_DEPART: &str = "all other servers are healthy";
 
 /// Checks that etcd keeps quorum while the local server, which has the address `node_ip`, is
 /// temporarily stopped. Returns the members on which the decision is based. The list is empty if
@@ -43,16 +38,10 @@ pub async fn may_stop_here(
 /// a repair even if the process has reported readiness to systemd.
 pub(crate) async fn may_stop_failed(k3s: &K3sHost, host: &Host, node_ip: IpAddr) -> Result<()> {
     let unit = paths::unit(k3s, Role::Server);
-    check_stop(
-        k3s,
-        host,
-        &unit,
-        Some(node_ip),
-        StopPurpose::Repair,
-        SAFE_TO_RESTART,
-    )
-    .await
-    .map(drop)
+    let if_stuck = restart_advice(&unit);
+    check_stop(k3s, host, Some(node_ip), StopPurpose::Repair, &if_stuck)
+        .await
+        .map(drop)
 }
 
 /// Like [`may_stop_here`], for a k3s server that runs in `unit`.
@@ -72,7 +61,15 @@ pub(crate) async fn may_stop_unit(
     } else {
         StopPurpose::Routine
     };
-    check_stop(k3s, host, unit, node_ip, purpose, SAFE_TO_RESTART).await
+    check_stop(k3s, host, node_ip, purpose, &restart_advice(unit)).await
+}
+
+/// Returns the advice for a stuck server that keeps its data.
+fn restart_advice(unit: &str) -> String {
+    format!(
+        "either all other servers are healthy or the cluster is already down, first run \
+         `systemctl stop {unit}` on this server"
+    )
 }
 
 /// Checks that etcd keeps quorum if the local server, which has the address `node_ip`, is
@@ -80,18 +77,41 @@ pub(crate) async fn may_stop_unit(
 ///
 /// # Errors
 /// If k3s is running, returns `Refused` if the removal would lose quorum, if etcd is full, or if
-/// the state of etcd remains unknown for 10 s.
-pub async fn may_depart(k3s: &K3sHost, host: &Host, node_ip: Option<IpAddr>) -> Result<()> {
+/// the state of etcd remains unknown for 10 s. If k3s is stopped and `erases_data` is true, returns
+/// `Refused` unless the server is known to be the only member, or to have been removed.
+pub async fn may_depart(
+    k3s: &K3sHost,
+    host: &Host,
+    node_ip: Option<IpAddr>,
+    erases_data: bool,
+) -> Result<()> {
     let unit = paths::unit(k3s, Role::Server);
     let state = host.systemd.unit_state(&unit).await?;
     // k3s writes the tombstone when etcd removes the member, and never starts that member again.
     let is_removed = !state.is_active() && k3s.fs.exists(paths::etcd(k3s).join("tombstone"))?;
 
-    if state.is_running() && !is_removed && has_etcd_data(k3s)? {
-        let purpose = StopPurpose::Routine;
-        check_stop(k3s, host, &unit, node_ip, purpose, SAFE_TO_DEPART).await?;
+    if is_removed || !has_etcd_data(k3s)? {
+        return Ok(());
     }
-    Ok(())
+
+    if state.is_running() {
+        let if_stuck = "all other servers are healthy, run `smartup reset --local --force`";
+        return check_stop(k3s, host, node_ip, StopPurpose::Routine, if_stuck)
+            .await
+            .map(drop);
+    }
+    if !erases_data {
+        return Ok(());
+    }
+
+    may_erase_stopped(&k3s.hostname(), count_stored_members(k3s)).map_err(|error| {
+        error.hint(format!(
+            "the cluster can need this data to regain quorum. Without the data, all changes since \
+             the last snapshot can be lost. A reset also deletes the snapshots in the data \
+             directory of k3s. Run `systemctl start {unit}`, and try again when the cluster is \
+             healthy. If this server was already removed, run `smartup reset --local --removed`"
+        ))
+    })
 }
 
 /// Returns the member counts if the etcd member on this host responds, has a leader, and is needed
@@ -116,10 +136,9 @@ pub(crate) fn has_etcd_data(k3s: &K3sHost) -> Result<bool> {
 async fn check_stop(
     k3s: &K3sHost,
     host: &Host,
-    unit: &str,
     node_ip: Option<IpAddr>,
     purpose: StopPurpose,
-    safe_if: &str,
+    if_stuck: &str,
 ) -> Result<Vec<MemberState>> {
     // The etcd of an adopted or dual-stack server can use another address of the host.
     let is_own = |address| Some(address) == node_ip || host.facts.has_address(address);
@@ -160,7 +179,7 @@ async fn check_stop(
         ))
         .hint(format!(
             "check the servers with `smartup status`, and try again. If k3s on this server is \
-             stuck, and {safe_if}, first run `systemctl stop {unit}` on this server"
+             stuck, and {if_stuck}"
         ))),
     }
 }

@@ -9,4 +9,5 @@ pub mod proto;
 pub(crate) mod quota;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_file;
+pub(crate) mod stored_members;
 pub(crate) mod timing_probe;

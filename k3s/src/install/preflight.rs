@@ -465,7 +465,7 @@ pub fn other_role_error(role: Role, evidence: &str) -> Error {
     ))
     .hint(
         "to change the role, first run `smartup remove --local NODE` on another server. Then run \
-         `smartup reset --local` on this host, which deletes its k3s data",
+         `smartup reset --local --removed` on this host, which deletes its k3s data",
     )
 }
 

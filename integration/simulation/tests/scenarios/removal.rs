@@ -13,9 +13,13 @@ use integration_simulation::{
 use serde_json::json;
 use system::{Error, ErrorKind, Result, RunMode};
 
+use crate::diagnosis;
 use crate::identity::{adopt, installed_server, single_server};
 
 const SUSPEND: &str = "maintenance.virtuozzo.io/suspend";
+const STOP: &str = "systemctl stop k3s-server";
+const RESET: &str = "smartup reset --local";
+const FORCED_RESET: &str = "smartup reset --local --force";
 
 pub(crate) fn address(host: HostId) -> String {
     format!("10.79.0.{}", host + 11)
@@ -536,16 +540,77 @@ fn a_reset_checks_the_quorum_without_a_membership_record() {
 
 #[test]
 fn the_hint_for_the_reset_of_a_stuck_server_works() {
-    let (world, stop) = (World::cluster(), "systemctl stop k3s-server");
+    let world = World::cluster();
     world.fail(S3, Layer::Etcd, "list");
 
-    let error = world.execute(S3, "smartup reset --local").unwrap_err();
-    let hint = error.hint.unwrap();
-    assert!(hint.contains(stop) && !hint.contains("already down"));
+    let hint = world.execute(S3, RESET).unwrap_err().hint.unwrap();
+    assert!(hint.contains(FORCED_RESET) && !hint.contains("already down"));
 
-    world.execute(S3, stop).unwrap();
-    world.execute(S3, "smartup reset --local").unwrap();
+    world.execute(S3, FORCED_RESET).unwrap();
     assert!(!world.disk(S3).exists(DATA));
+}
+
+/// After the permanent loss of a majority, only a restore recovers a cluster ("Disaster recovery" in
+/// the documentation of etcd 3.6).
+#[test]
+fn the_reset_of_a_stopped_member_requires_force() {
+    for server in [S1, S2] {
+        let world = cluster_without_power(S3);
+        world.execute(server, STOP).unwrap();
+
+        let error = world.execute(server, RESET).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Refused);
+        assert!(error.hint.unwrap().contains("--force"));
+        assert!(world.state().stored_member(server).is_some());
+
+        world.execute(server, FORCED_RESET).unwrap();
+        assert!(!world.disk(server).exists(DATA));
+    }
+}
+
+#[test]
+fn the_hints_for_the_reset_of_a_stopped_member_work() {
+    let started = World::cluster();
+    started.execute(S3, STOP).unwrap();
+    started.wait(60);
+    let hint = started.execute(S3, RESET).unwrap_err().hint.unwrap();
+
+    let removed = started.fork();
+    removed.execute(S1, "smartup remove --local s3").unwrap();
+    diagnosis::follow(&removed, S3, &hint, "smartup reset --local --removed");
+    assert!(!removed.disk(S3).exists(DATA));
+
+    diagnosis::follow(&started, S3, &hint, "systemctl start");
+    started.execute(S3, RESET).unwrap();
+    assert!(!started.disk(S3).exists(DATA));
+}
+
+#[test]
+fn the_reset_of_a_stopped_sole_server_requires_force_only_if_its_members_are_unknown() {
+    let world = single_server();
+    world.run(World::apply).unwrap();
+    world.execute(S1, STOP).unwrap();
+
+    let database = format!("{DATA}/server/db/etcd/member/snap/db");
+    let (empty, missing) = (world.fork(), world.fork());
+    empty.disk(S1).write(&database, "");
+    missing.disk(S1).remove(&database);
+    for damaged in [empty, missing] {
+        let error = damaged.execute(S1, RESET).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Refused);
+    }
+
+    world.execute(S1, RESET).unwrap();
+    assert!(!world.disk(S1).exists(DATA));
+}
+
+#[test]
+fn the_reset_of_a_stopped_agent_node_requires_no_force() {
+    let world = World::cluster();
+    world.execute(A1, "systemctl stop k3s-agent").unwrap();
+
+    world.execute(A1, RESET).unwrap();
+    assert!(!world.disk(A1).exists(DATA));
 }
 
 #[test]
