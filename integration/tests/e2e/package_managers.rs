@@ -99,6 +99,9 @@ fn check_kernel_cleanup(tried: &ManagerClient<'_>) -> Result<()> {
 
     tried
         .host
+        .sh("for n in 1 2 3 4; do mkdir -p /lib/modules/5.1.0-$n-lab; done")?;
+    tried
+        .host
         .sh(&format!("apt-mark auto lab-unneeded {}", kernels.join(" ")))?;
     tried.upgrades()?;
     let transaction = tried.transaction(&["lab-last"])?;

@@ -28,5 +28,5 @@ pub use loader::Loader;
 #[cfg(fuzzing)]
 pub use loader::fuzzing;
 pub use record::{Stage, State, state};
-pub use setup::{Kernels, Setup, inspect, kept_kernels, kernels};
+pub use setup::{Kernels, Setup, default_kernel, inspect, kept_kernels, kernels};
 pub use trial::{arm, confirm, disarm, protect, readmit, release, restore, revert, withhold};

@@ -98,6 +98,15 @@ pub fn kept_kernels(machine: &Machine) -> Result<Vec<String>> {
         .collect())
 }
 
+/// Returns the release that the host's own boot configuration starts, if that is known.
+///
+/// # Errors
+/// Fails if the boot configuration cannot be read.
+pub fn default_kernel(machine: &Machine) -> Result<Option<String>> {
+    let menu = read_menu(machine, Record::load(machine)?.as_ref())?;
+    Ok(menu.and_then(|menu| menu.default))
+}
+
 pub(crate) fn read_menu(machine: &Machine, record: Option<&Record>) -> Result<Option<Menu>> {
     Menu::read(machine, record.map(|record| &record.own_default))
 }

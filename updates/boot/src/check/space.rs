@@ -66,14 +66,7 @@ pub fn missing_space(
         let (what, needed) = requirement(files, size_of(&running)?);
         let mut free = machine.free_space(directory).context(failure())?;
         for release in removable {
-            // Ubuntu's headers `6.8.0-31` also match the files of `6.8.0-31-generic`.
-            let prefix = format!("{release}-");
-            if !removable
-                .iter()
-                .any(|other| other.starts_with(&prefix) && !other.ends_with("-unsigned"))
-            {
-                free = free.saturating_add(size_of(release)?.total);
-            }
+            free = free.saturating_add(size_of(release)?.total);
         }
 
         if free < needed {

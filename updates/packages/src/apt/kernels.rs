@@ -1,66 +1,92 @@
-//! Removes the kernels that apt marks as no longer needed. apt keeps the running kernel and the two
-//! newest kernels.
+//! Removes the kernels that apt marks as no longer needed. apt protects only kernels with the usual
+//! package names, so this module also decides which releases stay.
 
 use std::collections::BTreeSet;
 
 use system::{Machine, Result};
+use uapi_version::strverscmp;
+use updates_api::UpdateImpact;
+use updates_boot::flavor;
 
 use crate::apt::removal_command;
 use crate::output::check_output;
+use crate::reboot::kernel::{MODULES, installed_kernels};
 
-/// The name prefixes of the apt packages that exist once per kernel release.
-const VERSIONED_PREFIXES: [&str; 6] = [
-    "linux-headers-",
-    "linux-image-unsigned-",
-    "linux-image-",
-    "linux-modules-extra-",
-    "linux-modules-",
-    "linux-tools-",
-];
-
-/// An installed apt package that belongs to an old kernel that is no longer needed.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct OldKernelPackage {
-    /// The name of the old kernel package, for example `linux-image-6.1.0-9-amd64`.
-    name: String,
-    /// The kernel release of the package, for example `6.1.0-9-amd64`.
-    pub release: String,
+/// The old kernels that apt can remove without affecting a package that is still needed.
+#[derive(Debug, Default)]
+pub(crate) struct OldKernels {
+    packages: Vec<String>,
+    /// The releases whose images are in `packages`, for example `6.1.0-9-amd64`.
+    pub releases: BTreeSet<String>,
 }
 
-impl OldKernelPackage {
-    /// Also true for the headers that all flavors share, such as `6.1.0-9-common` and `6.8.0-31`.
-    fn belongs_to(&self, kernel: &str) -> bool {
-        let version = self
-            .release
-            .trim_end_matches("-unsigned")
-            .trim_end_matches("-common");
-        kernel
-            .strip_prefix(version)
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
-    }
-}
-
-/// Returns the kernel packages that `apt-get autoremove` would remove, except for the packages of
-/// the running, the confirmed and the pinned kernel. If the query fails, logs a warning and returns
-/// no packages.
-pub(crate) async fn old_kernels(host: &Machine) -> BTreeSet<OldKernelPackage> {
+/// Returns the kernels to remove. If a query fails, logs a warning and keeps all kernels.
+pub(crate) async fn old_kernels(host: &Machine) -> OldKernels {
     query_old_kernels(host).await.unwrap_or_else(|e| {
-        tracing::warn!("{}", e.chain());
-        BTreeSet::new()
+        tracing::warn!("keeping old kernels: {}", e.chain());
+        OldKernels::default()
     })
 }
 
-async fn query_old_kernels(host: &Machine) -> Result<BTreeSet<OldKernelPackage>> {
-    let out = host
-        .run_monitored(&removal_command(&["-s", "autoremove"], []))
-        .await?;
-    check_output("list unused kernels", &out)?;
+async fn query_old_kernels(host: &Machine) -> Result<OldKernels> {
+    let mut releases = module_releases(host)?;
+    let kept = kept_releases(host)?;
 
-    let mut old = parse_old_kernels(&out.stdout, &host.kernel_release());
-    for kept in updates_boot::kept_kernels(host)? {
-        old.retain(|package| !package.belongs_to(&kept));
+    let mut unneeded = simulate_removal(host, "autoremove", &[]).await?;
+    unneeded.retain(|name| !belongs_to_any(name, &kept));
+    let mut selected = unneeded.clone();
+    selected.retain(|name| belongs_to_any(name, &releases));
+    if selected.is_empty() {
+        return Ok(OldKernels::default());
     }
-    Ok(old)
+
+    // The removal can include a package without a release, such as the metapackage of an old series.
+    let packages = simulate_removal(host, "remove", &selected).await?;
+    if let Some(needed) = packages.iter().find(|name| !unneeded.contains(name)) {
+        tracing::warn!("keeping old kernels, because removing them would also remove {needed}");
+        return Ok(OldKernels::default());
+    }
+
+    releases.retain(|release| packages.iter().any(|name| is_image_of(name, release)));
+    Ok(OldKernels { packages, releases })
+}
+
+/// Returns the releases that have a module directory, even if only their headers are left.
+fn module_releases(host: &Machine) -> Result<BTreeSet<String>> {
+    let mut releases = BTreeSet::new();
+    for directory in MODULES {
+        for path in host.fs.entries(directory)? {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if name.starts_with(|c: char| c.is_ascii_digit()) {
+                releases.insert(name.into_owned());
+            }
+        }
+    }
+    Ok(releases)
+}
+
+/// Returns the running, the default, the confirmed and the pinned release, and the newest other
+/// release of the running flavor. That release either boots next or is the fallback.
+fn kept_releases(host: &Machine) -> Result<BTreeSet<String>> {
+    let running = host.kernel_release();
+    let newest_other = installed_kernels(host)
+        .into_iter()
+        .map(|(release, _)| release)
+        .filter(|release| *release != running && flavor(release) == flavor(&running))
+        .max_by(|a, b| strverscmp(a, b));
+
+    let mut kept = BTreeSet::from([running]);
+    kept.extend(newest_other);
+    kept.extend(updates_boot::default_kernel(host)?);
+    kept.extend(updates_boot::kept_kernels(host)?);
+    Ok(kept)
+}
+
+async fn simulate_removal(host: &Machine, command: &str, names: &[String]) -> Result<Vec<String>> {
+    let argv = removal_command(&["-s", command], names.iter().map(String::as_str));
+    let out = host.run_monitored(&argv).await?;
+    check_output("simulate the removal of old kernels", &out)?;
+    Ok(removed_names(&out.stdout).map(str::to_owned).collect())
 }
 
 /// Returns the names of the packages that an apt simulation would remove. Each removal is a line
@@ -72,81 +98,88 @@ pub(crate) fn removed_names(simulated: &str) -> impl Iterator<Item = &str> {
     lines.filter_map(|line| line.split(' ').next())
 }
 
-fn parse_old_kernels(simulated: &str, running: &str) -> BTreeSet<OldKernelPackage> {
-    removed_names(simulated)
-        .filter_map(|name| parse_old_kernel(name, running))
-        .collect()
+fn belongs_to_any(package: &str, releases: &BTreeSet<String>) -> bool {
+    releases.iter().any(|release| belongs_to(package, release))
 }
 
-/// Parses the name of a kernel package. Returns `None` for other packages and for the packages of
-/// the running kernel.
-fn parse_old_kernel(name: &str, running: &str) -> Option<OldKernelPackage> {
-    let release = VERSIONED_PREFIXES
-        .iter()
-        .find_map(|start| name.strip_prefix(start))?;
-    let release = release.split(':').next()?;
-    // A metapackage such as `linux-image-amd64` has no release in the name.
-    let is_release = release.starts_with(|first: char| first.is_ascii_digit());
-    (is_release && release != running).then(|| OldKernelPackage {
-        name: name.to_owned(),
-        release: release.to_owned(),
-    })
-}
-
-/// Removes old kernel packages. Removes nothing and logs a warning if apt would also remove other
-/// packages.
-pub(crate) async fn remove_kernels(host: &Machine, old: &BTreeSet<OldKernelPackage>) -> Result<()> {
-    let names = || old.iter().map(|package| package.name.as_str());
-    if old.is_empty() {
-        return Ok(());
-    }
-
-    let simulated = host
-        .run_monitored(&removal_command(&["-s", "remove"], names()))
-        .await?;
-    check_output("simulate the removal of old kernels", &simulated)?;
-
-    let additional: Vec<_> = removed_names(&simulated.stdout)
-        .filter(|name| !names().any(|n| n == *name))
+/// Also true for the packages that all flavors share, such as `linux-headers-6.1.0-9-common` and
+/// `linux-tools-6.8.0-31`.
+fn belongs_to(package: &str, release: &str) -> bool {
+    let name = package.split_once(':').map_or(package, |(name, _)| name);
+    let shared = name.split_once("-common").map_or(name, |(start, _)| start);
+    let version: Vec<_> = release
+        .split('-')
+        .take_while(|part| part.starts_with(|c: char| c.is_ascii_digit()))
         .collect();
-    if !additional.is_empty() {
-        tracing::warn!(
-            "keeping old kernels, because removing them would also remove {}",
-            additional.join(", ")
-        );
+
+    format!("{name}-").contains(&format!("-{release}-"))
+        || name.starts_with("linux-") && shared.ends_with(&format!("-{}", version.join("-")))
+}
+
+/// Headers and additional modules free no space in `/boot`.
+fn is_image_of(package: &str, release: &str) -> bool {
+    belongs_to(package, release)
+        && UpdateImpact::of_package(package) == Some(UpdateImpact::Kernel)
+        && !package.contains("-modules-")
+}
+
+pub(crate) async fn remove_kernels(host: &Machine, old: &OldKernels) -> Result<()> {
+    if old.packages.is_empty() {
         return Ok(());
     }
 
-    tracing::info!(
-        "removing old kernels: {}",
-        names().collect::<Vec<_>>().join(", ")
-    );
-    let out = host
-        .run_monitored(&removal_command(&["remove"], names()))
-        .await?;
-    check_output("remove old kernels", &out)
+    tracing::info!("removing old kernels: {}", old.packages.join(", "));
+    let argv = removal_command(&["remove"], old.packages.iter().map(String::as_str));
+    check_output("remove old kernels", &host.run_monitored(&argv).await?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::scripted::scripted;
 
+    /// The names follow Debian 12, the backports of Debian 13, Ubuntu 24.04 and Proxmox VE 9.
     #[test]
-    fn selects_only_kernels_that_are_not_running() {
-        let simulated = "NOTE: This is only a simulation!\nRemv libfoo1 [1-1]\nRemv linux-image-6.1.0-9-amd64 [6.1.27-1]\nRemv \
-                         linux-image-unsigned-6.8.0-31-generic [6.8.0-31.31] []\nRemv linux-headers-6.1.0-10-amd64:amd64 [6.1.38-1]\nRemv \
-                         linux-image-6.1.0-10-amd64 [6.1.38-1]\nRemv linux-image-amd64 [6.1.38-1]\nRemv linux-libc-dev [6.1.38-1]\n";
-        let found = parse_old_kernels(simulated, "6.1.0-10-amd64");
-        let found: Vec<_> = found
-            .iter()
-            .map(|k| (k.name.as_str(), k.release.as_str()))
-            .collect();
-        assert_eq!(
-            found,
-            [
-                ("linux-image-6.1.0-9-amd64", "6.1.0-9-amd64"),
-                ("linux-image-unsigned-6.8.0-31-generic", "6.8.0-31-generic"),
-            ]
-        );
+    fn a_package_belongs_to_the_release_in_its_name() {
+        for (package, release) in [
+            ("linux-headers-6.1.0-N-amd64:amd64", "6.1.0-N-amd64"),
+            ("linux-headers-6.1.0-N-common", "6.1.0-N-cloud-amd64"),
+            ("linux-binary-7.2.N+deb13-amd64", "7.2.N+deb13-amd64"),
+            ("linux-image-unsigned-6.8.0-N-generic", "6.8.0-N-generic"),
+            ("linux-modules-nvidia-580-6.8.0-N-aws", "6.8.0-N-aws"),
+            ("linux-tools-6.8.0-N", "6.8.0-N-generic"),
+            ("proxmox-kernel-6.14.8-N-pve-signed", "6.14.8-N-pve"),
+        ] {
+            let package = package.replace('N', "1");
+            assert!(belongs_to(&package, &release.replace('N', "1")));
+            assert!(!belongs_to(&package, &release.replace('N', "11")));
+        }
+    }
+
+    /// `APT::VersionedKernelPackages` of apt 2.6 does not match `proxmox-kernel-RELEASE-signed`.
+    #[tokio::test]
+    async fn keeps_the_running_kernel_the_newest_kernel_and_needed_packages() {
+        let script = r#"case "$*" in
+            *autoremove) printf 'Remv %s\n' libfoo1 linux-image-amd64 linux-libc-dev
+                printf 'Remv proxmox-kernel-%s-signed\n' $(ls lib/modules) ;;
+            *) while [ "$1" != remove ]; do shift; done; shift
+                printf 'Remv %s\n' "$@" $(cat dependents) ;;
+        esac"#;
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &[("apt-get", script)]);
+        let running = host.kernel_release();
+        for prefix in ["", "1", "2"] {
+            host.fs
+                .create_dir_all(format!("/lib/modules/{prefix}{running}/kernel"))
+                .unwrap();
+        }
+
+        let old = query_old_kernels(&host).await.unwrap();
+        assert_eq!(old.packages, [format!("proxmox-kernel-1{running}-signed")]);
+        assert_eq!(Vec::from_iter(old.releases), [format!("1{running}")]);
+
+        host.fs.write("/dependents", "needed").unwrap();
+        let old = query_old_kernels(&host).await.unwrap();
+        assert!(old.packages.is_empty() && old.releases.is_empty());
     }
 }

@@ -183,8 +183,7 @@ impl PackageManager for Apt {
     }
 
     async fn removable_kernels(&self, host: &Machine) -> BTreeSet<String> {
-        let old = kernels::old_kernels(host).await;
-        old.into_iter().map(|package| package.release).collect()
+        kernels::old_kernels(host).await.releases
     }
 
     async fn source_names(&self, host: &Machine) -> Result<BTreeMap<String, String>> {
