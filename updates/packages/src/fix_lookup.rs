@@ -1,12 +1,12 @@
 //! Finds the builds that update a named package or fix a vulnerability.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Machine, Result};
 use updates_api::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
 use updates_api::{FoundUpdate, NamePattern, PackageName, advisory_name, matches_wildcard};
 
-use crate::{PackageManager, SourcePackages};
+use crate::PackageManager;
 
 impl dyn PackageManager + '_ {
     /// Finds the builds for each target of `request`. `listed` contains the updates that the host
@@ -32,7 +32,8 @@ impl dyn PackageManager + '_ {
             sources.keys().cloned().collect()
         };
 
-        let by_name = |name| named_builds(name, &listed, &installed, &sources);
+        let source_names = self.source_names(host).await?;
+        let by_name = |name| named_builds(name, &listed, &installed, &source_names);
         let mut targets: Vec<_> = request.packages.iter().map(by_name).collect();
         if !request.cves.is_empty() {
             targets.extend(
@@ -48,19 +49,19 @@ impl dyn PackageManager + '_ {
     }
 }
 
-/// Returns the newest update of each package that matches `name`. The name of a Debian source
+/// Returns the newest update of each package that matches `name`. The name of a source
 /// package also matches, because an update of `openssl` alone would leave `libssl3` vulnerable.
 fn named_builds(
     name: &NamePattern,
     listed: &[&FoundUpdate<PackageName>],
     installed: &BTreeSet<PackageName>,
-    sources: &SourcePackages,
+    sources: &BTreeMap<String, String>,
 ) -> FixBuilds {
     let is_named = |build: &PackageName| {
-        let source = sources.get(build);
+        let source = sources.get(build.name()).map(String::as_str);
         std::iter::once(build.name())
-            .chain(source.map(PackageName::name))
-            .chain(source.map(|source| advisory_name(source.name())))
+            .chain(source)
+            .chain(source.map(advisory_name))
             .any(|other| matches_wildcard(name.as_str(), other))
     };
 
@@ -92,7 +93,7 @@ fn named_builds(
         ..FixBuilds::new(name.as_str())
     };
 
-    if name.as_str() == "linux" && !sources.is_empty() && leaves_kernel_behind(&result) {
+    if name.as_str() == "linux" && leaves_kernel_behind(&result) {
         result.record_error(
             "only the kernel's headers or tools have an update; install the kernel's metapackage",
         );
@@ -125,7 +126,7 @@ mod tests {
             &update("libssl3=1", "libssl3=10"),
             &update("bash=1", "bash=2"),
         ];
-        let sources = [(build("libssl3=1"), build("openssl=1"))].into();
+        let sources = [("libssl3".to_owned(), "openssl".to_owned())].into();
         let installed = ["libssl3=1", "bash=1", "openssl=10"].map(build).into();
 
         let found = named_builds(&"openssl".parse().unwrap(), &listed, &installed, &sources);
@@ -146,7 +147,10 @@ mod tests {
             ("linux-image-2-amd64=2", true),
         ] {
             let installed = [kernel, "linux-libc-dev=1"].map(build);
-            let sources = installed.clone().map(|b| (b, build("linux=1"))).into();
+            let sources = installed
+                .clone()
+                .map(|b| (b.name().to_owned(), "linux".to_owned()))
+                .into();
             let found = named_builds(
                 &"linux".parse().unwrap(),
                 &[&headers],
@@ -171,10 +175,32 @@ mod tests {
             blocked: Some((BlockCause::Pinned, String::new())),
             ..installable.clone()
         };
-        let sources = [(old.clone(), build("linux-signed-amd64=1"))].into();
+        let sources = [(old.name().to_owned(), "linux-signed-amd64".to_owned())].into();
 
         let (name, listed) = ("linux".parse().unwrap(), [&pinned, &installable]);
         let found = named_builds(&name, &listed, &[old].into(), &sources);
         assert_eq!(found.missing, [installable.name, pinned.name]);
+    }
+
+    /// RHEL 10 has `br_netfilter` in kernel-modules-extra, which the kernel does not require
+    /// (kubernetes/kops, pull request 18724).
+    #[test]
+    fn kernel_selects_the_extra_modules_of_rhel() {
+        let name = "kernel-modules-extra";
+        let old: PackageName = format!("{name}-6.12.0-1.el10.x86_64").parse().unwrap();
+        let new: PackageName = format!("{name}-6.12.0-2.el10.x86_64").parse().unwrap();
+        let update = FoundUpdate {
+            installed: Some(old.clone()),
+            ..new.clone().into()
+        };
+        let sources = [(name.to_owned(), "kernel".to_owned())].into();
+
+        let found = named_builds(
+            &"kernel".parse().unwrap(),
+            &[&update],
+            &[old].into(),
+            &sources,
+        );
+        assert_eq!(found.missing, [new]);
     }
 }

@@ -47,6 +47,10 @@ impl PackageManager for Pacman {
         super::installed_packages(host).await
     }
 
+    async fn source_names(&self, host: &Machine) -> Result<BTreeMap<String, String>> {
+        super::sources::source_names(host)
+    }
+
     async fn owners(
         &self,
         host: &Machine,

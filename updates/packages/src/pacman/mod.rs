@@ -5,6 +5,7 @@
 mod listing;
 mod manager;
 mod relations;
+mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
