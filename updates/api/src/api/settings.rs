@@ -194,6 +194,8 @@ choice! {
         Fstab = "fstab",
         /// No required volume in `/etc/crypttab` needs a passphrase.
         Crypttab = "crypttab",
+        /// The new kernel has the modules that k3s uses with the running kernel.
+        Modules = "modules",
         /// The new kernel has the DKMS modules of the running kernel.
         Dkms = "dkms",
         /// The disks that the `grub-pc` package installs GRUB to exist.

@@ -11,6 +11,7 @@ mod fstab;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod grub_device;
+mod modules;
 mod space;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ pub use crypttab::locked_volumes;
 pub use dkms::{missing_dkms_modules, missing_headers};
 pub use fstab::{boot_mount_points, missing_devices};
 pub use grub_device::missing_grub_devices;
+pub use modules::missing_modules;
 pub use space::{BootFiles, missing_space};
 
 /// A problem that can prevent a host from booting.

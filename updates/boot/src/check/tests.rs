@@ -230,3 +230,27 @@ fn the_partition_with_the_kernels_needs_space() {
         assert_eq!(check(BootFiles::Entry, &[]), []);
     }
 }
+
+/// RHEL 10 has `br_netfilter` in kernel-modules-extra, which the kernel does not require
+/// (kubernetes/kops, pull request 18724).
+#[test]
+fn a_module_that_k3s_uses_must_be_loadable_or_built_in() {
+    for (built_in, loadable, findings) in [
+        ("", "kernel/bridge.ko.xz:", 1),
+        ("", "kernel/br_netfilter.ko.xz: kernel/bridge.ko.xz", 0),
+        ("kernel/br_netfilter.ko", "", 0),
+    ] {
+        let (_root, machine) = host(&[
+            ("sys/module/br_netfilter/refcnt", "0"),
+            ("lib/modules/6.12/modules.builtin", built_in),
+            ("lib/modules/6.12/modules.dep", loadable),
+        ]);
+
+        assert_eq!(missing_modules(&machine, "6.12").unwrap().len(), findings);
+        assert!(
+            missing_modules(&machine, "6.12-provider")
+                .unwrap()
+                .is_empty()
+        );
+    }
+}

@@ -36,11 +36,12 @@ pub(super) async fn before_reboot(
             (BootCheck::Fstab, _) => check::missing_devices(host),
             (BootCheck::Crypttab, _) => check::locked_volumes(host).await,
             (BootCheck::GrubDevice, _) => check::missing_grub_devices(host),
+            (BootCheck::Modules, Some(release)) => check::missing_modules(host, release),
             (BootCheck::Dkms, Some(release)) => check::missing_dkms_modules(host, release).await,
             (BootCheck::Space, Some(_)) => {
                 check::missing_space(host, BootFiles::Entry, &BTreeSet::new())
             }
-            (BootCheck::Dkms | BootCheck::Space, None) => continue,
+            (BootCheck::Modules | BootCheck::Dkms | BootCheck::Space, None) => continue,
         };
         messages.extend(describe(name, findings));
     }
