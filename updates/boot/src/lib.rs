@@ -29,4 +29,6 @@ pub use loader::Loader;
 pub use loader::fuzzing;
 pub use record::{Stage, State, state};
 pub use setup::{Kernels, Setup, default_kernel, inspect, kept_kernels, kernels};
-pub use trial::{arm, confirm, disarm, protect, readmit, release, restore, revert, withhold};
+pub use trial::{
+    arm, can_revert, confirm, disarm, protect, readmit, release, restore, revert, withhold,
+};

@@ -108,14 +108,27 @@ pub async fn confirm(machine: &Machine) -> Result<()> {
     release(machine).await
 }
 
-/// Makes `kernel` the default instead of the running kernel, which is about to be rolled back. Needs
-/// no one-time boot. Does nothing on a host without a supported boot loader.
+/// Returns true if smartup can change the default kernel of the host's boot loader.
 ///
 /// # Errors
-/// Fails if `kernel` has no boot entry, or if the boot configuration cannot be changed.
+/// Fails if the boot configuration cannot be read.
+pub fn can_revert(machine: &Machine) -> Result<bool> {
+    let menu = read_menu(machine, Record::load(machine)?.as_ref())?;
+    Ok(menu.as_ref().is_some_and(Menu::can_override))
+}
+
+/// Makes `kernel` the default instead of the running kernel, which is about to be rolled back. Needs
+/// no one-time boot.
+///
+/// # Errors
+/// Fails unless [`can_revert`] is true, if `kernel` has no boot entry, or if the boot configuration
+/// cannot be changed.
 pub async fn revert(machine: &Machine, kernel: &str) -> Result<()> {
     let Some(mut boot) = Override::begin(machine)?.filter(|boot| boot.menu.can_override()) else {
-        return Ok(());
+        return Err(
+            Error::failed("cannot select a kernel with the host's boot loader")
+                .hint(format!("boot kernel {kernel} manually")),
+        );
     };
     if boot.stage == Some(Stage::Armed) {
         boot.forget_trial().await?;

@@ -51,7 +51,9 @@ impl Recovery {
             .map(|names| format!("{names} (no cache or repository has the installed version)"));
         let manual =
             planned_among(&forecast.manual).map(|names| format!("{names} (may migrate data)"));
-        let exceptions: Vec<_> = missing.into_iter().chain(manual).collect();
+        let kernels = planned_among(&forecast.kernels)
+            .map(|names| format!("{names} (smartup cannot control the boot loader)"));
+        let exceptions: Vec<_> = missing.into_iter().chain(manual).chain(kernels).collect();
 
         if let Some(reason) = &forecast.unsupported {
             Self::Unavailable(reason.clone())
@@ -177,5 +179,22 @@ mod tests {
           h4: only manual package rollback: spec.host.rollback is manual
           h5: package rollback is unknown until a check for updates succeeds
         ");
+    }
+
+    #[test]
+    fn names_a_kernel_without_a_rollback() {
+        let forecast = RollbackForecast {
+            kernels: vec!["kernel-core".into()],
+            ..RollbackForecast::default()
+        };
+
+        assert_eq!(
+            Recovery::of_packages(
+                &["kernel-core"].into(),
+                Some(&forecast),
+                Rollbacks::Automatic
+            ),
+            Recovery::Partial("kernel-core (smartup cannot control the boot loader)".into())
+        );
     }
 }

@@ -272,6 +272,16 @@ package linux-image-lab 2 "$running"
 publish
 id=$((id + 1))
 on_previous update
+# Without a boot loader, the host would start the same kernel again.
+if run rollback; then false; fi
+has '2 2' /opt/{linux-image-lab,"$running"}
+mkdir -p /boot/grub
+for release in "${running#linux-image-}" "${previous#linux-image-}"; do
+  printf '%s\n' "menuentry 'Linux $release' --id gnulinux-$release-advanced {" "linux /boot/vmlinuz-$release" '}'
+done > /boot/grub/grub.cfg
+printf '%s\n' 'set default="0"' 'source /boot/grub/custom.cfg' >> /boot/grub/grub.cfg
+echo BOOT_IMAGE=/boot/vmlinuz > cmdline
+mount --bind cmdline /proc/cmdline
 run rollback
 run rollback-finish
 has '1 2' /opt/{linux-image-lab,"$running"}

@@ -165,7 +165,7 @@ impl RollbackRecord {
 choice! {
     /// State of the rollback of one update on its host.
     RecordState, "rollback state", "State of the rollback of one update on its host." {
-        /// The host lacks the previous packages, or cannot install them.
+        /// The host lacks the previous packages, or cannot install or boot them.
         #[default]
         Unavailable = "Unavailable",
         /// The host has the previous versions of `packages`.
@@ -263,12 +263,16 @@ pub struct RollbackForecast {
     /// Names of the packages that migrate data, and are therefore never rolled back automatically.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub manual: Vec<String>,
+    /// Names of the kernel packages that cannot be rolled back after their boot, because smartup
+    /// cannot control the boot loader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kernels: Vec<String>,
 }
 
 impl RollbackForecast {
     /// Returns true if no automatic rollback would undo the update of the package `name`.
     pub fn excludes(&self, name: &str) -> bool {
-        let mut names = self.missing.iter().chain(&self.manual);
+        let mut names = self.missing.iter().chain(&self.manual).chain(&self.kernels);
         names.any(|excluded| excluded == name)
     }
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod downgrader;
 mod download;
+mod kernel;
 mod partial;
 mod record;
 pub(crate) mod rules;
@@ -90,13 +91,15 @@ pub async fn forecast(
         .filter(|p| !downgrader.is_some_and(|tool| tool.keeps_installed(p)))
         .collect();
 
-    match unobtainable(host, manager, &previous).await {
-        Ok(missing) => RollbackForecast {
+    let missing = unobtainable(host, manager, &previous).await;
+    match (missing, kernel::irreversible(host, &available.upgrades)) {
+        (Ok(missing), Ok(kernels)) => RollbackForecast {
             unsupported: None,
+            kernels,
             missing: rules::names(&missing),
             manual: rules::names(previous.iter().filter(|p| migrates_data(p))),
         },
-        Err(e) => RollbackForecast {
+        (Err(e), _) | (_, Err(e)) => RollbackForecast {
             unsupported: Some(record::shorten(&e.chain())),
             ..RollbackForecast::default()
         },
@@ -273,7 +276,8 @@ pub fn records(host: &Machine) -> Result<Vec<RollbackRecord>> {
 ///
 /// # Errors
 /// Returns `Refused` if the record is missing, if only omitted packages remain, or if the rollback
-/// would break another package. Returns `Failed` if the package database cannot be queried.
+/// would break another package or cannot leave the running kernel. Returns `Failed` if
+/// the package database cannot be queried.
 pub async fn plan(
     host: &Machine,
     manager: &dyn PackageManager,
@@ -294,6 +298,8 @@ pub async fn plan(
             "all packages of the update have been changed since",
         ));
     }
+
+    kernel::ensure_reversible(host, &changes.removed, &record.kernel)?;
 
     let deferred = kernels_in_use(host, &changes.removed)?;
     changes.removed = &changes.removed - &deferred;

@@ -9,6 +9,7 @@ use updates_api::api::{
 };
 use updates_api::{BootId, PackageName, TransactionId};
 
+use super::kernel::ensure_reversible;
 use super::partial::Obstacles;
 use super::rules::{
     is_rpm_kernel, migrates_data, names, outgoing_builds, previous_builds, reverse,
@@ -156,7 +157,10 @@ impl Record {
             message = (!reasons.is_empty()).then(|| reasons.join("; "));
 
             let possible = obstacles.omit_from(&changes, true);
-            if !obstacles.missing.is_empty() && is_useless(&possible) {
+            if let Err(e) = ensure_reversible(host, &changes.removed, &self.kernel) {
+                state = RecordState::Unavailable;
+                message = Some(e.chain());
+            } else if !obstacles.missing.is_empty() && is_useless(&possible) {
                 state = RecordState::Unavailable;
             } else {
                 missing = &outgoing_builds(&changes) - &outgoing_builds(&possible);

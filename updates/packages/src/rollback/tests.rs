@@ -236,3 +236,50 @@ fn the_files_since_the_last_boot_stay_as_far_as_the_space_allows() {
         assert_eq!(states[lost..], vec![RecordState::Available; 8 - lost]);
     }
 }
+
+/// The firmware of a Raspberry Pi boots the kernel that was last copied to `/boot/firmware`
+/// (flash-kernel(8) in Debian 13), and has no menu.
+#[tokio::test]
+async fn without_a_boot_loader_only_an_added_kernel_is_irreversible() {
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &[]);
+    let changes = update("linux-image-board=1>linux-image-board=2 >linux-image-6.2-rpi=2 >bb=1");
+    let upgrade = |change: PackageChange| crate::PackageUpgrade {
+        package: change.to,
+        installed: change.from,
+        published: None,
+        download: None,
+        impact: None,
+        security: None,
+        requires: Vec::new(),
+    };
+    let upgrades: Vec<_> = changes.changes.into_iter().map(upgrade).collect();
+    assert!(kernel::irreversible(&host, &upgrades).unwrap().is_empty());
+
+    host.fs
+        .create_dir_all(format!("/lib/modules/{}/kernel", host.kernel_release()))
+        .unwrap();
+    assert_eq!(
+        kernel::irreversible(&host, &upgrades).unwrap(),
+        ["linux-image-6.2-rpi"]
+    );
+    updates_boot::revert(&host, "6.1-rpi").await.unwrap_err();
+}
+
+#[test]
+fn without_a_boot_loader_a_kernel_has_a_rollback_only_until_it_runs() {
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &[]);
+    let status = |release: &str| {
+        let mut record = Record::new("0".repeat(16).parse().unwrap(), "1.0-rpi".into());
+        // Only rpm allows every character of a release in a package name.
+        record.extend(&update(&format!(">linux-image-{release}-1-1.noarch")));
+        Records::default().save(&host, &record).unwrap();
+        records(&host).unwrap().remove(0)
+    };
+    assert_eq!(status("2.0-rpi").state, RecordState::Available);
+
+    let booted = status(&host.kernel_release());
+    assert_eq!(booted.state, RecordState::Unavailable);
+    assert!(booted.message.unwrap().contains("boot kernel 1.0-rpi"));
+}

@@ -493,6 +493,7 @@ impl ActiveUpdate<'_, '_> {
         if let Some(release) = t.kernel.as_deref()
             && t.rebooted()
             && !has_left_kernel
+            && !self.boots_again(release)
             && !removed.iter().any(Version::is_kernel)
         {
             removed.insert(Version::of_kernel(release));
@@ -506,6 +507,17 @@ impl ActiveUpdate<'_, '_> {
         }
 
         removed
+    }
+
+    /// Returns true if the kernel `release` runs, and has become the default without a trial.
+    fn boots_again(&self, release: &str) -> bool {
+        self.status.is_some_and(|status| {
+            status.kernel == release
+                && status
+                    .boot
+                    .as_ref()
+                    .is_some_and(|boot| boot.no_fallback.is_some() && boot.trial.is_none())
+        })
     }
 
     /// Continues a rollback without the packages. The previous kernel is still the default.
