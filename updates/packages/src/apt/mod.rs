@@ -21,11 +21,11 @@ mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::{CommandOutput, Error, Machine, Result};
+use system::{CommandOutput, Context as _, Error, Machine, Result, if_found};
 use updates_api::PackageName;
 
 use crate::output::{check_output, command_error, describe_failure, unexpected_output};
-use crate::prepare::failure_cause::FailedPackages;
+use crate::prepare::failure_cause::{FailedPackages, HostFault};
 use crate::prepare::first_cause::first_cause;
 use crate::resolve::DryRun;
 use crate::{PackageChange, PackageTransaction};
@@ -35,6 +35,8 @@ pub(crate) struct Apt;
 
 /// The path of dpkg's database of installed packages.
 pub(crate) const DATABASE: &str = "/var/lib/dpkg/status";
+/// The changes that a running or killed dpkg has not merged into [`DATABASE`].
+const JOURNAL: &str = "/var/lib/dpkg/updates";
 /// The lock of `apt-get update`. `DPkg::Lock::Timeout` does not apply to this lock.
 const LISTS_LOCK: &str = "/var/lib/apt/lists/lock";
 
@@ -311,16 +313,26 @@ async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) ->
 async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -> Result<()> {
     let requested = version_arguments(&transaction.wanted);
     let argv = apt_command(&["install"], requested.iter().map(String::as_str));
+    let before = read_database(host)?;
     let out = host.run_recorded(&argv).await?;
     if out.success() {
         return Ok(());
     }
 
-    let source = FailedPackages {
-        names: rejected_packages(&out),
-        cause: first_cause(&out),
-    };
-    Err(Error::failed(describe_failure("install packages", &out)).because(source))
+    let error = Error::failed(describe_failure("install packages", &out));
+    let names = rejected_packages(&out);
+    if names.is_empty() && read_database(host)? == before && host.fs.entries(JOURNAL)?.is_empty() {
+        return Err(error
+            .because(HostFault(out.last_lines(8)))
+            .hint("apt changed no package; check the host and its hooks in /etc/apt/apt.conf.d"));
+    }
+
+    let cause = first_cause(&out);
+    Err(error.because(FailedPackages { names, cause }))
+}
+
+fn read_database(host: &Machine) -> Result<Option<Vec<u8>>> {
+    if_found(host.fs.read(DATABASE)).context(format!("cannot read {DATABASE}"))
 }
 
 /// Returns the names of the packages that dpkg lists after an error. An entry is the name of a
@@ -732,5 +744,34 @@ mod tests {
         };
         let names = Vec::from_iter(rejected_packages(&out));
         assert_eq!(names, ["0ad-data", "libc6", "vim-tiny"]);
+    }
+
+    /// apt 3.0 exits with 100 and never starts dpkg if a `DPkg::Pre-Invoke` hook fails. etckeeper's hook
+    /// can fail because of uncommitted changes (<https://github.com/SoftCreatR/imei/issues/102>).
+    #[tokio::test]
+    async fn a_failure_before_dpkg_starts_is_a_problem_of_the_host() {
+        use updates_api::api::FailureCause::{HostProblem, Locked};
+
+        for (effect, cause) in [
+            ("true", Some(HostProblem)),
+            ("echo 'E: Could not get lock' >&2", Some(Locked)),
+            ("touch var/lib/dpkg/status", None),
+            ("touch var/lib/dpkg/updates/0000", None),
+            (
+                r"printf 'Errors were encountered while processing:\n bash\n' >&2",
+                None,
+            ),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let script = format!("echo 'uncommitted changes' >&2; {effect}; exit 100");
+            let host = crate::scripted::scripted(root.path(), &[("apt-get", &script)]);
+            host.fs.create_dir_all(JOURNAL).unwrap();
+
+            let error = install_transaction(&host, &PackageTransaction::default())
+                .await
+                .unwrap_err();
+            assert_eq!(crate::failure_cause(&error), cause, "{effect}");
+            assert!(error.chain().contains("uncommitted changes"));
+        }
     }
 }

@@ -5,6 +5,7 @@ mod config;
 mod listing;
 mod manager;
 mod reboot;
+mod rejection;
 mod table;
 mod version_locks;
 
@@ -15,6 +16,7 @@ use updates_api::PackageName;
 
 use crate::binaries::has_binary;
 use crate::dnf::config::local_key_options;
+use crate::dnf::rejection::require_rejection;
 use crate::dnf::table::TransactionTable;
 use crate::output::{check_output, check_scriptlets, command_error};
 use crate::resolve::DryRun;
@@ -242,8 +244,8 @@ async fn list_successors(
     Ok(table.unwrap_or_default().successors)
 }
 
-/// Simulates an upgrade of all packages that can be upgraded. Returns `None` if dnf refuses the
-/// upgrade.
+/// Simulates an upgrade of all packages that can be upgraded. Returns `None` if dnf's solver
+/// rejects the upgrade.
 async fn full_upgrade(
     manager: Dnf,
     host: &Machine,
@@ -264,6 +266,10 @@ async fn full_upgrade(
     let all = BTreeSet::new();
     let out = dry_run_output(manager, host, &options, installed, &all).await?;
     let table = TransactionTable::parse(&out.stdout, installed, &all)?;
+    if table.is_none() && !out.success() {
+        require_rejection(&out)?;
+    }
+
     // `--assumeno` exits with 0 only if there is nothing to do.
     Ok(table.or_else(|| out.success().then(TransactionTable::default)))
 }
@@ -312,19 +318,8 @@ async fn dry_run(
         });
     }
 
-    let impossible = [
-        "Failed to resolve the transaction",
-        "Nothing to do",
-        "No match for argument",
-        "Unable to find a match",
-        "Problem",
-        "conflicting requests",
-        "Requires: ",
-    ];
-    if impossible.iter().any(|pattern| text.contains(pattern)) {
-        return Ok(Err(solver_problems(&text)));
-    }
-    Err(command_error("resolve the package transaction", &out))
+    require_rejection(&out)?;
+    Ok(Err(solver_problems(&text)))
 }
 
 /// Returns a reason if `dnf install` would do something that an upgrade never does: downgrade a

@@ -18,6 +18,8 @@ const HOST_ERRORS: &[&str] = &[
     "not enough free disk space",
     // An earlier installation was not completed.
     "dpkg was interrupted",
+    // A hook with `AbortOnFail` has stopped pacman before the transaction (alpm-hooks(5)).
+    "failed to run transaction hooks",
 ];
 
 /// Locks of apt, dpkg, rpm, dnf, zypper and pacman. Without `E:`, apt is only waiting.
@@ -48,6 +50,13 @@ impl fmt::Display for LockHeld {
 
 impl error::Error for LockHeld {}
 
+/// The source of an error that occurred before the package manager processed any package. Contains
+/// the tool's own message.
+#[derive(Debug, derive_more::Display)]
+pub(crate) struct HostFault(pub String);
+
+impl error::Error for HostFault {}
+
 /// The source of an error for which the package manager has named packages.
 #[derive(Debug, derive_more::Display)]
 #[display("{cause}")]
@@ -68,13 +77,18 @@ impl FailedPackages {
 }
 
 /// Returns the cause of a failed operation, or `None` if a package version may be at fault.
-/// Package managers have no exit codes for these causes, so their output is the only evidence.
+/// Package managers have no exit codes for locks and full disks, so their output is also evidence.
 pub fn failure_cause(error: &Error) -> Option<FailureCause> {
-    let mut sources = std::iter::successors(error::Error::source(error), |e| e.source());
-    if sources.any(<dyn error::Error>::is::<LockHeld>) {
+    if has_source::<LockHeld>(error) {
         return Some(FailureCause::Locked);
     }
     cause_in_output(&error.chain())
+        .or_else(|| has_source::<HostFault>(error).then_some(FailureCause::HostProblem))
+}
+
+fn has_source<T: error::Error + 'static>(error: &Error) -> bool {
+    std::iter::successors(error::Error::source(error), |e| e.source())
+        .any(<dyn error::Error>::is::<T>)
 }
 
 /// Returns the cause that the output of a package manager names.
@@ -110,6 +124,10 @@ mod tests {
                 Some(HostProblem),
             ),
             ("Waiting for cache lock: Could not get lock", None),
+            (
+                "error: failed to commit transaction (failed to run transaction hooks)",
+                Some(HostProblem),
+            ),
             ("a package script failed", None),
         ] {
             let error = Error::failed(output).within("cannot install");
