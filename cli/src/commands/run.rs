@@ -48,6 +48,10 @@ pub struct RunCommand {
     /// With --rolling, drain each node before running the command
     #[arg(long, requires = "rolling", conflicts_with = "command")]
     drain: bool,
+    /// With --rolling, drain each node before running the command, and reboot the host if the
+    /// command succeeds
+    #[arg(long, requires = "rolling", conflicts_with = "command")]
+    reboot: bool,
     #[command(flatten)]
     format: output::FormatArgs,
     /// Shell command to run on each host
@@ -66,8 +70,8 @@ impl RunCommand {
                 rollback: None,
                 at,
                 command: Some(command),
-                drain: self.drain,
-                reboot: false,
+                drain: self.drain || self.reboot,
+                reboot: self.reboot,
             };
             let api = self.api.with_dry_run(self.dry_run.enabled);
             return run_node_request(&api, &self.only, self.format.output, request).await;
@@ -99,12 +103,14 @@ impl RunCommand {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn drain_requires_a_rolling_operation() {
+    fn drain_and_reboot_require_a_rolling_operation() {
         let parses = |line: &str| {
             let words: Vec<_> = line.split(' ').map(std::ffi::OsString::from).collect();
             crate::commands::parse_command_line(&words).is_ok()
         };
         assert!(parses("smartup run --drain --rolling clean-images"));
         assert!(!parses("smartup run --drain -- uptime"));
+        assert!(parses("smartup run --reboot --rolling debian-13"));
+        assert!(!parses("smartup run --reboot -- uptime"));
     }
 }

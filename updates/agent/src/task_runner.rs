@@ -311,7 +311,10 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             TaskKind::Command { command } => {
                 self.record_start(None)?;
                 run_host_command(&self.host, command, COMMAND_TIMEOUT).await?;
-                Ok(TaskOutput::Nothing {})
+                // If the command has installed a kernel, the reboot after it must be a trial boot.
+                Ok(TaskOutput::RebootChecked {
+                    reboot: self.reboot_need(rules).await,
+                })
             }
             TaskKind::Download { packages } => {
                 let log = self.state_dir.read_log(self.unit)?;

@@ -479,6 +479,23 @@ fn a_rescue_with_the_old_kernel_fails_the_update() {
 }
 
 #[test]
+fn requests_start_on_nodes_whose_package_listing_fails() {
+    let status =
+        json!({ "packages": { "error": "a release upgrade is pending", "available": [] } });
+
+    for request in [
+        json!({ "at": now(), "reboot": true }),
+        json!({ "at": now(), "command": "debian-13", "reboot": true }),
+    ] {
+        let hosts = ["h2", "h3"].map(|name| Host {
+            request: serde_json::from_value(request.clone()).unwrap(),
+            ..host(name, &status)
+        });
+        assert_eq!(Cluster::new().pass(&hosts), "starts, WaitingForCanary");
+    }
+}
+
+#[test]
 fn plans_and_requests_have_a_canary_and_stop_at_the_first_failure() {
     let plan = DuePlan {
         concurrency: 9,
