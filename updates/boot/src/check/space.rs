@@ -66,7 +66,11 @@ pub fn missing_space(
         let (what, needed) = requirement(files, size_of(&running)?);
         let mut free = machine.free_space(directory).context(failure())?;
         for release in removable {
-            free = free.saturating_add(size_of(release)?.total);
+            // `6.8.0-31-generic` also matches the files of `6.8.0-31-generic-64k`.
+            let prefix = format!("{release}-");
+            if !removable.iter().any(|other| other.starts_with(&prefix)) {
+                free = free.saturating_add(size_of(release)?.total);
+            }
         }
 
         if free < needed {
