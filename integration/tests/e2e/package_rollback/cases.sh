@@ -273,7 +273,8 @@ publish
 id=$((id + 1))
 on_previous update
 # Without a boot loader, the host would start the same kernel again.
-if run rollback; then false; fi
+refuses rollback 'cannot roll back the running kernel'
+state_is Unavailable
 has '2 2' /opt/{linux-image-lab,"$running"}
 mkdir -p /boot/grub
 for release in "${running#linux-image-}" "${previous#linux-image-}"; do
