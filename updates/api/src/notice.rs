@@ -14,6 +14,8 @@ use crate::api::schema;
 /// Time before the end of support from which a notice announces the end. A quarter leaves time to
 /// plan and test an upgrade.
 const NOTICE_PERIOD: SignedDuration = SignedDuration::from_hours(90 * 24);
+/// The page that explains how to move hosts to the next release of their distribution.
+const UPGRADE_GUIDE: &str = "docs/guides/updates/release-upgrade.md";
 /// Maximum number of notices about the end of support, which keeps the status small.
 const MAX_SUPPORT_NOTICES: usize = 15;
 /// Maximum number of node names in a notice.
@@ -184,10 +186,12 @@ impl Notice {
 
         match self.kind {
             NoticeKind::DistributionSupportEnded => {
-                format!("Support for {subject} ended on {day}, so upgrade or replace {nodes}.")
+                format!(
+                    "Support for {subject} ended on {day}, so upgrade or replace {nodes} (see {UPGRADE_GUIDE})."
+                )
             }
             NoticeKind::DistributionSupportEnding => {
-                format!("Support for {subject} on {nodes} ends on {day}.")
+                format!("Support for {subject} on {nodes} ends on {day} (see {UPGRADE_GUIDE}).")
             }
             NoticeKind::DistributionSupportUnknown => {
                 format!("The end of support for {subject} on {nodes} is unknown.")
@@ -276,7 +280,7 @@ mod tests {
 
         let ended = notice("2026-08-31").unwrap();
         assert!(ended.needs_action());
-        insta::assert_snapshot!(ended.text(), @"Support for Debian 11 ended on 2026-08-31, so upgrade or replace h1, h2, h3 and 1 more.");
+        insta::assert_snapshot!(ended.text(), @"Support for Debian 11 ended on 2026-08-31, so upgrade or replace h1, h2, h3 and 1 more (see docs/guides/updates/release-upgrade.md).");
     }
 
     #[test]

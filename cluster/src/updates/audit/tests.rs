@@ -194,7 +194,7 @@ fn a_host_without_support_is_not_up_to_date() {
     assert!(report.is_complete() && report.lacks_fixes());
     insta::assert_snapshot!(format_report(&report), @"
     No security fix is missing on h1.
-    Support for Debian 11 ended on 2026-08-31, so upgrade or replace h1.
+    Support for Debian 11 ended on 2026-08-31, so upgrade or replace h1 (see docs/guides/updates/release-upgrade.md).
     k3s v1.36.5+k3s1 is available for h1. Run `smartup upgrade --to v1.36.5+k3s1`.
     ");
 }

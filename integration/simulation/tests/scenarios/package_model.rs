@@ -11,9 +11,9 @@ use async_trait::async_trait;
 use integration_simulation::packages::{Build, ModelManager, Repository, Script, unpacked_builds};
 use integration_simulation::{S1, World};
 use system::{CommandOutput, Commands, Machine, Result};
-use updates_api::PackageName;
 use updates_api::api::PackageSelection;
-use updates_packages::{PackageManager, PackageTransaction, RebootStatus, needs_reboot};
+use updates_api::{PackageName, TransactionId};
+use updates_packages::{PackageManager, PackageTransaction, RebootStatus, needs_reboot, rollback};
 
 use crate::contract::packages::{Fixture, Package, check_manager};
 
@@ -144,6 +144,31 @@ async fn recovery_repairs_an_installation_that_was_interrupted_at_any_step() -> 
         assert_eq!(manager.installed(machine).await?, expected);
     }
     Ok(())
+}
+
+#[test]
+fn the_release_upgrade_script_prevents_the_rollback_of_earlier_updates() -> Result<()> {
+    let records = include_str!("../../../../deploy/commands/debian-13")
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("rm -f "))
+        .unwrap();
+
+    World::empty().run(async |world| {
+        let host = ModelHost::new(world);
+        let (machine, manager) = (&host.machine, host.manager());
+        host.model.preinstall(machine, &[Build::new("app=1")])?;
+        host.repository.publish(Build::new("app=2"));
+
+        let id: TransactionId = "0123456789abcdef".parse().unwrap();
+        let transaction = host.download_all().await?;
+        rollback::prepare(machine, manager, &id, &transaction).await?;
+        manager.install(machine, &transaction).await?;
+        assert_eq!(rollback::records(machine)?.len(), 1);
+
+        machine.fs.remove_file(records)?;
+        assert!(rollback::records(machine)?.is_empty());
+        Ok(())
+    })
 }
 
 #[test]
