@@ -260,8 +260,13 @@ impl FileSystem {
         fs::copy(self.path_for_read(from)?, self.path_for_write(to)?)
     }
 
-    /// Creates `link` as another name of the file `original`.
+    /// Creates `link` as another name of the file `original`. Fails on a host with SELinux, because
+    /// a relabeling would give both paths the label of either path.
     pub fn hard_link(&self, original: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result<()> {
+        if self.metadata("/sys/fs/selinux/enforce").is_ok() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+
         fs::hard_link(
             self.real_entry(original.as_ref()),
             self.entry_for(Access::Change, link)?,

@@ -9,8 +9,7 @@ use ring::digest;
 
 use crate::fs::files::temporary_path;
 use crate::{
-    Context as _, FileSystem, Host, JournalEntry, Result, SeLinux, UndoRecord, mark_changed,
-    os::selinux,
+    Context as _, FileSystem, Host, JournalEntry, Result, UndoRecord, mark_changed, os::selinux,
 };
 
 /// Installs a large file atomically, and marks the systemd unit `read_by` for a restart or reload.
@@ -51,7 +50,7 @@ pub async fn install_binary(
     target: &Path,
     read_by: &str,
 ) -> Result<()> {
-    if can_link(source, host.selinux()) {
+    if can_link(source) {
         prepare_install(host, source, target, read_by)?;
         match host.fs.link_atomically(source, target) {
             Ok(()) => return Ok(()),
@@ -62,8 +61,8 @@ pub async fn install_binary(
     install_file(host, source, target, 0o755, read_by).await
 }
 
-fn can_link(source: &Path, selinux: SeLinux) -> bool {
-    source.parent() == Some(Path::new(Host::BIN_DIR)) && selinux == SeLinux::Disabled
+fn can_link(source: &Path) -> bool {
+    source.parent() == Some(Path::new(Host::BIN_DIR))
 }
 
 fn install_context(source: &Path, target: &Path) -> String {
@@ -312,15 +311,11 @@ mod tests {
     }
 
     #[test]
-    fn only_an_upload_without_selinux_is_linked() {
+    fn only_an_upload_is_linked() {
         let upload = Path::new(Host::BIN_DIR).join("smartup-0f");
-        assert!(can_link(&upload, SeLinux::Disabled));
-        assert!(!can_link(&upload, SeLinux::Permissive));
-        assert!(!can_link(&upload, SeLinux::Enforcing));
-        assert!(!can_link(
-            Path::new("/usr/local/bin/smartup"),
-            SeLinux::Disabled
-        ));
+        assert!(can_link(&upload));
+
+        assert!(!can_link(Path::new("/usr/local/bin/smartup")));
     }
 
     #[test]
@@ -343,5 +338,18 @@ mod tests {
         fs.write(&b, other).unwrap();
         assert!(!fs.same_content(&a, &b).unwrap());
         assert!(!fs.has_content(&b, &sum, 600_000).unwrap());
+    }
+
+    /// With RHEL 9's selinux-policy 38.1.46, `restorecon` gave both names of a file the same label.
+    #[test]
+    fn no_hard_link_is_created_with_selinux() {
+        let root = tempfile::tempdir().unwrap();
+        let files = FileSystem::at(root.path());
+        files.write("/original", "").unwrap();
+        files.hard_link("/original", "/first").unwrap();
+
+        files.create_dir_all("/sys/fs/selinux").unwrap();
+        files.write("/sys/fs/selinux/enforce", "0").unwrap();
+        files.hard_link("/original", "/second").unwrap_err();
     }
 }

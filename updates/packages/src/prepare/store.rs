@@ -1,5 +1,5 @@
 //! Keeps package files for rollbacks. dnf, zypper and `apt-get clean` delete the files in their own
-//! caches, so the store has hard links to those files.
+//! caches, so the store has hard links or copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,23 +66,26 @@ pub(super) fn inodes(host: &Machine) -> Result<BTreeMap<(u64, u64), u64>> {
     Ok(files.map(|m| ((m.dev(), m.ino()), m.len())).collect())
 }
 
-/// Stores the file `source` durably as `build`. Copies a file from another file system.
+/// Stores the file `source` durably as `build`.
 pub(crate) fn add(host: &Machine, build: &PackageName, source: &Path) -> Result<()> {
-    let files = &host.fs;
-    let target = path(build);
-    let store = || {
-        files.create_dir_all(DIRECTORY)?;
-        let mut original = files.open(source)?;
-        files.sync(&original)?;
+    host.fs
+        .create_dir_all(DIRECTORY)
+        .and_then(|()| link_or_copy(host, source, path(build).as_ref()))
+        .context(format!("cannot keep {build} in {DIRECTORY}"))
+}
 
-        if files.hard_link(source, &target).is_err() {
-            files.replace_file(&target, 0o644, |copy| {
-                std::io::copy(&mut original, copy).map(drop)
-            })?;
-        }
-        files.sync_parent(&target)
-    };
-    store().context(format!("cannot keep {build} in {DIRECTORY}"))
+/// Creates `target` durably as a hard link to `source`, or else as a copy.
+pub(crate) fn link_or_copy(host: &Machine, source: &Path, target: &Path) -> std::io::Result<()> {
+    let files = &host.fs;
+    let mut original = files.open(source)?;
+    files.sync(&original)?;
+
+    if files.hard_link(source, target).is_err() {
+        files.replace_file(target, 0o644, |copy| {
+            std::io::copy(&mut original, copy).map(drop)
+        })?;
+    }
+    files.sync_parent(target)
 }
 
 /// Deletes everything except the `pending` builds, and the other builds in `groups` that fit into

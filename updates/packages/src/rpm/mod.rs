@@ -7,13 +7,14 @@ pub(crate) mod listing;
 mod rollback;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use system::{Error, Machine, Result};
+use system::{Context as _, Error, Machine, Result};
 use updates_api::PackageName;
 
 use crate::output::{by_name, check_output, query_owners, split_build};
 use crate::prepare::locks::first_locked;
-use crate::prepare::store::rpm_file_name;
+use crate::prepare::store::{link_or_copy, rpm_file_name};
 use crate::{CacheDirectory, PackageChange, PackageTransaction};
 
 /// The possible paths of the database. The SQLite database writes to a write-ahead log first.
@@ -202,7 +203,7 @@ fn has_both_builds(installed: &BTreeSet<PackageName>, change: &PackageChange) ->
     installed.contains(&change.to) && from.is_some_and(|from| installed.contains(from))
 }
 
-/// Saves hard links to the downloaded packages of a transaction for [`recover_transaction`]. Some
+/// Saves the downloaded packages of a transaction for [`recover_transaction`]. Some
 /// package managers delete each file right after unpacking, before the package scripts have run.
 pub(crate) async fn save_recovery_files(
     host: &Machine,
@@ -216,15 +217,12 @@ pub(crate) async fn save_recovery_files(
         &host.run_monitored(&directory).await?,
     )?;
 
-    if files.is_empty() {
-        return Ok(());
+    for file in files.iter().map(Path::new) {
+        let target = Path::new(RECOVERY_DIRECTORY).join(file.file_name().unwrap_or_default());
+        link_or_copy(host, file, &target)
+            .context(format!("cannot save {} for recovery", file.display()))?;
     }
-    let link = ["ln", "-f", "-t", RECOVERY_DIRECTORY].map(str::to_owned);
-    let argv: Vec<_> = link.into_iter().chain(files).collect();
-    check_output(
-        "save the downloaded packages for recovery",
-        &host.run_monitored(&argv).await?,
-    )
+    Ok(())
 }
 
 /// Removes the package files that [`save_recovery_files`] saved.
