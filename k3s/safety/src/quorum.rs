@@ -49,6 +49,19 @@ impl Quorum {
         self.healthy >= self.needed()
     }
 
+    /// Checks that the data of the running member `name` may be deleted.
+    ///
+    /// # Errors
+    /// Returns `Refused` if the cluster has other members, but no quorum.
+    pub fn may_erase(self, name: &str) -> Result<()> {
+        if self.is_met() || self.voters == 1 {
+            return Ok(());
+        }
+
+        Err(Error::refused(format!("cannot delete the etcd data of {name}: etcd has no quorum ({self})"))
+        .hint("this server can have the only copy of the changes since the last snapshot. Repair the other servers first"))
+    }
+
     /// Checks that etcd would keep quorum after the failure of one healthy voting member. Call this
     /// function before an optional disruption. `without` names the member in the error message.
     ///

@@ -96,9 +96,11 @@ pub async fn may_depart(
 
     if state.is_running() {
         let if_stuck = "all other servers are healthy, run `smartup reset --local --force`";
-        return check_stop(k3s, host, node_ip, StopPurpose::Routine, if_stuck)
-            .await
-            .map(drop);
+        let members = check_stop(k3s, host, node_ip, StopPurpose::Routine, if_stuck).await?;
+        if erases_data {
+            Quorum::of(&members).may_erase(&k3s.hostname())?;
+        }
+        return Ok(());
     }
     if !erases_data {
         return Ok(());

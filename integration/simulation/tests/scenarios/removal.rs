@@ -569,6 +569,19 @@ fn the_reset_of_a_stopped_member_requires_force() {
 }
 
 #[test]
+fn the_reset_of_the_last_running_member_requires_force() {
+    let world = cluster_without_power(S3);
+    world.execute(S2, STOP).unwrap();
+    world.wait(60);
+
+    assert_eq!(
+        world.execute(S1, RESET).unwrap_err().kind,
+        ErrorKind::Refused
+    );
+    assert!(world.state().stored_member(S1).is_some());
+}
+
+#[test]
 fn the_hints_for_the_reset_of_a_stopped_member_work() {
     let started = World::cluster();
     started.execute(S3, STOP).unwrap();
