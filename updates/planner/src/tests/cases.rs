@@ -571,6 +571,7 @@ fn security_updates_have_a_shorter_delay() {
             update("plain", "2026-11-19T12:00:00Z", false),
             update("fixed", "2026-11-19T12:00:00Z", true),
             update("fresh", "2026-11-21T06:00:00Z", true),
+            json!({ "name": package("major"), "since": "2026-11-19T12:00:00Z", "security": { "keepsStageDelay": true } }),
         ];
         let listing = json!({ "checkedAt": "2026-11-21T11:00:00Z", "available": available });
         let mut slow = host("h1", &json!({ "packages": listing }));
@@ -588,7 +589,7 @@ fn security_updates_have_a_shorter_delay() {
     h1 starts in 0: ["fixed-1-1.noarch"]
     h1 starts in 0: ["fixed-1-1.noarch", "fresh-1-1.noarch"]
     h1 WaitingForStageDelay
-    h1 starts in 0: ["plain-1-1.noarch", "fixed-1-1.noarch", "fresh-1-1.noarch"]
+    h1 starts in 0: ["plain-1-1.noarch", "fixed-1-1.noarch", "fresh-1-1.noarch", "major-1-1.noarch"]
     h1 WaitingForStageDelay
     "#);
 }
