@@ -988,7 +988,8 @@ impl NodeAgent {
         result: CheckResult,
         now: Timestamp,
     ) -> Result<()> {
-        self.checks.failed = matches!(result.packages, Some(Err(_)))
+        let packages = result.refusal.map(Err).or(result.packages);
+        self.checks.failed = matches!(packages, Some(Err(_)))
             || matches!(result.patches, Some(Err(_)))
             || !result.unreachable.is_empty();
 
@@ -997,11 +998,7 @@ impl NodeAgent {
         let before = object.status.as_ref();
         let mut seen = StateDir::of(host).first_seen()?;
         let seen_before = seen.clone();
-        let packages = with_k3s(
-            result.packages,
-            result.certificates,
-            object.spec.k3s.as_ref(),
-        );
+        let packages = with_k3s(packages, result.certificates, object.spec.k3s.as_ref());
 
         let packages = packages.map(|found| match found {
             Ok(found) => UpdateListing {

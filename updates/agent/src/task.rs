@@ -315,6 +315,9 @@ pub(super) struct CheckResult {
     /// True if the package manager does not mark security fixes.
     #[serde(default)]
     pub unclassified: bool,
+    /// The reason why the host must install no package, although the check has run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
     /// The available live patches, or the error from ReadyKernel. `None` if the check did not list
     /// updates, or if ReadyKernel is not installed.
     pub patches: Option<Result<BTreeSet<PatchName>, String>>,
@@ -347,6 +350,7 @@ impl CheckResult {
             unreachable: Vec::new(),
             replaced_updater: None,
             unclassified: false,
+            refusal: None,
             patches: None,
             certificates: None,
             fix: None,

@@ -495,6 +495,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         let mut unreachable = Vec::new();
         let mut forecast = None;
         let mut unclassified = false;
+        let mut refusal = None;
         let manager = self.manager().ok();
 
         let (packages, patches) = if listing {
@@ -506,6 +507,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                                 .await,
                         );
                         unclassified = available.unclassified;
+                        refusal.clone_from(&available.refusal);
                         let found =
                             find_packages(&self.host, manager, available, &mut unreachable).await;
                         Some(found.map_err(|e| shorten_text(&e.chain())))
@@ -545,6 +547,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             recovery,
             replaced_updater: replaced_updater.as_deref().map(shorten_text),
             unclassified,
+            refusal,
             packages,
             unreachable,
             patches,

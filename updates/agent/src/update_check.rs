@@ -386,6 +386,10 @@ pub async fn check_packages(
     progress("reading the package lists and the changelogs or advisories");
     let mut unreachable = Vec::new();
     let available = query_upgrades(host, manager, &PackageSelection::default()).await?;
+    if let Some(refusal) = available.refusal {
+        return Err(system::Error::refused(refusal));
+    }
+
     let unclassified = available.unclassified;
     let found = find_packages(host, manager, available, &mut unreachable).await?;
 

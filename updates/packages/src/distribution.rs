@@ -5,7 +5,7 @@ use jiff::tz::TimeZone;
 use system::{Machine, OS_RELEASE_PATHS, Result, os_release_field};
 use updates_api::Distribution;
 
-use crate::{AvailableUpgrades, UnreachableRepository};
+use crate::AvailableUpgrades;
 
 /// The files with which Ubuntu Pro enables Expanded Security Maintenance.
 const ESM_SOURCES: [&str; 2] = [
@@ -63,17 +63,14 @@ impl Release {
 
     /// Returns a listing without updates, for a host whose candidate `build` is of a later release.
     pub(crate) fn refuse_upgrade(&self, build: impl std::fmt::Display) -> AvailableUpgrades {
-        let problem = UnreachableRepository {
-            name: "release upgrade".to_owned(),
-            reason: format!(
-                "the host runs release {} of its distribution, but the repositories offer {build} \
-                 from a later release, so smartup installs no package; complete the release \
-                 upgrade, or remove the repositories of the later release or lower their priority",
-                self.version
-            ),
-        };
+        let refusal = format!(
+            "a release upgrade is pending, so smartup installs no package: the host runs release {}, \
+             but would install {build} from a later release; complete the upgrade, or restore the \
+             repositories of the host's release",
+            self.version
+        );
         AvailableUpgrades {
-            unreachable: vec![problem],
+            refusal: Some(refusal),
             ..AvailableUpgrades::default()
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use system::{Machine, Result};
 use updates_api::PackageName;
-use updates_boot::flavor;
+use updates_boot::supersedes;
 
 use crate::reboot::kernel::{MODULES, installed_kernels};
 use crate::{PackageManager, UnreachableRepository};
@@ -30,7 +30,7 @@ pub(crate) fn missing_security_source(name: &str, problem: &str) -> UnreachableR
     }
 }
 
-/// The installed kernels of the running flavor.
+/// The running kernel and its installed successors.
 #[derive(Debug)]
 pub(crate) struct KernelPackages {
     pub releases: BTreeSet<String>,
@@ -44,11 +44,11 @@ impl KernelPackages {
         host: &Machine,
         installed: &BTreeSet<PackageName>,
     ) -> Result<Self> {
-        let running = flavor(&host.kernel_release());
+        let running = host.kernel_release();
         let releases: BTreeSet<_> = installed_kernels(host)
             .into_iter()
             .map(|(release, _)| release)
-            .filter(|release| flavor(release) == running)
+            .filter(|release| *release == running || supersedes(release, &running))
             .collect();
 
         let mut paths = Vec::new();

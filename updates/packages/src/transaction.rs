@@ -57,6 +57,8 @@ pub struct AvailableUpgrades {
     pub unreachable: Vec<UnreachableRepository>,
     /// True if nothing identifies the security fixes, so that any upgrade can be a fix.
     pub unclassified: bool,
+    /// The reason why the host must install no update. The lists are then empty.
+    pub refusal: Option<String>,
 }
 
 /// A source of updates that is unreachable, unusable or missing.

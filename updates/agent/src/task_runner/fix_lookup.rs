@@ -40,7 +40,7 @@ async fn look_up(
             lookup.confirm(&manager.installed(host).await?);
             Ok(lookup)
         }
-        (FixTask::LookUp(request), Some(Ok(listed))) => {
+        (FixTask::LookUp(request), Some(Ok(listed))) if check.refusal.is_none() => {
             manager.look_up_fixes(host, request, listed).await
         }
         (FixTask::LookUp(_), _) => Err(Error::failed("the check for updates failed")),

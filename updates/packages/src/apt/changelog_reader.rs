@@ -51,7 +51,8 @@ for package in ./*.deb; do
   text=
   for file in changelog{.Debian,}.gz; do
     [ -e "$file" ] || continue
-    text=$(gzip -dcf "$file" | digest) || continue 2
+    # Another download would not repair a damaged changelog.
+    text=$(gzip -dcf "$file" | digest) || true
     break
   done
   dpkg-deb -W --showformat '@${Package}=${Version}\n' "$package"
@@ -66,6 +67,10 @@ const BATCH_SIZE: u64 = 32 << 20;
 
 /// The timeout for all downloads together. A check for updates has 15 minutes, and can read twice.
 const READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+/// The number of versions of a source package that are downloaded, starting with the newest. Debian
+/// has three suites for a release, but a vendor can keep hundreds of versions without a changelog.
+const MAX_VERSIONS: usize = 3;
 
 /// The directory with the output of [`READ_CHANGELOGS`] for each build that was downloaded.
 const CACHE: &str = "/var/cache/smartup/changelogs";
@@ -233,8 +238,10 @@ fn next_unread<'s, 'a>(
             } else if let Ok(digest) = host.fs.read_to_string(cache_path(build)) {
                 source.tried += 1;
                 source.changelog = Ok(parse_entries(digest.lines()));
-            } else {
+            } else if newer.len() < MAX_VERSIONS {
                 return Some(source);
+            } else {
+                break;
             }
         }
         newer.push(source);

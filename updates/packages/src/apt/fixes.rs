@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use system::Machine;
 use updates_api::api::SecurityFix;
-use updates_api::{FoundUpdate, PackageName, is_kernel_source};
+use updates_api::{FoundUpdate, PackageName, UpdateImpact, is_kernel_source};
 
 use super::changelogs::read_fixes;
 use super::control::Build;
 use super::offer::Offer;
 use super::requirements::Requirements;
-use super::versions::VersionTable;
+use super::versions::{INSTALLED_PRIORITY, VersionTable};
 use crate::UnreachableRepository;
 use crate::fix_sources::KernelPackages;
 
@@ -50,8 +50,8 @@ fn has_release_in_name(kernel: &KernelPackages, name: &str) -> bool {
         .any(|release| name.contains(&release.to_ascii_lowercase()))
 }
 
-/// Returns true if one of `kernel_ids` keeps its name across releases, and a repository offers at
-/// least its installed version.
+/// Returns true if one of `kernel_ids` keeps its name across releases, and apt takes its versions
+/// from a repository. A pin on the package shows up as a blocked fix instead.
 pub(super) fn is_kernel_tracked(
     kernel: &KernelPackages,
     kernel_ids: &BTreeSet<String>,
@@ -60,10 +60,13 @@ pub(super) fn is_kernel_tracked(
     tables.iter().any(|table| {
         kernel_ids.contains(&table.id)
             && !has_release_in_name(kernel, &table.id)
-            && table
-                .versions
-                .first()
-                .is_some_and(|newest| !newest.sources.is_empty())
+            && table.versions.iter().any(|version| {
+                (table.has_own_pin() || Some(&version.number) == table.candidate.as_ref())
+                    && version
+                        .sources
+                        .iter()
+                        .any(|source| source.priority >= INSTALLED_PRIORITY)
+            })
     })
 }
 
@@ -112,7 +115,10 @@ pub(super) async fn identify(
     let (contents, error) = read_fixes(host, &updates, installed).await;
 
     for package in offers.chunk_by_mut(|a, b| a.build.id == b.build.id) {
-        classify(package, &contents, kernel_ids);
+        let id = package.first().map(|offer| &offer.build.id);
+        if let Some(old) = installed.iter().find(|old| Some(&old.id) == id) {
+            classify(package, old, &contents, kernel_ids.contains(&old.id));
+        }
     }
 
     let error = error?.chain();
@@ -187,13 +193,12 @@ fn installed_build(offer: &Offer) -> Option<PackageName> {
 /// the IDs in the changelog entries that the host lacks.
 fn classify(
     package: &mut [Offer],
+    installed: &Build,
     contents: &BTreeMap<PackageName, SecurityFix>,
-    kernel_ids: &BTreeSet<String>,
+    is_kernel: bool,
 ) {
-    // The installed build, and then the newest build from a security archive.
-    let Some(mut base) = package.first().and_then(installed_build) else {
-        return;
-    };
+    // The series of the installed build, and then of the newest build from a security archive.
+    let mut base = series(installed, is_kernel);
     let mut older_count = 0;
     let mut has_fix = false;
 
@@ -206,24 +211,13 @@ fn classify(
             .count
             .or_else(|| content.names.len().try_into().ok())
             .unwrap_or(0);
-        let is_kernel = kernel_ids.contains(&offer.build.id);
 
         let is_own_fix = is_marked(offer) || count > older_count || (is_kernel && offer.tracked);
         older_count = older_count.max(count);
         if is_marked(offer) {
-            base = build.clone();
+            base = series(&offer.build, is_kernel);
         }
-
-        let is_major = if is_kernel
-            || offer
-                .build
-                .source()
-                .is_some_and(|source| is_kernel_source(source.name()))
-        {
-            build.series() != base.series()
-        } else {
-            build.major_version() != base.major_version()
-        };
+        let is_major = series(&offer.build, is_kernel) != base;
 
         offer.adds_fix |= is_own_fix;
         has_fix |= offer.adds_fix;
@@ -234,6 +228,31 @@ fn classify(
             ..content
         });
     }
+}
+
+/// Returns the major version, and for a kernel also the minor version. A metapackage can have a
+/// version of its own, so the name of its dependency takes precedence. A name such as
+/// `linux-image-generic-hwe-24.04` contains Ubuntu's release instead.
+fn series(build: &Build, is_kernel: bool) -> Option<(u32, Option<u32>)> {
+    let package = build.package()?;
+    if !is_kernel && !is_kernel_source(build.source()?.name()) {
+        return Some((package.major_version()?, None));
+    }
+
+    build
+        .depends
+        .iter()
+        .flatten()
+        .filter(|relation| UpdateImpact::of_package(&relation.name) == Some(UpdateImpact::Kernel))
+        .filter(|relation| !relation.name.ends_with(".04"))
+        .find_map(|relation| {
+            let version = relation.name.split('-').find(|word| word.contains('.'))?;
+            format!("linux={version}")
+                .parse::<PackageName>()
+                .ok()?
+                .series()
+        })
+        .or_else(|| package.series())
 }
 
 #[cfg(test)]
@@ -262,11 +281,8 @@ mod tests {
             });
         }
 
-        classify(
-            &mut offers,
-            &contents,
-            &["linux-image-amd64".to_owned()].into(),
-        );
+        let old = Build::parse_all(&format!("Package: {name}\nVersion: {installed}"), "amd64");
+        classify(&mut offers, &old[0], &contents, name == "linux-image-amd64");
         offers
             .iter()
             .map(|offer| match &offer.security {
@@ -342,5 +358,19 @@ mod tests {
                 .iter()
                 .eq(["board-latest", "image-6.1-board"])
         );
+    }
+
+    #[test]
+    fn a_metapackage_has_the_series_of_its_kernel() {
+        for (version, kernel) in [
+            ("2.0.1", "proxmox-kernel-6.17"),
+            ("6.17.0-9", "linux-image-generic-hwe-24.04"),
+        ] {
+            let record = format!("Package: meta\nVersion: {version}\nDepends: {kernel}");
+            assert_eq!(
+                series(&Build::parse_all(&record, "amd64")[0], true),
+                Some((6, Some(17)))
+            );
+        }
     }
 }

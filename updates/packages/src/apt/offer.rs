@@ -6,7 +6,7 @@ use updates_api::api::{BlockCause, SecurityFix};
 
 use crate::apt::control::Build;
 use crate::apt::policy::{Exclusions, Policy};
-use crate::apt::release::provides_fixes;
+use crate::apt::release::{is_own_release, provides_fixes};
 use crate::apt::versions::{DEFAULT_PRIORITY, Version, VersionTable};
 use crate::distribution::Release;
 
@@ -71,10 +71,9 @@ impl Restrictions<'_> {
             above_candidate &= table.candidate.as_ref() != Some(&version.number);
 
             let pinned = above_candidate || version.priority < priority;
-            let regular = version
-                .sources
-                .iter()
-                .any(|s| s.priority >= DEFAULT_PRIORITY);
+            let regular = version.sources.iter().any(|s| {
+                s.priority >= DEFAULT_PRIORITY && (has_own_pin || is_own_release(s, self.release))
+            });
             let is_marked = table.installed.is_some()
                 && version
                     .sources
@@ -84,7 +83,7 @@ impl Restrictions<'_> {
                 installed: table.installed.clone(),
                 adds_fix: is_marked,
                 security: is_marked.then(SecurityFix::default),
-                tracked: !pinned || (has_own_pin && regular),
+                tracked: !pinned || regular,
                 selected: self.selects(version),
                 block: self.block(&build, version, pinned),
                 dependency_only: self.whitelist_block(&build),

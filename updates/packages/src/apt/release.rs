@@ -4,7 +4,7 @@ use system::{Machine, Result};
 use uapi_version::strverscmp;
 use updates_api::PackageName;
 
-use super::versions::{DEFAULT_PRIORITY, Source, Sources, VersionTable};
+use super::versions::{Source, Sources, VersionTable};
 use crate::UnreachableRepository;
 use crate::distribution::Release;
 use crate::fix_sources::{has_declared_mirror, missing_security_source};
@@ -27,6 +27,13 @@ fn is_other_release(source: &Source, release: &Release) -> bool {
         && !release.codenames.iter().any(is_own)
 }
 
+/// Returns true for a suite of the host's release, such as `trixie-updates`.
+pub(super) fn is_own_release(source: &Source, release: Option<&Release>) -> bool {
+    release.is_some_and(|release| {
+        is_distribution(source, release) && !is_other_release(source, release)
+    })
+}
+
 fn is_distribution(source: &Source, release: &Release) -> bool {
     release
         .ids
@@ -47,8 +54,7 @@ pub(super) fn candidate_of_later_release(
                 && release.codenames.iter().any(|own| own == source.field("n"))
         })
         .map(|source| source.priority)
-        .max()
-        .unwrap_or(DEFAULT_PRIORITY);
+        .max();
 
     // Debian testing and unstable have no version.
     let is_later = |source: &&Source| {
@@ -64,24 +70,41 @@ pub(super) fn candidate_of_later_release(
         let old = format!("{}={}", table.id, table.installed.as_ref()?);
         let new = format!("{}={}", table.id, candidate.number);
 
-        let is_preferred = candidate
-            .sources
-            .iter()
-            .any(|source| source.priority >= own_priority);
+        let is_preferred = match own_priority {
+            Some(own) => candidate
+                .sources
+                .iter()
+                .any(|source| source.priority >= own),
+            None => !table.has_own_pin(),
+        };
         let is_upgrade = candidate.sources.iter().all(is_later)
-            || replaces_base(&old.parse().ok()?, &new.parse().ok()?);
+            || replaces_libc(&old.parse().ok()?, &new.parse().ok()?);
         (is_preferred && is_upgrade).then_some(new)
     })
 }
 
 /// Recognizes a later release on a mirror that has its own origin and codename. Debian and Ubuntu
-/// keep these numbers for the life of a release.
-fn replaces_base(old: &PackageName, new: &PackageName) -> bool {
-    match new.name() {
-        "base-files" => new.major_version() != old.major_version(),
-        "libc6" => new.series() != old.series() && new.major_version() == old.major_version(),
-        _ => false,
-    }
+/// keep one version of the C library for the life of a release.
+fn replaces_libc(old: &PackageName, new: &PackageName) -> bool {
+    new.name() == "libc6"
+        && new.series() != old.series()
+        && new.major_version() == old.major_version()
+}
+
+/// Returns true for the security archive of the base system. An archive for a vendor's packages, for
+/// another component or for Ubuntu's universe does not replace that archive.
+fn covers_base(source: &Source, release: Option<&Release>) -> bool {
+    let is_own_suite = |release: &Release| {
+        release
+            .codenames
+            .iter()
+            .any(|own| source.names().any(|name| name == format!("{own}-security")))
+    };
+
+    provides_fixes(source, release)
+        && matches!(source.field("c"), "" | "main" | "updates/main")
+        && (matches!(source.field("o"), "" | "Debian" | "Ubuntu" | "UbuntuESM")
+            || release.is_some_and(is_own_suite))
 }
 
 /// Describes a host that has neither a security repository nor a declared mirror.
@@ -90,23 +113,20 @@ pub(super) fn missing_source(
     sources: &Sources,
     release: Option<&Release>,
 ) -> Result<Option<UnreachableRepository>> {
-    if sources
-        .values()
-        .any(|source| provides_fixes(source, release))
-    {
+    if sources.values().any(|source| covers_base(source, release)) {
         return Ok(None);
     }
 
     let empty = empty_repositories(host)?;
     let has_repository = !sources.is_empty() || !empty.is_empty();
-    if empty.iter().any(|source| provides_fixes(source, release))
+    if empty.iter().any(|source| covers_base(source, release))
         || (has_repository && has_declared_mirror(host)?)
     {
         return Ok(None);
     }
 
     let problem = if has_repository {
-        "no repository for the host's release has `-security` in its label, suite or codename"
+        "apt lacks the security repository of the host's release"
     } else {
         "apt has no repository"
     };
@@ -160,6 +180,7 @@ mod tests {
             ),
             ("tool", 500, "o=Vendor,n=trixie", false),
             ("libc6", 500, "o=Company,n=production", true),
+            ("base-files", 500, "o=Armbian,n=bookworm", false),
         ] {
             let sources = parse_sources(&format!(
                 " 500 own\n release v=12.15,o=Debian,n=bookworm\n {priority} other\n release {fields}\n"
@@ -181,12 +202,21 @@ mod tests {
     }
 
     #[test]
-    fn the_security_archive_of_another_release_provides_no_fixes() {
+    fn only_the_base_archive_of_the_own_release_is_a_source_of_fixes() {
         let release = Release::parse(BOOKWORM);
-        for (codename, provides) in [("bookworm", true), ("bullseye", false)] {
-            let source =
-                Source::of_release_file(&format!("Origin: Debian\nCodename: {codename}-security"));
-            assert_eq!(provides_fixes(&source, release.as_ref()), provides);
+        for (fields, covers) in [
+            ("o=Debian,n=bookworm-security,c=main", true),
+            ("o=Company,n=bookworm-security,c=main", true),
+            ("o=Debian,n=bookworm-security,c=contrib", false),
+            ("o=Debian,n=bullseye-security,c=main", false),
+            ("o=Vendor,n=tool-security,c=main", false),
+        ] {
+            let sources = parse_sources(&format!(" 500 index\n release {fields}"));
+            assert_eq!(
+                covers_base(&sources["index"], release.as_ref()),
+                covers,
+                "{fields}"
+            );
         }
     }
 }

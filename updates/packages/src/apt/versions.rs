@@ -8,6 +8,8 @@ use crate::output::unexpected_output;
 
 /// The priority of a repository without a pin (`apt_preferences(5)`).
 pub(super) const DEFAULT_PRIORITY: i32 = 500;
+/// The lowest priority of an installed version, and of a repository that can upgrade it.
+pub(super) const INSTALLED_PRIORITY: i32 = 100;
 
 /// A package index of a repository.
 #[derive(Debug, Clone, Default)]
@@ -172,8 +174,8 @@ impl<'a> VersionTable<'a> {
     /// Returns true if a pin names this package, as opposed to a whole repository.
     pub(super) fn has_own_pin(&self) -> bool {
         self.versions.iter().any(|version| {
-            // The installed version has at least the priority 100 (`apt_preferences(5)`).
-            let status = (Some(&version.number) == self.installed.as_ref()).then_some(100);
+            let status =
+                (Some(&version.number) == self.installed.as_ref()).then_some(INSTALLED_PRIORITY);
             let priorities = version.sources.iter().map(|source| source.priority);
             priorities.chain(status).max() != Some(version.priority)
         })

@@ -185,11 +185,17 @@ async fn list_fixes(manager: Dnf, host: &Machine, options: &[String]) -> Result<
     Ok(fixes)
 }
 
-/// Returns true if any repository has an advisory, including one that is already installed.
-pub(super) async fn has_advisories(manager: Dnf, host: &Machine) -> Result<bool> {
+/// Returns true if one of the packages `names` has an advisory, even an installed one.
+pub(super) async fn has_advisories(
+    manager: Dnf,
+    host: &Machine,
+    names: &BTreeSet<&str>,
+) -> Result<bool> {
     let all = if manager == Dnf::Yum { "all" } else { "--all" };
     let output = query(manager, host, &[], &["updateinfo", "list", all]).await?;
-    Ok(!parse_advisories(&output).is_empty())
+    Ok(parse_advisories(&output)
+        .iter()
+        .any(|(_, _, build)| names.contains(build.name())))
 }
 
 /// Parses the advisory list of dnf or yum. A line has the format

@@ -173,8 +173,8 @@ impl Frontend for Dnf {
         listing::providers(*self, host, policy, names).await
     }
 
-    async fn has_advisories(&self, host: &Machine) -> Result<bool> {
-        listing::has_advisories(*self, host).await
+    async fn has_advisories(&self, host: &Machine, names: &BTreeSet<&str>) -> Result<bool> {
+        listing::has_advisories(*self, host, names).await
     }
 
     async fn fixed_builds(

@@ -40,8 +40,9 @@ pub(crate) trait Frontend: PackageManager {
         names: &BTreeSet<String>,
     ) -> Result<Builds>;
 
-    /// Returns true if any repository has an advisory, including one that is already installed.
-    async fn has_advisories(&self, host: &Machine) -> Result<bool>;
+    /// Returns true if a repository has an advisory, including one that is already installed. If the
+    /// tool lists the packages of its advisories, only those with one of the `names` count.
+    async fn has_advisories(&self, host: &Machine, names: &BTreeSet<&str>) -> Result<bool>;
 
     /// Returns the builds in the advisories for `cve`. May omit packages that are not `installed`.
     async fn fixed_builds(

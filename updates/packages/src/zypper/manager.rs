@@ -147,7 +147,7 @@ impl Frontend for Zypper {
         listing::providers(host, names).await
     }
 
-    async fn has_advisories(&self, host: &Machine) -> Result<bool> {
+    async fn has_advisories(&self, host: &Machine, _names: &BTreeSet<&str>) -> Result<bool> {
         listing::has_advisories(host).await
     }
 

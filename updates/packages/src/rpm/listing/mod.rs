@@ -59,11 +59,13 @@ pub(crate) async fn available(
     add_dependencies(manager, host, &policy, &mut catalog).await?;
 
     let security_only = selection.security_only.unwrap_or(policy.security_only);
-    let unclassified = catalog.fixes.is_empty() && !manager.has_advisories(host).await?;
+    let base = base_packages(&catalog);
+    let unclassified = !catalog.fixes.keys().any(|fix| base.contains(fix.name()))
+        && !manager.has_advisories(host, &base).await?;
     if unclassified && !has_declared_mirror(host)? {
         unreachable.push(missing_security_source(
             "security advisories",
-            "no repository publishes advisories",
+            "no repository publishes advisories for the distribution's packages",
         ));
     } else if unclassified && security_only && !catalog.candidates.is_empty() {
         unreachable.push(UnreachableRepository {
@@ -76,7 +78,8 @@ pub(crate) async fn available(
 
     let installed = catalog.installed.keys().cloned().collect();
     let kernel = KernelPackages::of_host(manager, host, &installed).await?;
-    unreachable.extend(kernel.missing_source(host, !kernel.builds.is_empty())?);
+    let is_tracked = is_offered(manager, host, &catalog, &kernel.builds).await?;
+    unreachable.extend(kernel.missing_source(host, is_tracked)?);
     restore_fixes(&mut catalog, known_fixes);
     add_kernel_fixes(&mut catalog, &kernel.builds);
 
@@ -85,6 +88,38 @@ pub(crate) async fn available(
         unclassified,
         ..selection::select_updates(&catalog, security_only, &selection.repositories)
     })
+}
+
+/// Returns the names of the installed packages from the vendor of the C library. The advisories of an
+/// extra repository such as EPEL do not cover those packages.
+fn base_packages(catalog: &Catalog) -> BTreeSet<&str> {
+    let libc = catalog
+        .installed
+        .iter()
+        .find(|(build, _)| build.name() == "glibc");
+    catalog
+        .installed
+        .iter()
+        .filter(|(_, metadata)| libc.is_none_or(|(_, libc)| libc.vendor == metadata.vendor))
+        .map(|(build, _)| build.name())
+        .collect()
+}
+
+/// Returns true if a repository has any version of one of the installed `builds`.
+async fn is_offered(
+    manager: &impl Frontend,
+    host: &Machine,
+    catalog: &Catalog,
+    builds: &[PackageName],
+) -> Result<bool> {
+    if builds.is_empty() {
+        return Ok(false);
+    }
+
+    let names: BTreeSet<_> = builds.iter().map(|build| build.name().to_owned()).collect();
+    let has_name = |offered: &Builds| offered.keys().any(|build| names.contains(build.name()));
+    Ok(has_name(&catalog.offered)
+        || has_name(&manager.providers(host, &Policy::default(), &names).await?))
 }
 
 /// Records each newer kernel as a fix. `parts` has the installed builds with the files of the running

@@ -201,3 +201,13 @@ fn a_newer_kernel_is_a_fix_without_an_advisory_and_a_new_series_keeps_its_delay(
     let fixes = found.upgrades.iter().flat_map(|upgrade| &upgrade.security);
     assert!(fixes.map(|fix| fix.keeps_stage_delay).eq([false, true]));
 }
+
+#[test]
+fn the_packages_of_another_vendor_are_not_the_base_system() {
+    let catalog = catalog(&[
+        "glibc 1 installed",
+        "bash 1 installed",
+        "htop 1 installed foreign",
+    ]);
+    assert_eq!(super::base_packages(&catalog), ["bash", "glibc"].into());
+}
