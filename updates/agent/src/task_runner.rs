@@ -343,12 +343,14 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             }
             TaskKind::Recover { interrupted, k3s } => {
                 self.record_start(interrupted.clone())?;
-                match k3s {
-                    Some(update) => (self.change_k3s)(K3sTask::Update(update.clone())).await?,
-                    None => {
-                        self.manager()?
-                            .recover(&self.host, interrupted.as_ref())
-                            .await?;
+                if let Some(update) = k3s {
+                    (self.change_k3s)(K3sTask::Update(update.clone())).await?;
+                } else {
+                    self.manager()?
+                        .recover(&self.host, interrupted.as_ref())
+                        .await?;
+                    if let Some(transaction) = interrupted {
+                        updates_packages::request_reboot_after_recovery(&self.host, transaction)?;
                     }
                 }
                 Ok(TaskOutput::Nothing {})

@@ -52,6 +52,7 @@ pub use prepare::failure_cause::failure_cause;
 pub use ready_kernel::ReadyKernel;
 pub use reboot::blocker::reboot_blocker;
 pub use reboot::kernel::{intended_kernel, withheld_releases};
+pub use reboot::loaded_files::request_reboot_after_recovery;
 pub use reboot::not_running::{ReplacedFiles, packaged_paths, updates_not_running};
 pub use reboot::status::RebootStatus;
 pub use reboot::{REBOOT_SENTINELS, RebootSentinel, needs_reboot, request_reboot};

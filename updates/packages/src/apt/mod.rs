@@ -321,14 +321,34 @@ async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -
 
     let error = Error::failed(describe_failure("install packages", &out));
     let names = rejected_packages(&out);
-    if names.is_empty() && read_database(host)? == before && host.fs.entries(JOURNAL)?.is_empty() {
+    if names.is_empty()
+        && host.fs.entries(JOURNAL)?.is_empty()
+        && (read_database(host)? == before || is_complete(host, transaction).await)
+    {
+        // A hook prints its reason before any help text, and before the errors of apt.
+        let lines: Vec<_> = out
+            .stderr
+            .lines()
+            .filter(|line| !line.trim().is_empty())
+            .collect();
         return Err(error
-            .because(HostFault(out.last_lines(8)))
-            .hint("apt changed no package; check the host and its hooks in /etc/apt/apt.conf.d"));
+            .because(HostFault(config::shorten_list(&lines, 8, "; ")))
+            .hint("no package has failed; check the host and its hooks in /etc/apt/apt.conf.d"));
     }
 
     let cause = first_cause(&out);
     Err(error.because(FailedPackages { names, cause }))
+}
+
+/// Returns true if dpkg is known to have installed all packages, so that only a later hook has failed.
+async fn is_complete(host: &Machine, transaction: &PackageTransaction) -> bool {
+    installed_packages(host).await.is_ok_and(|installed| {
+        transaction
+            .packages()
+            .all(|build| installed.contains(build))
+    }) && unclean_packages(host)
+        .await
+        .is_ok_and(|names| names.is_empty())
 }
 
 fn read_database(host: &Machine) -> Result<Option<Vec<u8>>> {
@@ -756,6 +776,7 @@ mod tests {
             ("true", Some(HostProblem)),
             ("echo 'E: Could not get lock' >&2", Some(Locked)),
             ("touch var/lib/dpkg/status", None),
+            ("touch var/lib/dpkg/status complete", Some(HostProblem)),
             ("touch var/lib/dpkg/updates/0000", None),
             (
                 r"printf 'Errors were encountered while processing:\n bash\n' >&2",
@@ -764,7 +785,14 @@ mod tests {
         ] {
             let root = tempfile::tempdir().unwrap();
             let script = format!("echo 'uncommitted changes' >&2; {effect}; exit 100");
-            let host = crate::scripted::scripted(root.path(), &[("apt-get", &script)]);
+            let host = crate::scripted::scripted(
+                root.path(),
+                &[
+                    ("apt-get", &script),
+                    ("dpkg-query", "true"),
+                    ("dpkg", "test -e complete"),
+                ],
+            );
             host.fs.create_dir_all(JOURNAL).unwrap();
 
             let error = install_transaction(&host, &PackageTransaction::default())

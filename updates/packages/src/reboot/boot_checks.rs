@@ -37,6 +37,9 @@ pub(super) async fn before_reboot(
             (BootCheck::Crypttab, _) => check::locked_volumes(host).await,
             (BootCheck::GrubDevice, _) => check::missing_grub_devices(host),
             (BootCheck::Modules, Some(release)) => check::missing_modules(host, release),
+            (BootCheck::Modules, None) if super::kernel::has_replaced_modules(host) => {
+                check::missing_modules(host, &host.kernel_release())
+            }
             (BootCheck::Dkms, Some(release)) => check::missing_dkms_modules(host, release).await,
             (BootCheck::Space, Some(_)) => {
                 check::missing_space(host, BootFiles::Entry, &BTreeSet::new())

@@ -104,13 +104,17 @@ pub(super) fn record_replacement(host: &Machine) -> Result<()> {
         .context(format!("cannot write {REPLACED}"))
 }
 
+pub(super) fn has_replaced_modules(host: &Machine) -> bool {
+    host.fs.metadata(REPLACED).is_ok()
+}
+
 fn successor(
     host: &Machine,
     manager: Option<&dyn PackageManager>,
     running: &RunningKernel,
 ) -> Option<String> {
-    let was_replaced = manager.is_some_and(PackageManager::replaces_running_kernel)
-        || host.fs.metadata(REPLACED).is_ok();
+    let was_replaced =
+        manager.is_some_and(PackageManager::replaces_running_kernel) || has_replaced_modules(host);
     match kernel_status(host, running) {
         KernelStatus::Newer(_) => {}
         KernelStatus::Missing if was_replaced => {}

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use system::{Context as _, Error, Machine, Result, if_found};
 use updates_api::{PackageName, UpdateImpact};
 
-use super::kernel::{MODULES, record_replacement};
+use super::kernel::{MODULES, installed_kernels, record_replacement};
 use super::request_reboot;
 use crate::PackageTransaction;
 
@@ -85,6 +85,36 @@ impl LoadedFiles {
             .into_iter()
             .try_for_each(|name| request_reboot(host, name))
     }
+}
+
+/// Requests a reboot if the `interrupted` transaction upgrades a driver, or has removed the running
+/// kernel. The earlier state of the files is lost, so the package names decide.
+///
+/// # Errors
+/// Fails if the request cannot be written.
+pub fn request_reboot_after_recovery(
+    host: &Machine,
+    interrupted: &PackageTransaction,
+) -> Result<()> {
+    let kernels = installed_kernels(host);
+    let is_kernel_gone = !kernels.is_empty()
+        && kernels
+            .iter()
+            .all(|(release, _)| *release != host.kernel_release());
+
+    for old in interrupted
+        .changes
+        .iter()
+        .filter_map(|change| change.from.as_ref())
+    {
+        match UpdateImpact::of_package(old.name()) {
+            Some(UpdateImpact::Driver) => {}
+            Some(UpdateImpact::Kernel) if is_kernel_gone => record_replacement(host)?,
+            _ => continue,
+        }
+        request_reboot(host, old.name())?;
+    }
+    Ok(())
 }
 
 /// Returns the names that explain the reboot. No package owns a module that DKMS has built.
@@ -168,6 +198,26 @@ mod tests {
                 is_required,
                 "{file}"
             );
+        }
+    }
+
+    #[test]
+    fn an_interrupted_driver_update_keeps_its_reboot() {
+        for (name, is_required) in [("zfs-dkms", true), ("bash", false)] {
+            let root = tempfile::tempdir().unwrap();
+            let host = Machine::at(root.path());
+            host.fs.create_dir("/run").unwrap();
+            let change = crate::PackageChange {
+                from: format!("{name}=1").parse().ok(),
+                to: format!("{name}=2").parse().unwrap(),
+            };
+            let interrupted = PackageTransaction {
+                changes: [change].into(),
+                ..PackageTransaction::default()
+            };
+
+            request_reboot_after_recovery(&host, &interrupted).unwrap();
+            assert_eq!(host.fs.exists("/run/reboot-required").unwrap(), is_required);
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use system::{Error, Machine, Result};
+use system::{Machine, Result};
 use updates_api::PackageName;
 
-use super::rules::{is_part_of_kernel, is_rpm_kernel, names};
-use crate::PackageUpgrade;
+use super::rules::{is_part_of_kernel, is_rpm_kernel, names, outgoing_builds};
 use crate::reboot::kernel::installed_kernels;
+use crate::{PackageTransaction, PackageUpgrade};
 
 /// Returns the names of the kernels in `upgrades` that cannot be rolled back after their boot. A
 /// kernel that is replaced in place needs no boot loader for its rollback.
@@ -29,24 +29,21 @@ pub(super) fn irreversible(host: &Machine, upgrades: &[PackageUpgrade]) -> Resul
     Ok(kernels)
 }
 
-/// Returns `Refused` if the `removed` builds include the running kernel, and the host would boot that
+/// Returns the kernel packages that `rollback` must keep, because the host would boot the running
 /// kernel again instead of the release `previous`.
-pub(super) fn ensure_reversible(
+pub(super) fn stuck(
     host: &Machine,
-    removed: &BTreeSet<PackageName>,
+    rollback: &PackageTransaction,
     previous: &str,
-) -> Result<()> {
+) -> Result<BTreeSet<PackageName>> {
     let running = host.kernel_release();
-    let leaves_kernel = running != previous
-        && removed
-            .iter()
-            .any(|build| is_part_of_kernel(build, &running));
+    let is_running = |build: &PackageName| is_part_of_kernel(build, &running);
+    let leaves_kernel = running != previous && rollback.removed.iter().any(is_running);
     if !leaves_kernel || updates_boot::can_revert(host)? {
-        return Ok(());
+        return Ok(BTreeSet::new());
     }
 
-    Err(Error::refused(format!(
-        "cannot roll back the running kernel {running}, because smartup cannot control the host's \
-         boot loader; boot kernel {previous} manually, and run `smartup updates rollback`"
-    )))
+    let mut builds = outgoing_builds(rollback);
+    builds.retain(|build| build.is_kernel() || is_running(build));
+    Ok(builds)
 }

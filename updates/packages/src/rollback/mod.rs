@@ -276,8 +276,7 @@ pub fn records(host: &Machine) -> Result<Vec<RollbackRecord>> {
 ///
 /// # Errors
 /// Returns `Refused` if the record is missing, if only omitted packages remain, or if the rollback
-/// would break another package or cannot leave the running kernel. Returns `Failed` if
-/// the package database cannot be queried.
+/// would break another package. Returns `Failed` if the package database cannot be queried.
 pub async fn plan(
     host: &Machine,
     manager: &dyn PackageManager,
@@ -299,11 +298,9 @@ pub async fn plan(
         ));
     }
 
-    kernel::ensure_reversible(host, &changes.removed, &record.kernel)?;
-
-    let deferred = kernels_in_use(host, &changes.removed)?;
+    let obstacles = Obstacles::of(host, &changes, &record.kernel)?;
+    let deferred = &kernels_in_use(host, &changes.removed)? - &obstacles.kernel;
     changes.removed = &changes.removed - &deferred;
-    let obstacles = Obstacles::of(host, &changes)?;
     let mut plan = Plan {
         warnings: obstacles.describe(),
         kept: rules::outgoing_builds(&changes),

@@ -15,15 +15,24 @@ pub(super) struct Obstacles {
     pub missing: BTreeSet<PackageName>,
     /// The installed builds that may have migrated data.
     pub migrated: BTreeSet<PackageName>,
+    /// The packages of a running kernel that smartup cannot leave.
+    pub kernel: BTreeSet<PackageName>,
+    previous_kernel: String,
 }
 
 impl Obstacles {
-    pub(super) fn of(host: &Machine, rollback: &PackageTransaction) -> Result<Self> {
+    pub(super) fn of(
+        host: &Machine,
+        rollback: &PackageTransaction,
+        previous_kernel: &str,
+    ) -> Result<Self> {
         let mut migrated = outgoing_builds(rollback);
         migrated.retain(migrates_data);
         Ok(Self {
             missing: store::absent(host, &rollback.wanted)?,
             migrated,
+            kernel: super::kernel::stuck(host, rollback, previous_kernel)?,
+            previous_kernel: previous_kernel.to_owned(),
         })
     }
 
@@ -33,7 +42,9 @@ impl Obstacles {
         rollback: &PackageTransaction,
         is_manual: bool,
     ) -> PackageTransaction {
-        let is_allowed = |build: &PackageName| is_manual || !self.migrated.contains(build);
+        let is_allowed = |build: &PackageName| {
+            !self.kernel.contains(build) && (is_manual || !self.migrated.contains(build))
+        };
         let mut rest = rollback.clone();
         rest.removed.retain(is_allowed);
         rest.changes
@@ -51,6 +62,11 @@ impl Obstacles {
                 "the host has no package file for {}",
                 builds.join(", ")
             ));
+        }
+        if !self.kernel.is_empty() {
+            reasons.push(format!(
+                "cannot roll back the running kernel, because smartup cannot control the host's boot \
+                 loader; boot kernel {} manually, and remove the new kernel", self.previous_kernel));
         }
         if !self.migrated.is_empty() {
             reasons.push(format!(

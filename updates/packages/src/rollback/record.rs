@@ -9,7 +9,6 @@ use updates_api::api::{
 };
 use updates_api::{BootId, PackageName, TransactionId};
 
-use super::kernel::ensure_reversible;
 use super::partial::Obstacles;
 use super::rules::{
     is_rpm_kernel, migrates_data, names, outgoing_builds, previous_builds, reverse,
@@ -152,15 +151,14 @@ impl Record {
         if state == RecordState::Available {
             packages = &packages - superseded;
             let changes = reverse(&self.transaction, &packages);
-            let obstacles = Obstacles::of(host, &changes)?;
+            let obstacles = Obstacles::of(host, &changes, &self.kernel)?;
             let reasons = obstacles.describe();
             message = (!reasons.is_empty()).then(|| reasons.join("; "));
 
             let possible = obstacles.omit_from(&changes, true);
-            if let Err(e) = ensure_reversible(host, &changes.removed, &self.kernel) {
-                state = RecordState::Unavailable;
-                message = Some(e.chain());
-            } else if !obstacles.missing.is_empty() && is_useless(&possible) {
+            if !(obstacles.missing.is_empty() && obstacles.kernel.is_empty())
+                && is_useless(&possible)
+            {
                 state = RecordState::Unavailable;
             } else {
                 missing = &outgoing_builds(&changes) - &outgoing_builds(&possible);

@@ -175,7 +175,7 @@ fn a_missing_file_and_a_database_affect_only_their_own_packages() {
 
     let update = update("aa=1>aa=2 bb=1>bb=2 slapd=1>slapd=2");
     let changes = rules::reverse(&update, &builds("aa=2 bb=2 slapd=2"));
-    let obstacles = Obstacles::of(&host, &changes).unwrap();
+    let obstacles = Obstacles::of(&host, &changes, "1.0").unwrap();
     let restored = |is_manual| obstacles.omit_from(&changes, is_manual).wanted;
     assert_eq!(restored(false), builds("aa=1"));
     assert_eq!(restored(true), builds("aa=1 slapd=1"));
@@ -282,4 +282,23 @@ fn without_a_boot_loader_a_kernel_has_a_rollback_only_until_it_runs() {
     let booted = status(&host.kernel_release());
     assert_eq!(booted.state, RecordState::Unavailable);
     assert!(booted.message.unwrap().contains("boot kernel 1.0-rpi"));
+}
+
+#[test]
+fn the_other_packages_next_to_an_irreversible_kernel_roll_back() {
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &[]);
+    let kernel = format!("linux-image-{}-1-1.noarch", host.kernel_release());
+    let rollback = PackageTransaction {
+        removed: [kernel.as_str(), "tool=1"]
+            .map(|name| name.parse().unwrap())
+            .into(),
+        ..PackageTransaction::default()
+    };
+
+    let obstacles = partial::Obstacles::of(&host, &rollback, "1.0-rpi").unwrap();
+    assert_eq!(
+        rules::names(&obstacles.omit_from(&rollback, true).removed),
+        ["tool"]
+    );
 }

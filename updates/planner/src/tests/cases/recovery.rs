@@ -170,3 +170,42 @@ fn nodes_roll_back_a_banned_version_one_at_a_time_until_a_rollback_fails() {
     assert_eq!(starts(&[failed, updated_host("h2")]), 0);
     assert_eq!(starts(&idle), 0);
 }
+
+#[test]
+fn a_rollback_does_not_remove_a_kernel_that_boots_again() {
+    use updates_api::api::{Step, Version};
+
+    let no_loader = json!({ "noFallback": "no boot loader" });
+    for (running, boot, is_removed) in [
+        ("6.2", no_loader.clone(), false),
+        ("6.1", no_loader, true),
+        ("6.2", json!({}), true),
+    ] {
+        let status = json!({ "kernel": running, "boot": boot });
+        let status = with_record(status, &json!({ "state": "Restored" }));
+        let failure = json!({ "reason": "HealthCheckFailed", "message": "dns", "at": now() });
+        let mut h1 = host("h1", &status)
+            .in_phase(
+                "Verifying",
+                &["a"],
+                &json!({ "kernel": "6.2", "failure": failure }),
+            )
+            .booted(true)
+            .with_result(PeriodResult::NodeFailed)
+            .with_period(Change::Rollback);
+        let t = h1.transaction();
+        t.periods[1].versions.clear();
+        t.step = Step::RollingBack {
+            updates: vec![t.id.clone()],
+        };
+
+        let next = next_transaction(h1.reports("Done", &json!({})));
+        let removed = &next.periods[1].versions;
+        assert!(removed.contains(&Version::Package(package("a").parse().unwrap())));
+        assert_eq!(
+            removed.contains(&Version::of_kernel("6.2")),
+            is_removed,
+            "{running} {boot}"
+        );
+    }
+}
