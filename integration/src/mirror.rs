@@ -51,12 +51,14 @@ impl Mirror {
         })
     }
 
-    /// Makes this mirror the only entry in the host's /etc/apt/sources.list.
+    /// Makes this mirror the only entry in the host's /etc/apt/sources.list, and declares that the
+    /// mirror provides the security fixes.
     ///
     /// # Errors
     /// Fails if the host is down.
     pub fn use_on(&self, host: &Host) -> Result<()> {
         let source = format!("deb [trusted=yes] http://{} ./\n", self.address);
+        host.sh("install -D -m 644 /dev/null /etc/smartup/repositories-provide-fixes")?;
         host.write("/etc/apt/sources.list", 0o644, source)
     }
 }

@@ -43,7 +43,7 @@ fn check_lookup(kind: &str, managers: &[&str]) -> Result<()> {
         ensure!(lookup["targets"] == expected, "{manager}: {lookup:#}");
 
         if kind == "apt" {
-            host.sh("rm /srv/repo/lab-b_2*")?;
+            host.sh("rm -r /srv/repo/lab-b_2* /var/cache/smartup/changelogs")?;
             let partial = &client.run_json("look-up-fixes", &request)?["targets"][2];
             ensure!(partial["missing"] == expected[2]["missing"], "{partial:#}");
             ensure!(partial["error"].is_string(), "{partial:#}");
