@@ -30,8 +30,8 @@ visibility() {
     rm -rf state/lists
     mkdir -p state/lists/partial
     run apt-get update > /dev/null || return
-    run apt-cache policy > policy || return
-    if grep -q "$directory/repo" policy; then echo listed; else echo omitted; fi
+    run apt-cache policy > output || return
+    if grep -q "$directory/repo" output; then echo listed; else echo omitted; fi
 }
 
 without=$(visibility)
