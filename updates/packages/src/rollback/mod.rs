@@ -373,6 +373,9 @@ pub async fn execute(
         require_support(manager)?.update_config(host, &plan.changes, &mut record.config)?;
         record.deferred.clone_from(&plan.deferred);
         record.kept.clone_from(&plan.kept);
+        if !plan.kept.is_empty() {
+            record.message = Some(plan.warnings.join("; "));
+        }
         records.save(host, &record)?;
 
         leave_kernel(host, &plan, &record.kernel).await?;

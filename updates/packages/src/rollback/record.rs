@@ -103,9 +103,7 @@ impl Record {
 
     pub(super) fn end(&mut self, error: Option<&Error>) {
         self.state = error.map_or(RecordState::Restored, |_| RecordState::Failed);
-        self.message = error
-            .map(Error::chain)
-            .or_else(|| describe_kept(&self.kept));
+        self.message = error.map(Error::chain).or(self.message.take());
         if error.is_none() && !self.kept.is_empty() {
             self.undone = &self
                 .transaction
