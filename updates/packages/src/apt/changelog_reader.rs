@@ -131,10 +131,19 @@ impl<'a> Source<'a> {
             .collect()
     }
 
-    /// Returns the part of the changelog that starts with the version `older`.
+    /// Returns the part of the changelog that starts with the version `older`. The changelog often
+    /// omits an earlier backport such as `1-1~deb12u1`. The entry `1-1` suffices if it shows a fix.
     fn changelog_from(&self, older: &PackageName) -> Option<Vec<Entry>> {
         let entries = self.changelog.as_ref().ok()?;
-        let start = entries.iter().position(|entry| entry.heading == *older)?;
+        let is_origin = |entry: &Entry| {
+            !entry.cves.is_empty()
+                && older
+                    .to_string()
+                    .starts_with(&format!("{}~deb", entry.heading))
+        };
+        let start = entries
+            .iter()
+            .position(|entry| entry.heading == *older || is_origin(entry))?;
         entries.get(start..).map(<[_]>::to_vec)
     }
 
@@ -369,5 +378,18 @@ mod tests {
         assert_eq!(entries.len(), 2);
         assert!(entries[0].cves.iter().eq(["CVE-2026-1000"]));
         assert_eq!(entries[0].date, "2026-04-03T12:29:32Z".parse().ok());
+    }
+
+    /// The changelog of openjdk-17 17.0.21.1+2-1~deb12u1 in Debian 12 omits 17.0.19+10-1~deb12u2.
+    #[test]
+    fn an_older_backport_has_the_fixes_of_its_origin() {
+        let mut source = Source::new("jdk=3-1~deb12u1".parse().unwrap(), Vec::new());
+        let changelog =
+            "jdk (3-1~deb12u1) stable;\njdk (2-1) unstable;\nCVE-2026-1000\njdk (1-1) unstable;";
+        source.changelog = Ok(parse_entries(changelog.lines()));
+
+        let entries = |older: &str| source.changelog_from(&older.parse().unwrap());
+        assert_eq!(entries("jdk=2-1~deb12u2").unwrap().len(), 2);
+        assert!(entries("jdk=1-1~deb12u2").is_none());
     }
 }
