@@ -161,16 +161,19 @@ fn fixes_without_a_security_repository(host: &Host) -> Result<()> {
 fn fixes_by_content(host: &Host) -> Result<()> {
     prepare(
         host,
-        r"for p in backport major plain point; do package installed $p 1.0; done; package main backport 1.0
+        r"for p in backport major phased plain point; do package installed $p 1.0; done; package main backport 1.0
           CHANGE='Fix a typo.\nplain (1.0) lab; urgency=high\n  * Fix CVE-2026-1000.'; package main plain 1.1
           CHANGE='Fix CVE-2026-2000.'; package main point 1.1; package main major 2.0; package vendor backport 1.1
+          package main phased 1.1 'Phased-Update-Percentage: 0'
+          echo 'APT::Get::Never-Include-Phased-Updates true;' > /etc/apt/apt.conf.d/case
           printf 'Package: *\nPin: release o=Vendor\nPin-Priority: 100\n' > /etc/apt/preferences.d/case
           publish",
     )?;
-    let all = "major=2.0 delayed fix, plain=1.1, point=1.1 fix";
+    let all = "major=2.0 delayed fix, plain=1.1, point=1.1 fix, phased=1.1 fix Phased";
     expect(host, "{}", all)?;
     let excluded =
-        "major=2.0 delayed fix RepositoryNotSelected, point=1.1 fix RepositoryNotSelected";
+        "major=2.0 delayed fix RepositoryNotSelected, phased=1.1 fix RepositoryNotSelected,
+         point=1.1 fix RepositoryNotSelected";
     expect(host, r#"{"repositories": ["*-Security"]}"#, excluded)?;
 
     host.sh("rm /srv/suites/main/*.deb")?;

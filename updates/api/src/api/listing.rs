@@ -86,6 +86,8 @@ pub enum BlockCause {
     RepositoryNotSelected,
     /// The update requires a removal, or a package that cannot be installed.
     KeptBack,
+    /// The distribution's phased rollout has not reached the host.
+    Phased,
     /// The update is installed, but the old version is still running.
     NotRunning,
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Error, Machine, Result};
-use updates_api::api::{PackageSelection, SecurityFix};
+use updates_api::api::{BlockCause, PackageSelection, SecurityFix};
 use updates_api::{PackageName, UpdateImpact};
 
 use crate::apt::control::Build;
@@ -65,8 +65,8 @@ pub(crate) async fn available(
 
     let installed = Installed::new(&builds);
     let mut offers = cache.offers_with_dependencies(tables, &installed).await?;
-    fixes::restore_known(&mut offers, known_fixes);
     defer_phased_updates(host, &mut offers).await?;
+    fixes::restore_known(&mut offers, known_fixes);
     unreachable.extend(remove_invalid_names(&mut offers));
 
     let requirements = requirements(&installed, &offers);
@@ -198,8 +198,8 @@ impl Cache<'_> {
     }
 }
 
-/// Removes the upgrades whose phased rollout has not reached the host. Only apt can determine that.
-async fn defer_phased_updates(host: &Machine, offers: &mut Vec<Offer>) -> Result<()> {
+/// Blocks the upgrades whose phased rollout has not reached the host. Only apt can determine that.
+async fn defer_phased_updates(host: &Machine, offers: &mut [Offer]) -> Result<()> {
     let is_phased = |o: &Offer| o.build.phased && o.installed.is_some() && !o.adds_fix;
     if !offers.iter().any(is_phased) {
         return Ok(());
@@ -210,7 +210,20 @@ async fn defer_phased_updates(host: &Machine, offers: &mut Vec<Offer>) -> Result
     let simulated = query(host, ACTION, &apt, ["dist-upgrade"]).await?;
     let changes = simulated_changes(&simulated)?;
     let reached: BTreeSet<_> = changes.iter().map(|change| change.to.to_string()).collect();
-    offers.retain(|offer| !is_phased(offer) || reached.contains(&offer.build.to_string()));
+
+    for offer in offers {
+        if is_phased(offer) && !reached.contains(&offer.build.to_string()) {
+            offer.selected = false;
+            offer.block.get_or_insert_with(|| Block {
+                cause: BlockCause::Phased,
+                message: format!(
+                    "the phased rollout of {} has not reached the host; wait, or set \
+                     APT::Get::Always-Include-Phased-Updates",
+                    offer.build
+                ),
+            });
+        }
+    }
     Ok(())
 }
 

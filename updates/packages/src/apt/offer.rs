@@ -31,7 +31,7 @@ pub(super) struct Offer {
     /// True if apt normally takes the updates of the package from the repository of the build. False,
     /// for example, for the backport of a package that was installed from the main archive.
     pub tracked: bool,
-    /// True if the update policy allows the repository of the build.
+    /// False if the update policy omits the repository, or if a phased rollout omits the host.
     pub selected: bool,
     /// The setting that prevents every installation of the build.
     pub block: Option<Block>,

@@ -404,8 +404,11 @@ impl Assessor<'_> {
 
         // The update agent restarts outdated services by itself, and reports the result later.
         let may_end = blocked.iter().all(|b| b.cause == BlockCause::NotRunning);
+        let mut fixes = blocked.iter().filter(|b| b.update.security.is_some());
         let grace_period = if may_end {
             GRACE_PERIOD
+        } else if fixes.all(|b| b.cause == BlockCause::Phased) {
+            FIX_OVERDUE_AGE
         } else {
             SignedDuration::ZERO
         };

@@ -313,3 +313,18 @@ fn the_source_packages_of_a_kernel_count_as_one_fix() {
     let overview = overview_with(json!({}), &[lacking("h1", &kernel)], &[], 0);
     assert_eq!(overview.due_fixes, 1);
 }
+
+#[test]
+fn a_phased_fix_needs_action_only_when_it_is_overdue() {
+    let update = fix("openssl", "openssl", NOW);
+    let listing =
+        json!({ "blocked": [{ "update": update, "cause": "Phased", "message": "wait" }] });
+    let nodes = [node("h1", &listing, None)];
+
+    let mut first = overview_with(json!({}), &nodes, &[], 0);
+    assert!(!first.headline().contains("Action is needed"));
+
+    first.findings[0].since.0 -= FIX_OVERDUE_AGE;
+    let later = overview_with(json!({}), &nodes, &first.findings, 0);
+    assert!(later.headline().contains("Action is needed"));
+}
