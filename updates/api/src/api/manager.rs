@@ -113,8 +113,8 @@ pub struct UpdateManagerSpec {
     /// Days to wait after an update is published, per stage.
     #[serde(default)]
     pub stage_delays: StageDelays,
-    /// Days to wait after a security update is published, per stage. Applies only to distributions
-    /// that mark security updates. If the delay in `stageDelays` is shorter, that delay applies.
+    /// Days to wait after a security update is published, per stage. Does not apply to a new
+    /// major version from outside the security repository. If the delay in `stageDelays` is shorter, that delay applies.
     #[serde(default)]
     pub security_delays: SecurityDelays,
     /// Approval mode. With `automatic`, all due updates are installed. With `manual`, only the

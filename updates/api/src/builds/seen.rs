@@ -29,7 +29,7 @@ pub struct FoundUpdate<T> {
     pub name: T,
     /// Publication time, if the repository provides the time.
     pub published: Option<Timestamp>,
-    /// Security fixes in the update, if the distribution marks security updates.
+    /// Security fixes in the update. `None` for an ordinary update.
     pub security: Option<SecurityFix>,
     /// Installed build that the update replaces. `None` for a new package or a live patch.
     pub installed: Option<T>,
