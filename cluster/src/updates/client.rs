@@ -271,7 +271,7 @@ pub struct UpdateObjects {
 /// Returns the error for a cluster that has no `UpdateManager`.
 pub fn missing_manager() -> Error {
     Error::failed("smart updates are not enabled in this cluster: UpdateManager not found")
-        .hint("run `smartup enable-updates` to install the operator")
+        .hint("run `smartup enable-updates`. With Helm, set `updateManager.create` instead")
         .with_reason(ErrorReason::UpdatesNotEnabled)
 }
 

@@ -337,7 +337,8 @@ pub const CHECKS: &[DoctorCheck] = &[
         name: "patching",
         scope: CheckScope::Cluster,
         description: "Fails while updates need an administrator, or while no controller of the \
-            operator runs. Skipped on agent nodes and etcd-only servers.",
+            operator runs. Warns if the operator has no UpdateManager. \
+            Skipped on agent nodes and etcd-only servers.",
     },
     DoctorCheck {
         name: "update-checks",

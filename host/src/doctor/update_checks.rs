@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::api::{Api, ApiResource, DynamicObject, ListParams};
 use kube::{Client, ResourceExt as _};
 use system::Result;
@@ -12,6 +13,7 @@ use updates_api::names;
 use super::finding::DoctorFinding;
 use crate::operator_install::overview::read_overview;
 
+const PATCHING: &str = "patching";
 const CHECK: &str = "update-checks";
 /// The number of `NodeUpdates` per response. Each object lists all available packages.
 const PAGE_SIZE: u32 = 50;
@@ -23,21 +25,39 @@ const MAX_LISTED_NODES: usize = 5;
 /// # Errors
 /// Fails if the API is unreachable or rejects a request.
 pub(super) async fn check_patching(client: &Client, now: jiff::Timestamp) -> Result<DoctorFinding> {
-    const CHECK: &str = "patching";
     let Some(overview) = read_overview(client, now).await? else {
-        return Ok(DoctorFinding::ok(
-            CHECK,
-            "smartup's operator reports no patch status",
-        ));
+        return check_without_overview(client).await;
     };
 
     Ok(match overview.next_action() {
         Some(action) => {
             let message = format!("{} {}", overview.verdict, action.describe_cause());
-            DoctorFinding::fail(CHECK, message, &action.remedy)
+            DoctorFinding::fail(PATCHING, message, &action.remedy)
         }
-        None => DoctorFinding::ok(CHECK, &overview.verdict),
+        None => DoctorFinding::ok(PATCHING, &overview.verdict),
     })
+}
+
+/// Distinguishes a cluster without the operator from an operator that patches nothing.
+async fn check_without_overview(client: &Client) -> Result<DoctorFinding> {
+    let agents = Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE)
+        .get_opt(names::AGENT_DAEMON_SET)
+        .await
+        .map_err(|e| k3s::api_failure("cannot read the DaemonSet of the update agents", &e))?;
+    if agents.is_none() {
+        return Ok(DoctorFinding::ok(
+            PATCHING,
+            "smartup's operator is not installed",
+        ));
+    }
+
+    Ok(DoctorFinding::warn(
+        PATCHING,
+        "the operator patches no node, because the UpdateManager is missing or has no status",
+        "create the UpdateManager with the tool that installed the operator: run \
+         `smartup enable-updates`, or set the Helm value `updateManager.create`. If the \
+         UpdateManager exists, check the controller's pods",
+    ))
 }
 
 /// Returns a warning for each distinct set of skipped checks.
@@ -137,6 +157,18 @@ mod tests {
         let found = check_skipped(&api.client()).await.unwrap();
         assert_eq!(found[0].verdict, DoctorVerdict::Warn);
         assert!(found[0].message.ends_with("h1: network/pods: refused"));
+    }
+
+    #[tokio::test]
+    async fn patching_warns_about_an_operator_without_an_update_manager() {
+        let api = FakeApi::default();
+        api.put(
+            "/apis/apps/v1/namespaces/vz-maintenance-operator/daemonsets/smartup-agent",
+            json!({ "apiVersion": "apps/v1", "kind": "DaemonSet" }),
+        );
+
+        let found = check_patching(&api.client(), jiff::Timestamp::UNIX_EPOCH).await;
+        assert_eq!(found.unwrap().verdict, DoctorVerdict::Warn);
     }
 
     #[tokio::test]

@@ -386,9 +386,12 @@ fn check_manual_installation(h1: &Host, updater: &Updater<'_>) -> Result<()> {
         "smartup operator manifest > /root/operator.yaml
          k3s kubectl apply -f /root/operator.yaml
          job=$(grep vz-maintenance-deployment-job-v /root/operator.yaml | awk '{{print $2}}')
-         k3s kubectl -n {NAMESPACE} wait --for=condition=Complete job $job --timeout=5m
-         k3s kubectl apply -f /root/um.yaml"
+         k3s kubectl -n {NAMESPACE} wait --for=condition=Complete job $job --timeout=5m"
     ))?;
+    // Without an UpdateManager, the host keeps its own updater.
+    updater.ensure_restored()?;
+
+    h1.sh("k3s kubectl apply -f /root/um.yaml")?;
     let again = h1.sh("k3s kubectl apply -f /root/operator.yaml")?;
     ensure!(
         again.lines().all(|line| line.ends_with("unchanged")),

@@ -155,10 +155,10 @@ fn check_not_enabled(host: &Host) -> Result<()> {
     insta::assert_snapshot!(transcript.text(), @r"
     $ status
     [1] error: smart updates are not enabled in this cluster: UpdateManager not found
-    hint: run `smartup enable-updates` to install the operator
+    hint: run `smartup enable-updates`. With Helm, set `updateManager.create` instead
     $ ban 123-4-r5
     [1] error: smart updates are not enabled in this cluster: UpdateManager not found
-    hint: run `smartup enable-updates` to install the operator
+    hint: run `smartup enable-updates`. With Helm, set `updateManager.create` instead
     ");
     Ok(())
 }

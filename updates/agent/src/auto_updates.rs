@@ -1,4 +1,4 @@
-//! Disables the host's own automatic updates while smart updates are enabled, because two updaters
+//! Disables the host's own automatic updates while smartup patches the host, because two updaters
 //! on the same host would conflict.
 //!
 //! A drop-in adds a condition that is never true to each updater service (systemd.unit(5),

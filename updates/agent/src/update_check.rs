@@ -176,6 +176,7 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
         || (last.fingerprint.packages != fingerprint.packages && since(last.at) >= DEBOUNCE_DELAY);
     if last.check != check
         || changed
+        || last.rules.installer != rules.installer
         || last.rules.packages != rules.packages
         || last.rules.trial_boot != rules.trial_boot
         || since(listed) >= LISTING_INTERVAL

@@ -130,7 +130,7 @@ pub(super) fn plan_writes(
     let spec = manager.and_then(|m| m.spec.as_ref().ok());
 
     let mut desired = desired_specs(
-        spec,
+        manager.map(|m| m.spec.as_ref().map_err(String::as_str)),
         manager.and_then(|m| m.check_requested.as_deref()),
         &nodes,
         rollout.map(|rollout| &rollout.next),
@@ -737,6 +737,38 @@ mod tests {
             1,
             "the deployment Job waits for the update agents before an UpdateManager exists"
         );
+    }
+
+    #[test]
+    fn the_host_keeps_its_updater_unless_smartup_is_configured_to_patch_it() {
+        use updates_api::api::Installer::{Host, Smartup};
+
+        let manager = |spec: Result<&str, &str>| {
+            let mut manager = cluster(&["a"]).manager;
+            Arc::make_mut(manager.as_mut().unwrap()).spec = spec
+                .map(|json| serde_json::from_str(json).unwrap())
+                .map_err(str::to_owned);
+            manager
+        };
+
+        let mut all = cluster(&["a"]);
+        for unconfigured in [None, manager(Err("invalid"))] {
+            all.manager = unconfigured;
+            assert_eq!(pending_writes(&all).create[0].spec.host.installer, Host);
+        }
+
+        for (step, next, expected) in [
+            ("installed", None, Host),
+            ("never valid", manager(Err("invalid")), Host),
+            ("configured", manager(Ok("{}")), Smartup),
+            ("suspended", manager(Ok(r#"{"suspend":true}"#)), Smartup),
+            ("no longer valid", manager(Err("invalid")), Smartup),
+            ("deleted", None, Host),
+        ] {
+            all.manager = next;
+            settle(&mut all);
+            assert_eq!(all.updates["a"].spec.host.installer, expected, "{step}");
+        }
     }
 
     #[test]

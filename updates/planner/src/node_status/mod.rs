@@ -9,8 +9,9 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use sha2::{Digest as _, Sha256};
 use updates_api::api::{
-    AGENTS_REPORTING, Installer, ItemsStatus, K3sRequest, NodeStatus, NodeSummary, NodeUpdate,
-    NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State, UpdateManagerSpec, make_condition,
+    AGENTS_REPORTING, HostRules, Installer, ItemsStatus, K3sRequest, NodeStatus, NodeSummary,
+    NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State, UpdateManagerSpec,
+    make_condition,
 };
 use updates_api::names::{POLICY_LABEL, SUSPEND_LABEL};
 use updates_api::suspension::label_end;
@@ -74,15 +75,17 @@ impl<'a> StatusInput<'a> {
 
 /// Returns the desired `NodeUpdate` spec of each node, keyed by node name.
 ///
-/// `check_requested` is the value of [`updates_api::names::CHECK_ANNOTATION`] on the `UpdateManager`. If
-/// `spec` is `None` (missing or invalid), no new check for updates is triggered. `k3s` maps node
+/// `manager` is the spec of the `UpdateManager` or its parse error, and `None` if no `UpdateManager` exists.
+/// `check_requested` is the value of [`updates_api::names::CHECK_ANNOTATION`] on the `UpdateManager`.
+/// Without a valid spec, no new check for updates is triggered. `k3s` maps node
 /// names to the next k3s release. If `k3s` is `None`, each node keeps the current k3s request.
 pub fn desired_specs<'a>(
-    spec: Option<&UpdateManagerSpec>,
+    manager: Option<Result<&UpdateManagerSpec, &str>>,
     check_requested: Option<&str>,
     nodes: &[StatusInput<'a>],
     k3s: Option<&BTreeMap<String, K3sRequest>>,
 ) -> BTreeMap<&'a str, NodeUpdateSpec> {
+    let spec = manager.and_then(Result::ok);
     let stage_requests: BTreeMap<_, _> = nodes
         .iter()
         .map(|node| (node.name, node.stage_request(spec)))
@@ -109,19 +112,8 @@ pub fn desired_specs<'a>(
         let stage = *stages.get(node.name)?;
         let policy = stage_requests.get(node.name)?.policy;
 
-        // `plan_updates` manages the updates in progress. An invalid spec must not change the host
-        // settings.
+        // `plan_updates` manages the updates in progress.
         let before = node.update.map(|u| &u.spec);
-        let mut host = spec
-            .map(|s| &s.host)
-            .or(before.map(|b| &b.host))
-            .cloned()
-            .unwrap_or_default();
-        // The operator does not update this host, so the host's own updater must stay enabled.
-        if node.report().is_some_and(|report| report.reboot_only) {
-            host.installer = Installer::Host;
-        }
-
         let (download, transaction, retry, plan_backoffs) = before
             .map(|b| {
                 (
@@ -138,7 +130,7 @@ pub fn desired_specs<'a>(
                 stage,
                 requested_stage: policy,
                 check,
-                host,
+                host: host_rules(manager, node),
                 withheld_kernels: before
                     .map(|b| b.withheld_kernels.clone())
                     .unwrap_or_default(),
@@ -158,6 +150,33 @@ pub fn desired_specs<'a>(
     };
 
     nodes.iter().filter_map(desired_spec).collect()
+}
+
+/// Returns the settings for the update agent of `node`. [`Installer::Smartup`] disables the host's
+/// own updater, so only a node that smartup is configured to patch gets that value.
+fn host_rules(
+    manager: Option<Result<&UpdateManagerSpec, &str>>,
+    node: &StatusInput<'_>,
+) -> HostRules {
+    let before = node.update.map(|update| &update.spec);
+    let previous_rules = || before.map(|spec| spec.host.clone()).unwrap_or_default();
+
+    let (mut rules, is_managed) = match manager {
+        // A suspension is also the emergency stop, so it must not start another updater.
+        Some(Ok(spec)) => (spec.host.clone(), true),
+        // An invalid spec neither takes over a host nor releases one.
+        Some(Err(_)) => (previous_rules(), before.is_some()),
+        // The host's updater must not interfere with an update in progress.
+        None => (
+            previous_rules(),
+            before.is_some_and(|spec| spec.transaction.is_some()),
+        ),
+    };
+
+    if !is_managed || node.report().is_some_and(|report| report.reboot_only) {
+        rules.installer = Installer::Host;
+    }
+    rules
 }
 
 /// Value of `spec.check` for a new `NodeUpdate` while no valid `UpdateManager` exists. Strings in

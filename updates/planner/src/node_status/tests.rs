@@ -69,7 +69,7 @@ fn packages(since: &[(&str, &str)]) -> serde_json::Value {
 
 /// Assigns the stages, runs the planner, and returns the status of each node, sorted by name.
 fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus>, NodeSummary) {
-    let desired = desired_specs(spec, None, &nodes(hosts), None);
+    let desired = desired_specs(Some(spec.ok_or("invalid")), None, &nodes(hosts), None);
     let simulated = hosts.iter().map(|host| SimulatedNode {
         name: host.name.into(),
         uid: host.name.into(),
@@ -310,7 +310,7 @@ fn image_based_hosts_keep_their_own_updater() {
     let nodes = nodes(&hosts);
     let observe = |value| {
         let spec = spec(value);
-        let desired = desired_specs(Some(&spec), None, &nodes, None);
+        let desired = desired_specs(Some(Ok(&spec)), None, &nodes, None);
         let of_node = |node: &StatusInput<'_>| {
             (
                 hold_reasons(Some(&spec), node, now()),
@@ -328,7 +328,7 @@ fn a_ban_or_a_request_triggers_a_new_check() {
     let hosts = [host("h1", &[], json!({}))];
     let nodes = nodes(&hosts);
     let check = |value, requested| {
-        desired_specs(Some(&spec(value)), requested, &nodes, None)["h1"]
+        desired_specs(Some(Ok(&spec(value))), requested, &nodes, None)["h1"]
             .check
             .clone()
     };
@@ -344,7 +344,7 @@ fn a_ban_or_a_request_triggers_a_new_check() {
     others.dedup();
     assert_eq!(others.len(), 4);
     assert_eq!(
-        desired_specs(None, None, &nodes, None)["h1"].check,
+        desired_specs(Some(Err("invalid")), None, &nodes, None)["h1"].check,
         "",
         "an invalid spec keeps the previous check token"
     );
@@ -370,7 +370,7 @@ fn desired_spec_keeps_the_download_request() {
     let mut hosts = [host("h1", &[], json!({}))];
     let request = json!({ "id": "0123456789abcdef", "packages": ["bash=5"], "since": NOW });
     hosts[0].update.as_mut().unwrap().spec.download = serde_json::from_value(request).unwrap();
-    let desired = desired_specs(Some(&spec(json!({}))), None, &nodes(&hosts), None);
+    let desired = desired_specs(Some(Ok(&spec(json!({})))), None, &nodes(&hosts), None);
     let before = &hosts[0].update.as_ref().unwrap().spec;
     assert!(before.download.is_some());
     assert_eq!(desired["h1"].download, before.download);
@@ -463,4 +463,19 @@ fn a_suspension_expires_only_if_every_hold_has_an_end() {
         let end = end.map(|end| end.parse().unwrap());
         assert_eq!(hold_end(Some(&spec), &node, now()), end);
     }
+}
+
+#[test]
+fn a_deleted_update_manager_releases_a_host_only_after_its_update() {
+    let mut hosts = [host("busy", &[], json!({})), host("idle", &[], json!({}))];
+    let update = json!({
+        "id": "0123456789abcdef", "packages": ["bash=5"], "reboot": "never", "startedAt": NOW,
+        "phase": "Checking", "since": NOW, "deadline": NOW,
+    });
+    hosts[0].update.as_mut().unwrap().spec.transaction = serde_json::from_value(update).unwrap();
+
+    let desired = desired_specs(None, None, &nodes(&hosts), None);
+
+    assert_eq!(desired["busy"].host.installer, Installer::Smartup);
+    assert_eq!(desired["idle"].host.installer, Installer::Host);
 }

@@ -62,7 +62,7 @@ impl Cluster {
         });
         let inputs: Vec<_> = inputs.collect();
 
-        let specs = desired_specs(Some(&spec), None, &inputs, None);
+        let specs = desired_specs(Some(Ok(&spec)), None, &inputs, None);
         let nodes = specs.into_iter().map(|(name, spec)| SimulatedNode {
             name: name.into(),
             uid: name.into(),
