@@ -1,4 +1,4 @@
-//! Encodes and parses the join tokens that `smartup token create` prints.
+//! Encodes and parses the join tokens that `smartup token create --role ROLE` prints.
 
 use std::net::IpAddr;
 
@@ -126,11 +126,11 @@ impl JoinCredentials {
             return Err(bad("must not be empty"));
         }
         let body = text.strip_prefix(PREFIX).ok_or_else(|| {
-            bad("must start with 'smartup1.'; create a join token with `smartup token create`")
+            bad("must start with 'smartup1.'; create a join token with `smartup token create --role ROLE`")
         })?;
 
-        let corrupt = "the token is corrupt or truncated; copy the entire line that `smartup token create` \
-             printed";
+        let corrupt = "the token is corrupt or truncated; copy the entire line that the \
+             `smartup token create` command printed";
         // The serde error is discarded, because the message can quote the secret input.
         let wire: JoinCredentialsWire = URL_SAFE_NO_PAD
             .decode(body)

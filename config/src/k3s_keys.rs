@@ -166,7 +166,7 @@ pub fn unsupported(key: &str, value: &str) -> Option<&'static str> {
     Some(match canonical(key) {
         "cluster-reset" | "cluster-reset-restore-path" if is_on => {
             "this setting would reset the cluster every time k3s starts; use `smartup snapshot \
-             restore` instead"
+             restore SNAPSHOT` instead"
         }
         "datastore-endpoint" => "smartup does not support an external datastore",
         "disable-etcd" if is_on => "smartup requires every server to be an etcd member",

@@ -22,7 +22,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.versions }} became suspect after a failure on {{ $labels.node }}: {{ $labels.reason }} {{ $labels.check }}"
-          description: "Run `smartup updates status` for details. Then run `smartup updates ban` or `smartup updates unban`."
+          description: "Run `smartup updates status` for details. Then run `smartup updates ban VERSION` or `smartup updates unban VERSION`."
       # The leader changes when its server is updated. The 15-minute range keeps the `for` timer running across that gap.
       - alert: SmartupUpdatesFailing
         expr: max(max_over_time(smartup_failed_nodes[15m])) > 0

@@ -90,7 +90,7 @@ impl Membership {
                     .because(e)
                     .hint(
                         "move the file to another directory, then recreate the file with `smartup \
-                         apply`. Without cluster.yaml, run `smartup init` or `smartup join` with \
+                         apply`. Without cluster.yaml, run the `smartup init` or `smartup join` command with \
                          all original flags instead",
                     )
             })

@@ -141,7 +141,7 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
     let membership = Membership::load(k3s)?.ok_or_else(|| {
         Error::failed("smartup has not set up this host").hint(
             "pass `-f cluster.yaml` to show the status of a cluster. To make this host a node, \
-             run `smartup init` or `smartup join`",
+             run `smartup init` or `smartup join --role ROLE --join-token-file FILE`",
         )
     })?;
     let host = Host::open(k3s, EventReporter::default(), stop, Duration::from_secs(30)).await?;

@@ -85,9 +85,9 @@ fn vip_already_assigned(vip: IpAddr) -> PreflightFinding {
 /// The hint for a joining server that is missing from the unicast peers of the existing servers.
 const UNICAST_PEER_HINT: &str = "add this host to the unicast VRRP peers of every existing server first: \
     run `smartup apply` for all hosts. Without cluster.yaml: (1) run `smartup init` on the first \
-    server with --unicast-peer and all server addresses, (2) run `smartup join` again with a new \
-    join token on the other existing servers, which updates their peer lists, (3) run `smartup \
-    join` on this host";
+    server with --unicast-peer and all server addresses, (2) repeat the `smartup join` command with a new \
+    join token on the other existing servers, which updates their peer lists, (3) run the `smartup \
+    join` command on this host";
 
 fn check_vip_for_init(
     vip: IpAddr,
@@ -103,8 +103,8 @@ fn check_vip_for_init(
             "the VIP {vip} is already in use by a VRRP router: {}",
             join_routers(vip_routers)
         );
-        let hint = "run `smartup join --role server` to join the existing cluster, or choose a different \
-             VIP for a new cluster";
+        let hint = "run `smartup join --role server --join-token-file FILE` to join the existing \
+             cluster, or choose a different VIP for a new cluster";
         return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(message).hint(hint));
     }
 
@@ -276,8 +276,8 @@ fn vrrp_match(settings: &KeepalivedSettings, vip_routers: &[&ObservedRouter]) ->
         }
         let hint = "to avoid a split brain, use the VRRP settings of the cluster: run `smartup \
             apply` with all servers in cluster.yaml, or join with a token from `smartup token \
-            create --role server`. If the cluster was installed without smartup, run `smartup \
-            join` with --vip, and pass the keepalived password with --auth-pass-file";
+            create --role server`. If the cluster was installed without smartup, run the `smartup \
+            join` command with --vip, and pass the keepalived password with --auth-pass-file";
         return PreflightFinding::fail(
             PreflightCheck::VrrpMatch,
             &Error::refused(message).hint(hint),

@@ -15,7 +15,7 @@ impl OptionSyntax {
     /// Returns the name of the command that applies a changed [`HostOption`] to a host.
     pub fn setup_command(self) -> &'static str {
         match self {
-            Self::Flag => "`smartup init` or `smartup join`",
+            Self::Flag => "the original `smartup init` or `smartup join` command",
             Self::ClusterFile => "`smartup apply`",
         }
     }

@@ -151,7 +151,7 @@ impl JoinCommand {
             api.host()
         );
         Err(Error::refused(message).hint(
-            "use a join token from `smartup token create`, or the full token from \
+            "use a join token from `smartup token create --role ROLE`, or the full token from \
              /var/lib/rancher/k3s/server/token on a server. To skip the verification, pass \
              --unsafe-skip-ca-verification, but only on a trusted network: any host that takes \
              over the API address could impersonate the server",

@@ -284,7 +284,7 @@ mod tests {
     }
 
     /// Returns the smartup command lines in shell code, including those that follow `ssh` or `sudo`.
-    fn smartup_invocations(code: &str) -> Vec<Vec<String>> {
+    pub(super) fn smartup_invocations(code: &str) -> Vec<Vec<String>> {
         let commands = shell_commands(code).into_iter();
         commands
             .filter_map(|mut words| {

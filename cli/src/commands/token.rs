@@ -51,7 +51,8 @@ Examples:
   ssh node1 smartup token create --role server | smartup token rotate --yes --join-token-file -")]
 struct RotateCommand {
     /// Install the new tokens from this join token file, or '-' for stdin. To create the file, run
-    /// `smartup token create` on a server that already has the new tokens. Implies --local
+    /// `smartup token create --role ROLE` on a server that already has the new tokens. Implies
+    /// --local
     #[arg(long, value_name = "FILE", conflicts_with = "file")]
     join_token_file: Option<PathBuf>,
     #[command(flatten)]

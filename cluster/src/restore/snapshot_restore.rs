@@ -342,7 +342,7 @@ fn rejoin_instruction(has_token: bool) -> String {
         "After the restore, run `smartup snapshot rejoin` on the other servers, one at a time, \
          and then on each agent node.{}",
         if has_token {
-            "\nIf the server token has changed, run `smartup token create` on this server, and \
+            "\nIf the server token has changed, run `smartup token create --role ROLE` on this server, and \
              pass the join token with `--join-token-file FILE`."
         } else {
             ""

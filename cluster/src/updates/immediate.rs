@@ -11,7 +11,7 @@ use updates_api::api::{NodeStatus, Reason};
 use updates_api::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
-use super::edits::no_such_node;
+use super::node_requests::select_nodes;
 use super::plan::run_preview::preview_run;
 use super::stored::StoredManager;
 use super::view::current_obstacle;
@@ -43,9 +43,11 @@ pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Re
     Ok(())
 }
 
-/// Requests an update of `nodes` that does not wait for a maintenance window. `confirm` receives
-/// the expected drains and reboots before anything changes. `report` receives a line for each node,
-/// which includes any reason that currently blocks the update.
+/// Requests an update of `nodes` that does not wait for a maintenance window. An empty `nodes`
+/// selects all nodes.
+///
+/// `confirm` receives the expected drains and reboots before anything changes. `report` receives a
+/// line for each node, which includes any reason that currently blocks the update.
 ///
 /// # Errors
 /// Fails if a node is unknown, if all updates are within their delay, or if `confirm` or an API
@@ -57,13 +59,8 @@ pub async fn request_update(
     report: impl Fn(&str),
 ) -> Result<()> {
     let mut manager = objects.read_manager().await?;
+    let nodes = select_nodes(objects, nodes).await?;
     let known = objects.node_labels().await?;
-    if let Some(unknown) = nodes.iter().find(|n| !known.contains_key(n.as_str())) {
-        return Err(no_such_node(
-            unknown,
-            &known.keys().map(String::as_str).collect::<Vec<_>>(),
-        ));
-    }
 
     let started_at = Instant::now();
     while started_at.elapsed() < STATUS_TIMEOUT
@@ -86,10 +83,10 @@ pub async fn request_update(
         .hint("add --package NAME or --cve ID to install one fix now"));
     }
 
-    confirm(&preview_run(objects, nodes, None).await?)?;
+    confirm(&preview_run(objects, &nodes, None).await?)?;
 
     let now = objects.api_time().await?;
-    for node in nodes {
+    for node in &nodes {
         // The patch changes only the annotation, so the patch needs no `resourceVersion`.
         let patch = json!({ "metadata": { "annotations": { RUN_ANNOTATION: now.to_string() } } });
         let patched = objects.patch(&objects.nodes, node, &patch).await?;

@@ -42,7 +42,7 @@ pub struct RequestResult {
     pub failure: Option<String>,
 }
 
-/// Returns the names of the nodes that a reboot or command request applies to. An empty `nodes`
+/// Returns the names of the nodes that a request applies to. An empty `nodes`
 /// selects all nodes.
 ///
 /// # Errors

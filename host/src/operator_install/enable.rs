@@ -310,8 +310,8 @@ async fn await_job(
                     };
                     let hint = if no_image {
                         "run `smartup enable-updates -f cluster.yaml` to install the operator \
-                         image on every host. Without cluster.yaml, run `smartup init` or \
-                         `smartup join` again on the affected host"
+                         image on every host. Without cluster.yaml, run the same `smartup init` or \
+                         `smartup join` command again on the affected host"
                             .into()
                     } else {
                         format!(

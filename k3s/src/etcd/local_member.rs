@@ -111,7 +111,7 @@ pub async fn may_depart(
             "the cluster can need this data to regain quorum. Without the data, all changes since \
              the last snapshot can be lost. A reset also deletes the snapshots in the data \
              directory of k3s. Run `systemctl start {unit}`, and try again when the cluster is \
-             healthy. Only if `smartup remove` has succeeded for this server, run \
+             healthy. Only if `smartup remove HOST` has succeeded for this server, run \
              `smartup reset --local --removed`"
         ))
     })

@@ -148,7 +148,8 @@ async fn check_endpoint_is_unused(k3s: &K3sHost, settings: &K3sSettings) -> Pref
         "cannot create a new cluster: another cluster already responds at {url}"
     ))
     .hint(
-        "to add this host to the existing cluster, run `smartup join`, or list a server of that \
+        "to add this host to the existing cluster, run `smartup join --role ROLE \
+         --join-token-file FILE`, or list a server of that \
          cluster in cluster.yaml. To create a separate cluster, use another endpoint",
     );
     PreflightFinding::fail(PreflightCheck::Cluster, &error)
@@ -230,7 +231,7 @@ async fn check_join(
                          of the server at the {}",
                         settings.api.kind()
                     ),
-                    "use a join token from `smartup token create`, or a k3s token in the secure \
+                    "use a join token from `smartup token create --role ROLE`, or a k3s token in the secure \
                      format (K10...)",
                 )
             });
@@ -439,7 +440,8 @@ fn check_role(k3s: &K3sHost, settings: &K3sSettings) -> Result<PreflightFinding>
     if settings.first && joined {
         return Ok(role_refusal(
             "cannot initialize a cluster: this host has already joined a cluster".into(),
-            "run `smartup join` instead. To create a new cluster, first run `smartup leave`, \
+            "run `smartup join --role ROLE --join-token-file FILE` instead. To create a new \
+             cluster, first run `smartup leave`, \
              which deletes the k3s data on this host",
         ));
     }

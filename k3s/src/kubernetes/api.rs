@@ -106,7 +106,7 @@ impl JoinTarget {
                     "the CA hash in the token does not match the CA of the cluster at {base}"
                 ))
                 .hint(
-                    "run `smartup token create` on a server of the cluster that you want to join, \
+                    "run `smartup token create --role ROLE` on a server of the cluster that you want to join, \
                      and use the new join token",
                 ));
             }

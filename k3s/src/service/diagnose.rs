@@ -63,7 +63,7 @@ const TOKEN_REJECTED: &str = "the server rejected the token";
 const PASSWORD_REJECTED: &str =
     "a node with this host's name is registered with another k3s node password";
 const NO_RESPONSE: &str = "a server is not responding yet";
-const NEW_TOKEN_HINT: &str = "run `smartup token create` on a server of the cluster that you want \
+const NEW_TOKEN_HINT: &str = "run `smartup token create --role ROLE` on a server of the cluster that you want \
     to join, and use the new join token";
 /// The failed join has stored the cluster CA, so the host counts as a member until it is reset.
 const NAME_IN_USE_HINT: &str = "if this host is new or was reinstalled, undo the failed join with \

@@ -619,10 +619,10 @@ fn version_change_error(
         "changing k3s from {installed} to {desired} requires an upgrade"
     ))
     .hint(format!(
-        "first upgrade to {desired} with `smartup upgrade {}`, or keep the installed \
+        "first upgrade to {desired} with `smartup upgrade {target_flag}`, or keep the installed \
          version with {}",
-        syntax.target_flag(),
-        HostOption::K3sVersion.with_value(syntax, installed.as_str())
+        HostOption::K3sVersion.with_value(syntax, installed.as_str()),
+        target_flag = syntax.target_flag()
     ))
 }
 

@@ -1,5 +1,6 @@
 //! Tests that check that the documentation matches the code.
 
+mod printed_commands;
 mod reference;
 
 use std::fs;
@@ -45,64 +46,6 @@ fn command_line() -> Command {
     let mut command = Cli::command();
     command.build();
     command
-}
-
-/// Returns the first word in `line` that is not a known subcommand or option. `line` is the text
-/// after `smartup`, and can be a synopsis with brackets and alternatives.
-fn unknown_word<'a>(mut command: &Command, line: &'a str) -> Option<&'a str> {
-    let line = line.split([';', '#', '>', '(', ')', '&']).next()?;
-    // A `|` before an option separates alternatives. Any other `|` is a shell pipe.
-    let line = match line.split_once(" | ") {
-        Some((own, next)) if !next.starts_with('-') => own,
-        _ => line,
-    };
-    let words = line.split_whitespace().take_while(|word| *word != "--");
-    for word in words.filter_map(|word| {
-        word.trim_start_matches('[')
-            .split(['[', ']', '=', '|', '\\'])
-            .next()
-    }) {
-        let mut options = command.get_arguments();
-        let is_known = if let Some(long) = word.strip_prefix("--") {
-            options.any(|option| option.get_long() == Some(long))
-        } else if let Some(short) = word.strip_prefix('-').and_then(|rest| rest.chars().next()) {
-            options.any(|option| option.get_short() == Some(short))
-        } else if let Some(subcommand) = command.find_subcommand(word) {
-            command = subcommand;
-            true
-        } else {
-            !command.has_subcommands() || !word.starts_with(char::is_lowercase)
-        };
-        if !is_known {
-            return Some(word);
-        }
-    }
-    None
-}
-
-#[test]
-fn commands_and_options_exist() {
-    let root = command_line();
-    assert_eq!(unknown_word(&root, "updates state"), Some("state"));
-    assert_eq!(
-        unknown_word(&root, "apply [--yes [--wait]]"),
-        Some("--wait")
-    );
-    let mut unknown = Vec::new();
-    for directory in std::iter::once(".").chain(DOCS_DIRECTORIES) {
-        for (path, page) in read_files(directory, ".md") {
-            let code = page.split('`').skip(1).step_by(2).flat_map(str::lines);
-            // Skip the `smartup namespaces=...` line, which lists the publisher's key and is not a
-            // command.
-            let lines = code
-                .filter_map(|line| line.trim_start().strip_prefix("smartup "))
-                .filter(|line| !line.starts_with("namespaces="));
-            unknown.extend(lines.filter_map(|line| {
-                Some(format!("{path}: {} in: {line}", unknown_word(&root, line)?))
-            }));
-        }
-    }
-    assert!(unknown.is_empty(), "{unknown:#?}");
 }
 
 #[test]

@@ -59,7 +59,7 @@ Examples:
     /// Prevent specific package versions or live patches from being installed
     ///
     /// A ban does not roll back nodes that have already installed the update. For those nodes, run
-    /// `smartup updates rollback`.
+    /// `smartup updates rollback NODE`.
     #[command(after_help = "\
 Examples:
   # Ban a version of a Debian package
@@ -217,6 +217,9 @@ Examples:
 Examples:
   # Update two nodes now
   smartup updates run node1 node2
+
+  # Update all nodes now
+  smartup updates run --all
 
   # Install the newest OpenSSL on one node now
   smartup updates run node1 --package openssl

@@ -1,6 +1,6 @@
 //! `smartup updates run`: updates nodes now.
 
-use clap::{ArgGroup, Args};
+use clap::Args;
 use cluster::updates::client::UpdateObjects;
 use cluster::updates::fix::{check_outcomes, run_fix};
 use cluster::updates::immediate::request_update;
@@ -18,20 +18,19 @@ use crate::output::{StatusLines, Terminal, require_confirmation};
 use crate::signals::stop_on_signal;
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("fix").multiple(true)))]
 pub struct RunUpdateCommand {
     /// Names of the nodes to update
     #[arg(value_name = "NODE", required_unless_present = "all")]
     nodes: Vec<String>,
-    /// Install the fix from --package or --cve on all nodes
-    #[arg(long, conflicts_with = "nodes", requires = "fix")]
+    /// Update all nodes
+    #[arg(long, conflicts_with = "nodes")]
     all: bool,
     /// Install only the newest version of this package, regardless of its delay (repeatable)
-    #[arg(long, value_name = "NAME", group = "fix", value_delimiter = ',')]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
     #[arg(value_parser = parse_argument::<NamePattern>)]
     package: Vec<NamePattern>,
     /// Install only the fix for this vulnerability, regardless of its delay (repeatable)
-    #[arg(long, value_name = "ID", group = "fix", value_delimiter = ',')]
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
     #[arg(value_parser = |id: &str| parse_argument::<CveId>(&id.to_uppercase()))]
     cve: Vec<CveId>,
     #[command(flatten)]

@@ -260,7 +260,7 @@ impl NodeProgress<'_> {
         if let Some(blocked) = find_not_running(builds, listing) {
             (FixState::NotRunning, blocked.message.clone())
         } else if status.reboot.needed == Tristate::Yes {
-            let details = format!("the host has {names}, but requires `smartup reboot`");
+            let details = format!("the host has {names}, but requires `smartup reboot NODE`");
             (FixState::NotRunning, details)
         } else if builds.missing.is_empty() && is_cve {
             (FixState::Unchanged, format!("the host already has {names}"))

@@ -48,7 +48,7 @@ impl<'a> RollbackPlan<'a> {
 
             return Err(Error::refused(reasons.join("\n")).hint(
                 "run `smartup updates history` to see the versions. You can also run `smartup \
-                 updates ban`, and install another version with the host's package manager",
+                 updates ban VERSION`, and install another version with the host's package manager",
             ));
         }
 

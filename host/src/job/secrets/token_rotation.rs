@@ -291,7 +291,7 @@ fn check_join_token(k3s: &K3sHost, join_token: &JoinCredentials) -> Result<Membe
             "the join token does not belong to the cluster of {name}"
         ))
         .hint(
-            "run `smartup token create` on a server that already has the new tokens. The server \
+            "run `smartup token create --role ROLE` on a server that already has the new tokens. The server \
              must be in the same cluster as this host",
         ));
     }

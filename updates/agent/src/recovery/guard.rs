@@ -196,7 +196,7 @@ async fn detect_hang(host: &Machine, timeout: Duration) -> Error {
     }
 
     Error::failed("the rollback stopped making progress")
-        .hint("resume the rollback with `smartup updates rollback`")
+        .hint("resume the rollback with `smartup updates rollback NODE`")
 }
 
 struct Guard<'a> {

@@ -191,7 +191,7 @@ impl Reason {
                 "To follow the progress, run `smartup updates status --watch`.".into()
             }
             Self::NotApproved => {
-                "Run `smartup updates plan`, then `smartup updates approve`.".into()
+                "Run `smartup updates plan`, then `smartup updates approve PLAN`.".into()
             }
             Self::Banned => "Newer versions of a banned package are installed as usual.".into(),
             Self::Suspect => "Trials find the bad package, and release the other packages.".into(),

@@ -279,7 +279,7 @@ pub struct HostRules {
     pub trial_boot: TrialBoots,
     /// Policy for an update that leaves its node unhealthy or without the Kubernetes API. With
     /// `automatic`, the previous packages are restored once. With `manual`, the node stays `Broken`
-    /// until you repair it or run `smartup updates rollback`. Defaults to `automatic`.
+    /// until you repair it or run `smartup updates rollback NODE`. Defaults to `automatic`.
     pub rollback: Rollbacks,
 }
 

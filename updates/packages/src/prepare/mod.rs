@@ -244,5 +244,5 @@ fn with_remedy(error: Error) -> Error {
     if error.kind == ErrorKind::Refused {
         return error;
     }
-    error.hint("check the repository, or skip the version with `smartup updates ban`")
+    error.hint("check the repository, or skip the version with `smartup updates ban VERSION`")
 }

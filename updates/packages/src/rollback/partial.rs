@@ -70,7 +70,7 @@ impl Obstacles {
         }
         if !self.migrated.is_empty() {
             reasons.push(format!(
-                "{} may have migrated data; back up the data, and run `smartup updates rollback`",
+                "{} may have migrated data; back up the data, and run `smartup updates rollback NODE`",
                 names(&self.migrated).join(", ")
             ));
         }

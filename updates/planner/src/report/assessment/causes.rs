@@ -227,7 +227,7 @@ impl Assessor<'_> {
             (_, Some(obstacle)) => format!("but {obstacle}"),
         };
         let reboots = if recall.prevents_reboot() {
-            " The version fails after a boot, so only `smartup reboot` reboots these nodes."
+            " The version fails after a boot, so only `smartup reboot NODE` reboots these nodes."
         } else {
             ""
         };

@@ -210,7 +210,7 @@ fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
     Run `smartup updates resume`.
       ManuallySuspended: updates are suspended for the cluster.
     demo: 2 security fixes are missing on 1 node, and are held up. Action is needed on h1: the update is waiting for approval.
-    Run `smartup updates plan`, then `smartup updates approve`.
+    Run `smartup updates plan`, then `smartup updates approve PLAN`.
       NotApproved on h1: `approval` is manual.
     demo: 1 security fix is missing on 1 node, and is held up. Action is needed on h1: something on the host blocks a package.
     Remove the cause on h1, then run `smartup updates check`.
@@ -229,7 +229,7 @@ fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
     demo: The node has every security fix. No action is needed.
     demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
     demo: 2 security fixes are missing on 1 node: 1 is held up, and 1 is banned. Action is needed on h1: the update is waiting for approval.
-    Run `smartup updates plan`, then `smartup updates approve`.
+    Run `smartup updates plan`, then `smartup updates approve PLAN`.
       NotApproved on h1: `approval` is manual.
       Banned on h1: openssl=2. The next version of the package is installed as usual. To lift the ban, run `smartup updates unban openssl=2`.
     demo: The patch status of 1 node is unknown. No action is needed.
