@@ -53,6 +53,7 @@ fn lists_missing_updates(variant: Variant) -> Result<()> {
         superseded_versions,
         fixes_without_a_security_repository,
         fixes_by_content,
+        damaged_changelog,
         dependencies_and_marks,
         blocked_fixes,
         updater_policy,
@@ -183,6 +184,27 @@ fn fixes_by_content(host: &Host) -> Result<()> {
     host.sh("rm -r /var/cache/smartup/changelogs")?;
     let unread = expect(host, "{}", "major=2.0, plain=1.1, point=1.1")?;
     ensure!(unread.unreachable.len() == 1, "{unread:?}");
+    Ok(())
+}
+
+/// A damaged changelog is unknown, also in the cache. A package without a changelog is ordinary.
+fn damaged_changelog(host: &Host) -> Result<()> {
+    prepare(
+        host,
+        "package installed bare 1.0; package installed damaged 1.0; package main bare 1.1
+         gzip() { command gzip | head -c 40; }
+         CHANGE='Fix CVE-2026-2000.'; package main damaged 1.1; publish",
+    )?;
+
+    for _ in 0..2 {
+        let unknown = expect(host, "{}", "bare=1.1, damaged=1.1")?.unreachable;
+        let expected = "the fixes in damaged=1.1 are unknown: cannot unpack";
+        ensure!(
+            matches!(&unknown[..], [problem] if problem.reason.starts_with(expected)),
+            "{unknown:?}"
+        );
+        host.sh("rm -f /srv/suites/main/*.deb")?;
+    }
     Ok(())
 }
 

@@ -18,10 +18,11 @@ use crate::output::command_error;
 use crate::reboot::kernel::changed_at;
 
 /// Runs `apt-get download` with the arguments after `$1`, for at most `$1` seconds. For each file, prints
-/// `@NAME=VERSION`, and then the headings, CVE IDs and trailers of the changelog on separate lines.
+/// `@NAME=VERSION`, and then the headings, CVE IDs and trailers of the changelog on separate lines, or
+/// [`UNREADABLE`].
 ///
 /// A native package has only `changelog.gz` (Debian Policy, section 12.7). The directory has a fixed
-/// name, so that the next run resumes a download that has timed out.
+/// name, so that the next run finds and deletes the files of a run that has timed out.
 const READ_CHANGELOGS: &str = r#"
 set -euo pipefail
 seconds=$1
@@ -40,26 +41,42 @@ trap 'rm -rf $directory' EXIT
 digest() {
   LC_ALL=C grep -aoE '^[a-z0-9][^ ]* \([^ ]+\) [^;]*;|^ -- .*|CVE-[0-9]{4}-[0-9]{4,}' || [ $? = 1 ]
 }
+
+# tar fails if a name is absent. This archive adds both names as directories, which tar skips.
+mkdir -p usr/share/doc/none/changelog{.Debian,}.gz
+tar -cf names.tar usr
+unpack() {
+  { dpkg-deb --fsys-tarfile "$1" && cat names.tar; } |
+    tar -x --ignore-zeros --wildcards --no-anchored --no-wildcards-match-slash \
+      --to-command 'cat > "${TAR_FILENAME##*/}"' 'usr/share/doc/*/changelog'{.Debian,}.gz
+}
+
 shopt -s nullglob
 for package in ./*.deb; do
   rm -f ./*.gz
-  # tar fails if either name is absent. dpkg-deb detects a truncated package.
-  dpkg-deb --fsys-tarfile "$package" | {
-    tar -x --wildcards --no-anchored --no-wildcards-match-slash --to-command 'cat > "${TAR_FILENAME##*/}"' \
-      'usr/share/doc/*/changelog'{.Debian,}.gz 2> /dev/null || cat > /dev/null
-  } || continue
   text=
-  for file in changelog{.Debian,}.gz; do
-    [ -e "$file" ] || continue
-    # Another download would not repair a damaged changelog.
-    text=$(gzip -dcf "$file" | digest) || true
-    break
-  done
+  if unpack "$package"; then
+    for file in changelog{.Debian,}.gz; do
+      [ -e "$file" ] || continue
+      text=$(gzip -dcf "$file" | digest) || text=unreadable
+      break
+    done
+  elif [ $status = 0 ]; then
+    text=unreadable
+  else
+    # The download may be incomplete.
+    continue
+  fi
   dpkg-deb -W --showformat '@${Package}=${Version}\n' "$package"
   echo "$text"
 done
 exit $status
 "#;
+
+/// The digest of a completely downloaded package whose changelog cannot be unpacked.
+const UNREADABLE: &str = "unreadable";
+/// The time after which such a package is downloaded again, because the host may have been at fault.
+const UNREADABLE_TTL: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// The size in bytes up to which one apt process downloads several packages. apt takes about a
 /// second to start, and a large package must not use up the time of the small packages.
@@ -68,8 +85,8 @@ const BATCH_SIZE: u64 = 32 << 20;
 /// The timeout for all downloads together. A check for updates has 15 minutes, and can read twice.
 const READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// The number of versions of a source package that are downloaded, starting with the newest. Debian
-/// has three suites for a release, but a vendor can keep hundreds of versions without a changelog.
+/// The number of versions of a source package that one run downloads, starting with the newest.
+/// Debian has three suites for a release, but a vendor can keep hundreds of versions.
 const MAX_VERSIONS: usize = 3;
 
 /// The directory with the output of [`READ_CHANGELOGS`] for each build that was downloaded.
@@ -92,8 +109,10 @@ pub(super) struct Source<'a> {
     pub name: PackageName,
     /// The pending builds with their sizes in bytes, from small to large.
     builds: Vec<(u64, &'a FoundUpdate<PackageName>)>,
-    /// The number of builds that were downloaded.
+    /// The number of builds that were downloaded or found in the cache.
     tried: usize,
+    /// True if this run has attempted a download.
+    is_requested: bool,
     /// The entries from the newest to the oldest. Empty if no build contains a changelog.
     pub changelog: Result<Vec<Entry>>,
 }
@@ -109,6 +128,7 @@ impl<'a> Source<'a> {
             name,
             builds,
             tried: 0,
+            is_requested: false,
             changelog: Ok(Vec::new()),
         }
     }
@@ -160,8 +180,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Reads the changelog of each source package, starting with the smallest downloads. A build is
-/// downloaded only once. A changelog that is unreadable within [`READ_TIMEOUT`] becomes an error.
+/// Reads the changelog of each source package, starting with the smallest downloads. The results are
+/// cached. A changelog that is damaged, or exceeds [`READ_TIMEOUT`] or [`MAX_VERSIONS`], becomes an error.
 pub(super) async fn read_changelogs(host: &Machine, sources: &mut [Source<'_>]) {
     let download = async |builds: Vec<String>, bytes: u64, time: Duration| {
         check_cache_space(host, bytes)?;
@@ -225,7 +245,8 @@ async fn read_in_batches(
                 tracing::warn!("{}", error.chain());
             }
             source.tried += 1;
-            source.changelog = digest.map(|digest| parse_entries(digest.lines()));
+            source.is_requested = true;
+            source.changelog = digest.and_then(|digest| parse_digest(build, &digest));
         }
     }
 }
@@ -244,18 +265,51 @@ fn next_unread<'s, 'a>(
                 .find_map(|newer| newer.changelog_from(&source.name))
             {
                 source.changelog = Ok(entries);
-            } else if let Ok(digest) = host.fs.read_to_string(cache_path(build)) {
+            } else if let Some(digest) = cached_digest(host, build) {
                 source.tried += 1;
-                source.changelog = Ok(parse_entries(digest.lines()));
-            } else if newer.len() < MAX_VERSIONS {
+                source.changelog = parse_digest(build, &digest);
+            } else if newer.len() >= MAX_VERSIONS && is_redundant(&source.name, &newer) {
+                break;
+            } else if newer.iter().filter(|newer| newer.is_requested).count() < MAX_VERSIONS {
                 return Some(source);
             } else {
-                break;
+                source.changelog = Err(Error::failed(format!(
+                    "each check reads only {MAX_VERSIONS} more versions of {}",
+                    source.name.name()
+                )));
             }
         }
         newer.push(source);
     }
     None
+}
+
+/// Returns true if a `newer` changelog reaches back to before `version`, or if the `newer` versions
+/// show that the package ships no changelog.
+fn is_redundant(version: &PackageName, newer: &[&Source<'_>]) -> bool {
+    let is_covered = newer
+        .iter()
+        .filter_map(|source| source.changelog.as_ref().ok())
+        .flatten()
+        .any(|entry| entry.heading.cmp_version(version).is_le());
+    let has_no_changelog = newer
+        .iter()
+        .all(|source| source.changelog.as_ref().is_ok_and(Vec::is_empty));
+    is_covered || has_no_changelog
+}
+
+/// Returns `None` if the build needs a download.
+fn cached_digest(host: &Machine, build: &PackageName) -> Option<String> {
+    let path = cache_path(build);
+    let digest = host.fs.read_to_string(&path).ok()?;
+    if digest.trim() == UNREADABLE && is_older_than(host, &path, UNREADABLE_TTL) {
+        return None;
+    }
+    Some(digest)
+}
+
+fn is_older_than(host: &Machine, path: &Path, age: SignedDuration) -> bool {
+    changed_at(host, path).is_some_and(|at| host.now().duration_since(at) > age)
 }
 
 fn cache_path(build: &PackageName) -> PathBuf {
@@ -278,9 +332,7 @@ fn prune_cache(host: &Machine, sources: &[Source<'_>]) -> Result<()> {
         .collect();
 
     for path in host.fs.entries(CACHE)? {
-        let is_old =
-            changed_at(host, &path).is_some_and(|at| host.now().duration_since(at) > CACHE_TTL);
-        if is_old && !pending.contains(&path) {
+        if is_older_than(host, &path, CACHE_TTL) && !pending.contains(&path) {
             host.fs.remove_file(path)?;
         }
     }
@@ -298,6 +350,16 @@ fn digest_of(build: &PackageName, output: &CommandOutput) -> Result<String> {
         .split_once("\n@")
         .map_or(rest, |(own, _)| own)
         .to_owned())
+}
+
+fn parse_digest(build: &PackageName, digest: &str) -> Result<Vec<Entry>> {
+    if digest.trim() == UNREADABLE {
+        return Err(Error::failed(format!(
+            "cannot unpack the changelog of {build}; install the update, or delete {} to retry",
+            cache_path(build).display()
+        )));
+    }
+    Ok(parse_entries(digest.lines()))
 }
 
 /// Parses the lines that [`READ_CHANGELOGS`] prints for one changelog.
@@ -391,5 +453,56 @@ mod tests {
         let entries = |older: &str| source.changelog_from(&older.parse().unwrap());
         assert_eq!(entries("jdk=2-1~deb12u2").unwrap().len(), 2);
         assert!(entries("jdk=1-1~deb12u2").is_none());
+    }
+
+    /// Checks three times for five versions with the given digest, in which `#` is the version.
+    /// Returns the number of downloads and of unknown changelogs in each check.
+    async fn three_checks(digest: &str) -> Vec<(usize, usize)> {
+        let root = tempfile::tempdir().unwrap();
+        let host = Machine::at(root.path());
+        let updates = [1, 2, 3, 4, 5]
+            .map(|n| FoundUpdate::from(format!("tool={n}").parse::<PackageName>().unwrap()));
+
+        let downloads = RefCell::new(0_usize);
+        let download = async |builds: Vec<String>, _: u64, _: Duration| {
+            *downloads.borrow_mut() += builds.len();
+            let version = builds[0].trim_start_matches("tool=");
+            Ok(CommandOutput {
+                code: Some(0),
+                stdout: format!("@tool={version}\n{}\n", digest.replace('#', version)),
+                stderr: String::new(),
+            })
+        };
+
+        let mut checks = Vec::new();
+        for _ in 0..3 {
+            let mut sources = updates
+                .each_ref()
+                .map(|update| Source::new(update.name.clone(), vec![(1, update)]));
+            read_in_batches(&host, &mut sources, &download).await;
+            let unknown = sources.iter().filter(|s| s.changelog.is_err()).count();
+            checks.push((downloads.take(), unknown));
+        }
+        checks
+    }
+
+    #[tokio::test]
+    async fn a_damaged_changelog_stays_unknown_without_another_download() {
+        assert_eq!(three_checks(UNREADABLE).await, [(3, 5), (2, 5), (0, 5)]);
+    }
+
+    #[tokio::test]
+    async fn older_versions_are_unknown_until_a_later_check_reads_them() {
+        assert_eq!(
+            three_checks("tool (#) stable;").await,
+            [(3, 2), (2, 0), (0, 0)]
+        );
+    }
+
+    #[tokio::test]
+    async fn older_versions_need_no_download_if_the_changelog_is_absent_or_cumulative() {
+        for digest in ["", "tool (#) stable;\ntool (0.9) stable;"] {
+            assert_eq!(three_checks(digest).await, [(3, 0), (0, 0), (0, 0)]);
+        }
     }
 }
