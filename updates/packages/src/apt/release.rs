@@ -1,5 +1,8 @@
 //! Compares the repositories of a host with its release.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use system::{Machine, Result};
 use uapi_version::strverscmp;
 use updates_api::PackageName;
@@ -143,17 +146,33 @@ fn empty_repositories(host: &Machine) -> Result<Vec<Source>> {
     for path in host.fs.entries(LISTS)? {
         if path.to_string_lossy().ends_with("Release")
             && let Some(text) = host.fs.read_text(&path)?
+            && has_only_empty_indexes(&text)
         {
-            // The line of an index has its checksum, its size and its path.
-            let mut indexes = text
-                .lines()
-                .filter(|line| line.starts_with(' ') && line.ends_with("Packages"));
-            if indexes.all(|line| line.split_whitespace().nth(1) == Some("0")) {
-                sources.push(Source::of_release_file(&text));
-            }
+            sources.push(Source::of_release_file(&text));
         }
     }
     Ok(sources)
+}
+
+/// Only the size of an uncompressed index shows that the index is empty.
+fn has_only_empty_indexes(release_file: &str) -> bool {
+    let mut indexes = BTreeSet::new();
+    let mut empty = BTreeSet::new();
+    for line in release_file.lines().filter(|line| line.starts_with(' ')) {
+        let words: Vec<_> = line.split_whitespace().collect();
+        let [_checksum, size, path] = words[..] else {
+            continue;
+        };
+
+        let index = Path::new(path).with_extension("");
+        if index.ends_with("Packages") {
+            if size == "0" {
+                empty.insert(index.clone());
+            }
+            indexes.insert(index);
+        }
+    }
+    !indexes.is_empty() && indexes == empty
 }
 
 #[cfg(test)]
@@ -217,6 +236,22 @@ mod tests {
                 covers,
                 "{fields}"
             );
+        }
+    }
+
+    #[test]
+    fn a_compressed_index_is_not_known_to_be_empty() {
+        for (indexes, is_empty) in [
+            (
+                " a 0 main/Packages\n b 32 main/Packages.xz\n c 9 main/Release",
+                true,
+            ),
+            (" a 900 main/Packages", false),
+            (" a 900 main/Packages.xz", false),
+            (" a 900 main/Packages.xz\n b 0 contrib/Packages", false),
+            ("", false),
+        ] {
+            assert_eq!(has_only_empty_indexes(indexes), is_empty, "{indexes}");
         }
     }
 }
