@@ -263,7 +263,10 @@ impl FileSystem {
     /// Creates `link` as another name of the file `original`. Fails on a host with SELinux, because
     /// a relabeling would give both paths the label of either path.
     pub fn hard_link(&self, original: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result<()> {
-        if self.metadata("/sys/fs/selinux/enforce").is_ok() {
+        if self
+            .exists("/sys/fs/selinux/enforce")
+            .map_err(|e| io::Error::other(e.chain()))?
+        {
             return Err(io::ErrorKind::Unsupported.into());
         }
 
@@ -329,5 +332,19 @@ mod tests {
         assert!(fs.entries("/none").is_err());
         assert!(fs.read_text("/none").is_err());
         assert!(fs.read_optional("/none").is_err());
+    }
+
+    #[test]
+    fn no_hard_link_is_created_if_the_state_of_selinux_is_unknown() {
+        let root = tempfile::tempdir().unwrap();
+        let fs = FileSystem::at(root.path()).with_interceptor(Arc::new(|_, path| {
+            if path.starts_with("/sys") {
+                return Err(io::Error::other("EIO"));
+            }
+            Ok(())
+        }));
+        fs.write("/original", "").unwrap();
+
+        fs.hard_link("/original", "/link").unwrap_err();
     }
 }

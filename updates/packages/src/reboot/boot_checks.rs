@@ -37,14 +37,16 @@ pub(super) async fn before_reboot(
             (BootCheck::Crypttab, _) => check::locked_volumes(host).await,
             (BootCheck::GrubDevice, _) => check::missing_grub_devices(host),
             (BootCheck::Modules, Some(release)) => check::missing_modules(host, release),
-            (BootCheck::Modules, None) if super::kernel::has_replaced_modules(host) => {
-                check::missing_modules(host, &host.kernel_release())
-            }
+            (BootCheck::Modules, None) => match super::kernel::has_replaced_modules(host) {
+                Ok(true) => check::missing_modules(host, &host.kernel_release()),
+                Ok(false) => continue,
+                Err(e) => Err(e),
+            },
             (BootCheck::Dkms, Some(release)) => check::missing_dkms_modules(host, release).await,
             (BootCheck::Space, Some(_)) => {
                 check::missing_space(host, BootFiles::Entry, &BTreeSet::new())
             }
-            (BootCheck::Modules | BootCheck::Dkms | BootCheck::Space, None) => continue,
+            (BootCheck::Dkms | BootCheck::Space, None) => continue,
         };
         messages.extend(describe(name, findings));
     }

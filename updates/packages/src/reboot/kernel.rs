@@ -89,12 +89,12 @@ pub(crate) fn kernel_status(host: &Machine, running: &RunningKernel) -> KernelSt
 /// from outside the host.
 ///
 /// # Errors
-/// Fails if the boot time cannot be determined.
+/// Fails if the boot time or the record of a replaced kernel cannot be read.
 pub fn intended_kernel(
     host: &Machine,
     manager: Option<&dyn PackageManager>,
 ) -> Result<Option<String>> {
-    Ok(successor(host, manager, &RunningKernel::detect(host)?))
+    successor(host, manager, &RunningKernel::detect(host)?)
 }
 
 pub(super) fn record_replacement(host: &Machine) -> Result<()> {
@@ -104,29 +104,29 @@ pub(super) fn record_replacement(host: &Machine) -> Result<()> {
         .context(format!("cannot write {REPLACED}"))
 }
 
-pub(super) fn has_replaced_modules(host: &Machine) -> bool {
-    host.fs.metadata(REPLACED).is_ok()
+pub(super) fn has_replaced_modules(host: &Machine) -> Result<bool> {
+    host.fs.exists(REPLACED)
 }
 
 fn successor(
     host: &Machine,
     manager: Option<&dyn PackageManager>,
     running: &RunningKernel,
-) -> Option<String> {
+) -> Result<Option<String>> {
     let was_replaced =
-        manager.is_some_and(PackageManager::replaces_running_kernel) || has_replaced_modules(host);
+        manager.is_some_and(PackageManager::replaces_running_kernel) || has_replaced_modules(host)?;
     match kernel_status(host, running) {
         KernelStatus::Newer(_) => {}
         KernelStatus::Missing if was_replaced => {}
-        _ => return None,
+        _ => return Ok(None),
     }
 
     // If a host has several flavors, such as `amd64` and `cloud-amd64`, the boot loader has already
     // preferred the running flavor.
-    boot_candidates(host, running)
+    Ok(boot_candidates(host, running)
         .filter(|release| strverscmp(release, &running.release) == Ordering::Greater)
         .filter(|release| flavor(release) == flavor(&running.release))
-        .max_by(|a, b| strverscmp(a, b))
+        .max_by(|a, b| strverscmp(a, b)))
 }
 
 /// Returns the release and the installation time of the newest kernel of the running flavor, if that
@@ -338,7 +338,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let host = Machine::at(root.path());
         let kernel = running(Timestamp::now() - SignedDuration::from_hours(1));
-        let intended = |manager: &dyn PackageManager| successor(&host, Some(manager), &kernel);
+        let intended =
+            |manager: &dyn PackageManager| successor(&host, Some(manager), &kernel).unwrap();
         assert_eq!(intended(&Apt), None);
 
         // A container runs a kernel that is not installed, also after a reboot.
@@ -377,7 +378,10 @@ mod tests {
         write("/proc/cmdline", "BOOT_IMAGE=/vmlinuz");
 
         write("/boot/grub2/grub.cfg", "set default=0\nblscfg");
-        assert_eq!(successor(&host, None, &kernel).unwrap(), "6.1.0-10-amd64");
+        assert_eq!(
+            successor(&host, None, &kernel).unwrap().unwrap(),
+            "6.1.0-10-amd64"
+        );
 
         write("/boot/grub2/grub.cfg", "set default=6.1.0-9-amd64\nblscfg");
         assert_eq!(kernel_status(&host, &kernel), KernelStatus::Current);
@@ -445,5 +449,16 @@ mod tests {
         fs::write(&path, image("6.1.0-9-amd64 #2")).unwrap();
         let later = running(now + SignedDuration::from_hours(1));
         assert_eq!(kernel_status(&host, &later), KernelStatus::Current);
+    }
+
+    #[test]
+    fn an_unreadable_record_of_a_replacement_is_an_error() {
+        let root = tempfile::tempdir().unwrap();
+        let mut host = Machine::at(root.path());
+        host.fs = host.fs.with_interceptor(std::sync::Arc::new(|_, _| {
+            Err(std::io::Error::other("EIO"))
+        }));
+
+        successor(&host, None, &running(Timestamp::now())).unwrap_err();
     }
 }
