@@ -96,7 +96,9 @@ impl dyn PackageManager + '_ {
 
         let loaded = LoadedFiles::before_change(host)?;
         let result = self.install_packages(host, transaction).await;
-        let requested = loaded.request_reboot_if_changed(host, transaction);
+        let requested = loaded
+            .request_reboot_if_changed(host, self, transaction)
+            .await;
         result.and(requested)?;
 
         let installed = self.installed(host).await?;

@@ -464,7 +464,9 @@ async fn apply(
     };
     let loaded = LoadedFiles::before_change(host)?;
     let result = downgrader.apply(host, downgrade).await;
-    let requested = loaded.request_reboot_if_changed(host, changes);
+    let requested = loaded
+        .request_reboot_if_changed(host, manager, changes)
+        .await;
     result.and(requested)?;
 
     // Not all tools and package scripts sync their files. A plain `sync` would also wait for network
