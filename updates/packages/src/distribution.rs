@@ -26,12 +26,7 @@ pub(crate) struct Release {
 impl Release {
     /// Returns `None` for a rolling release, and for a host without os-release.
     pub(crate) fn of_host(host: &Machine) -> Result<Option<Self>> {
-        for path in OS_RELEASE_PATHS {
-            if let Some(text) = host.fs.read_text(path)? {
-                return Ok(Self::parse(&text));
-            }
-        }
-        Ok(None)
+        Ok(read_os_release(host)?.as_deref().and_then(Self::parse))
     }
 
     pub(crate) fn parse(os_release: &str) -> Option<Self> {
@@ -76,12 +71,21 @@ impl Release {
     }
 }
 
+fn read_os_release(host: &Machine) -> Result<Option<String>> {
+    for path in OS_RELEASE_PATHS {
+        if let Some(text) = host.fs.read_text(path)? {
+            return Ok(Some(text));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns the release in os-release(5). The end of support is `SUPPORT_END`, or else the date in
 /// the package distro-info-data. Returns `None` for a rolling release, which has no version, and if
 /// os-release is unreadable.
 pub fn distribution(host: &Machine) -> Option<Distribution> {
     let read = |path: &str| host.fs.read_to_string(path).ok();
-    let os_release = OS_RELEASE_PATHS.into_iter().find_map(read)?;
+    let os_release = read_os_release(host).ok()??;
     let field = |key: &str| os_release_field(&os_release, key);
 
     let name = format!("{} {}", field("NAME")?, field("VERSION_ID")?);

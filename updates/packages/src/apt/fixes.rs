@@ -15,6 +15,7 @@ use super::requirements::Requirements;
 use super::versions::{INSTALLED_PRIORITY, VersionTable};
 use crate::UnreachableRepository;
 use crate::fix_sources::KernelPackages;
+use crate::rollback::rules::has_release_in_name;
 
 /// Returns the IDs of the installed packages that contain `kernel`, and of their metapackages.
 pub(super) fn kernel_ids(kernel: &KernelPackages, installed: &[Build]) -> BTreeSet<String> {
@@ -30,7 +31,10 @@ pub(super) fn kernel_ids(kernel: &KernelPackages, installed: &[Build]) -> BTreeS
         }
 
         // An application can depend on a metapackage, but not on one release.
-        let is_release = has_release_in_name(kernel, &part.name);
+        let is_release = kernel
+            .releases
+            .iter()
+            .any(|release| has_release_in_name(&part.name, release));
         pending.extend(installed.iter().filter(|other| {
             other
                 .depends
@@ -43,13 +47,6 @@ pub(super) fn kernel_ids(kernel: &KernelPackages, installed: &[Build]) -> BTreeS
     ids
 }
 
-fn has_release_in_name(kernel: &KernelPackages, name: &str) -> bool {
-    kernel
-        .releases
-        .iter()
-        .any(|release| name.contains(&release.to_ascii_lowercase()))
-}
-
 /// Returns true if one of `kernel_ids` keeps its name across releases, and apt takes its versions
 /// from a repository. A pin on the package shows up as a blocked fix instead.
 pub(super) fn is_kernel_tracked(
@@ -59,7 +56,10 @@ pub(super) fn is_kernel_tracked(
 ) -> bool {
     tables.iter().any(|table| {
         kernel_ids.contains(&table.id)
-            && !has_release_in_name(kernel, &table.id)
+            && !kernel
+                .releases
+                .iter()
+                .any(|release| has_release_in_name(&table.id, release))
             && table.versions.iter().any(|version| {
                 (table.has_own_pin() || Some(&version.number) == table.candidate.as_ref())
                     && version
@@ -75,14 +75,13 @@ pub(super) fn is_kernel_tracked(
 pub(super) fn restore_known(offers: &mut [Offer], known_fixes: &[(PackageName, SecurityFix)]) {
     for (fixed, _) in known_fixes.iter().filter(|(_, fix)| !fix.keeps_stage_delay) {
         for offer in offers.iter_mut().filter(|o| o.build.name == fixed.name()) {
-            let compare = |version: &String| {
-                let build: PackageName = format!("{}={version}", offer.build.id).parse().ok()?;
+            let compare = |build: PackageName| {
                 build
                     .is_same_package(fixed)
                     .then(|| build.cmp_version(fixed))
             };
-            if offer.installed.as_ref().and_then(compare) == Some(Ordering::Less)
-                && let Some(order) = compare(&offer.build.version)
+            if installed_build(offer).and_then(compare) == Some(Ordering::Less)
+                && let Some(order) = offer.build.package().and_then(compare)
                 && order.is_ge()
             {
                 let inherited = order.is_gt() && !is_marked(offer);

@@ -11,6 +11,7 @@ use updates_boot::flavor;
 use crate::apt::removal_command;
 use crate::output::check_output;
 use crate::reboot::kernel::{MODULES, installed_kernels};
+use crate::rollback::rules::has_release_in_name;
 
 /// The old kernels that apt can remove without affecting a package that is still needed.
 #[derive(Debug, Default)]
@@ -112,7 +113,7 @@ fn belongs_to(package: &str, release: &str) -> bool {
         .take_while(|part| part.starts_with(|c: char| c.is_ascii_digit()))
         .collect();
 
-    format!("{name}-").contains(&format!("-{release}-"))
+    has_release_in_name(name, release)
         || name.starts_with("linux-") && shared.ends_with(&format!("-{}", version.join("-")))
 }
 

@@ -266,7 +266,7 @@ async fn offered_sizes(
     let found = control::Build::parse_all(&records, &native_architecture(host).await?);
     Ok(found
         .iter()
-        .filter_map(|build| Some((build.to_string().parse().ok()?, build.size?)))
+        .filter_map(|build| Some((build.package()?, build.size?)))
         .collect())
 }
 

@@ -134,6 +134,12 @@ pub fn only_adds_kernel(update: &PackageTransaction, release: &str) -> bool {
         && !touches_running
 }
 
+/// Returns true if `NAME[:ARCH]` contains the whole `uname -r`. Debian's names are in lowercase.
+pub(crate) fn has_release_in_name(package: &str, release: &str) -> bool {
+    let name = package.split_once(':').map_or(package, |(name, _)| name);
+    format!("{name}-").contains(&format!("-{}-", release.to_ascii_lowercase()))
+}
+
 /// Returns true if `package` has the image or the modules of the kernel with the given `uname -r`.
 pub fn is_part_of_kernel(package: &PackageName, release: &str) -> bool {
     let name = package.name();
@@ -141,7 +147,7 @@ pub fn is_part_of_kernel(package: &PackageName, release: &str) -> bool {
         return false;
     }
     if !name.starts_with("kernel") {
-        return format!("{name}-").contains(&format!("-{release}-"));
+        return has_release_in_name(name, release);
     }
 
     // RHEL appends the architecture to the version. SUSE replaces the last number with the flavor.
