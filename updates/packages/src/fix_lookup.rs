@@ -25,19 +25,17 @@ impl dyn PackageManager + '_ {
             .iter()
             .filter(|update| !matches!(update.blocked, Some((BlockCause::NotRunning, _))))
             .collect();
-        let sources = self.source_packages(host).await?;
-        let installed = if sources.is_empty() {
-            self.installed(host).await?
-        } else {
-            sources.keys().cloned().collect()
-        };
+        let installed = self.installed(host).await?;
 
-        let source_names = self.source_names(host).await?;
-        let by_name = |name| named_builds(name, &listed, &installed, &source_names);
-        let mut targets: Vec<_> = request.packages.iter().map(by_name).collect();
+        let mut targets = Vec::new();
+        if !request.packages.is_empty() {
+            let sources = self.source_names(host).await?;
+            let by_name = |name| named_builds(name, &listed, &installed, &sources);
+            targets.extend(request.packages.iter().map(by_name));
+        }
         if !request.cves.is_empty() {
             targets.extend(
-                self.look_up_cves(host, &request.cves, &listed, &installed, &sources)
+                self.look_up_cves(host, &request.cves, &listed, &installed)
                     .await?,
             );
         }

@@ -47,7 +47,7 @@ mod zypper;
 
 pub use detect::{FindManager, database_paths, detect, supported_managers};
 pub use distribution::distribution;
-pub use manager::{CacheDirectory, DownloadRetry, PackageManager, SourcePackages};
+pub use manager::{CacheDirectory, DownloadRetry, PackageManager};
 pub use prepare::failure_cause::failure_cause;
 pub use ready_kernel::ReadyKernel;
 pub use reboot::blocker::reboot_blocker;

@@ -12,9 +12,6 @@ use crate::{
     UpdaterPolicy,
 };
 
-/// The source package of each installed build, as `name=version`.
-pub type SourcePackages = BTreeMap<PackageName, PackageName>;
-
 /// A directory into which a package manager downloads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CacheDirectory {
@@ -215,12 +212,6 @@ pub trait PackageManager {
         Ok(false)
     }
 
-    /// Returns the source packages of all installed builds, or nothing if the distribution's
-    /// advisories do not name source packages.
-    async fn source_packages(&self, _host: &Machine) -> Result<SourcePackages> {
-        Ok(SourcePackages::new())
-    }
-
     /// Returns the command with which an administrator installs the security fixes without smartup,
     /// or `None` if the tool does not know which updates are fixes.
     fn manual_command(&self) -> Option<&'static str> {
@@ -228,14 +219,12 @@ pub trait PackageManager {
     }
 
     /// Returns the builds that fix each of the `cves`. `listed` has the updates that the host lacks.
-    /// `installed` and `sources` describe the installed builds.
     async fn look_up_cves(
         &self,
         _host: &Machine,
         _cves: &[CveId],
         _listed: &[&FoundUpdate<PackageName>],
         _installed: &BTreeSet<PackageName>,
-        _sources: &SourcePackages,
     ) -> Result<Vec<FixBuilds>> {
         Err(Error::failed(
             "the package manager of the host has no CVE data; use --package",

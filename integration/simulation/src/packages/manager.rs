@@ -11,7 +11,7 @@ use updates_api::PackageName;
 use updates_api::api::{PackageSelection, SecurityFix};
 use updates_packages::{
     AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
-    SourcePackages, UnreachableRepository, request_reboot,
+    UnreachableRepository, request_reboot,
 };
 
 use super::database::{Database, file_name, file_size, touch, write_file};
@@ -407,19 +407,6 @@ impl PackageManager for ModelManager {
         let builds = Database::read(host)?.builds.into_iter();
         Ok(builds
             .map(|(name, id)| (name, self.repository.build(&id).source.clone()))
-            .collect())
-    }
-
-    async fn source_packages(&self, host: &Machine) -> Result<SourcePackages> {
-        let with_source = |id: PackageName| {
-            let source = format!("{}={}", self.repository.build(&id).source, id.version());
-            (id, source.parse().unwrap())
-        };
-        Ok(self
-            .installed(host)
-            .await?
-            .into_iter()
-            .map(with_source)
             .collect())
     }
 }

@@ -9,8 +9,10 @@ use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact, advisory_name};
 use super::changelog_reader::{Entry, Source, read_changelogs};
 use super::control::Build;
 use super::{WITH_CACHE, native_architecture, query};
-use crate::SourcePackages;
 use crate::output::check_output;
+
+/// The source package of each installed build, as `name=version`.
+type SourcePackages = BTreeMap<PackageName, PackageName>;
 
 /// Prints the name of each installed package whose changelog contains the word `$1`.
 const SEARCH_INSTALLED: &str = r#"
@@ -20,7 +22,7 @@ done
 "#;
 
 /// Lists the installed builds with their source packages.
-pub(super) async fn installed_sources(host: &Machine) -> Result<SourcePackages> {
+async fn installed_sources(host: &Machine) -> Result<SourcePackages> {
     let format = "${db:Status-Status} ${Package}=${Version} ${source:Package}=${source:Version}\\n";
     let out = host
         .run_monitored(&["dpkg-query", "-W", "-f", format])
@@ -129,14 +131,14 @@ pub(super) async fn look_up(
     host: &Machine,
     cves: &[CveId],
     listed: &[&FoundUpdate<PackageName>],
-    installed: &SourcePackages,
 ) -> Result<Vec<FixBuilds>> {
+    let installed = installed_sources(host).await?;
     let mut results: Vec<_> = cves.iter().map(|id| FixBuilds::new(id.as_str())).collect();
     let mut sources = pending_sources(host, listed).await?;
     read_changelogs(host, &mut sources).await;
     for source in &sources {
         for result in &mut results {
-            add_builds(result, source, listed, installed);
+            add_builds(result, source, listed, &installed);
         }
     }
 
@@ -157,7 +159,7 @@ pub(super) async fn look_up(
         fixed.sort();
         fixed.dedup();
 
-        require_kernel(result, installed);
+        require_kernel(result, &installed);
     }
 
     Ok(results)

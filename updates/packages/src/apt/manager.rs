@@ -13,7 +13,7 @@ use crate::prepare::cache::cached_paths;
 use crate::prepare::locks::first_locked;
 use crate::{
     AvailableUpgrades, CacheDirectory, Downgrader, DownloadRetry, DryRun, PackageManager,
-    PackageTransaction, SourcePackages, UnreachableRepository, UpdaterPolicy,
+    PackageTransaction, UnreachableRepository, UpdaterPolicy,
 };
 
 const LOCKS: [&str; 4] = [
@@ -207,10 +207,6 @@ impl PackageManager for Apt {
         triggers::is_activated(host, transaction, &files).await
     }
 
-    async fn source_packages(&self, host: &Machine) -> Result<SourcePackages> {
-        changelogs::installed_sources(host).await
-    }
-
     fn manual_command(&self) -> Option<&'static str> {
         Some("apt-get upgrade --with-new-pkgs")
     }
@@ -221,8 +217,7 @@ impl PackageManager for Apt {
         cves: &[CveId],
         listed: &[&FoundUpdate<PackageName>],
         _installed: &BTreeSet<PackageName>,
-        sources: &SourcePackages,
     ) -> Result<Vec<FixBuilds>> {
-        changelogs::look_up(host, cves, listed, sources).await
+        changelogs::look_up(host, cves, listed).await
     }
 }

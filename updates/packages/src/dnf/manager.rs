@@ -13,7 +13,7 @@ use crate::rpm::frontend::{Frontend, Policy};
 use crate::rpm::listing::catalog::{Builds, Catalog};
 use crate::{
     AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
-    RebootStatus, SourcePackages, UnreachableRepository, UpdaterPolicy, rpm,
+    RebootStatus, UnreachableRepository, UpdaterPolicy, rpm,
 };
 
 #[async_trait(?Send)]
@@ -140,7 +140,6 @@ impl PackageManager for Dnf {
         cves: &[CveId],
         _listed: &[&FoundUpdate<PackageName>],
         installed: &BTreeSet<PackageName>,
-        _sources: &SourcePackages,
     ) -> Result<Vec<FixBuilds>> {
         rpm::advisories::look_up(self, host, cves, installed).await
     }

@@ -12,7 +12,7 @@ use crate::rpm::frontend::{Frontend, Policy};
 use crate::rpm::listing::catalog::{Builds, Catalog};
 use crate::{
     AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
-    RebootStatus, SourcePackages, UnreachableRepository, rpm,
+    RebootStatus, UnreachableRepository, rpm,
 };
 
 #[async_trait(?Send)]
@@ -122,7 +122,6 @@ impl PackageManager for Zypper {
         cves: &[CveId],
         _listed: &[&FoundUpdate<PackageName>],
         installed: &BTreeSet<PackageName>,
-        _sources: &SourcePackages,
     ) -> Result<Vec<FixBuilds>> {
         rpm::advisories::look_up(self, host, cves, installed).await
     }
