@@ -232,10 +232,10 @@ fn check_available(tried: &ManagerClient<'_>) -> Result<()> {
             .find(|upgrade| upgrade["package"] == named.as_str());
         upgrade.map_or(Value::Null, |upgrade| upgrade["security"].clone())
     };
-    // apt marks a whole archive as a security archive and provides no CVE names. pacman provides no
-    // security metadata.
+    // apt marks a whole archive as a security archive, and a changelog has no rating. pacman
+    // provides no security metadata.
     let (good, base) = match tried.kind {
-        "apt" => (json!({}), json!({})),
+        "apt" => (json!({ "names": ["CVE-2026-0001"], "count": 1 }), json!({})),
         "pacman" => (Value::Null, Value::Null),
         _ => (
             json!({ "names": ["CVE-2026-0001"], "count": 1, "severity": "important" }),
