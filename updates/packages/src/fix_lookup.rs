@@ -83,7 +83,9 @@ fn named_builds(
     });
 
     let is_current = |build: &&PackageName| {
-        is_named(build) && updates.iter().all(|u| u.name.name() != build.name())
+        // apt also lists a build as `NAME:ARCH=VERSION`.
+        let is_alias = build.to_string().starts_with(&format!("{}:", build.name()));
+        !is_alias && is_named(build) && updates.iter().all(|u| u.name.name() != build.name())
     };
     let mut result = FixBuilds {
         missing: updates.iter().map(|update| update.name.clone()).collect(),
@@ -125,7 +127,9 @@ mod tests {
             &update("bash=1", "bash=2"),
         ];
         let sources = [("libssl3".to_owned(), "openssl".to_owned())].into();
-        let installed = ["libssl3=1", "bash=1", "openssl=10"].map(build).into();
+        let installed = ["libssl3=1", "bash=1", "openssl=10", "openssl:amd64=10"]
+            .map(build)
+            .into();
 
         let found = named_builds(&"openssl".parse().unwrap(), &listed, &installed, &sources);
         assert_eq!(found.missing, [build("libssl3=10")]);
