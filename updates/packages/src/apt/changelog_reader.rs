@@ -13,6 +13,7 @@ use updates_api::{FoundUpdate, PackageName};
 
 use super::WITH_CACHE;
 use super::control::Build;
+use crate::SourcePackages;
 use crate::download_space::check_cache_space;
 use crate::output::command_error;
 use crate::reboot::kernel::changed_at;
@@ -91,7 +92,7 @@ const MAX_VERSIONS: usize = 3;
 
 /// The directory with the output of [`READ_CHANGELOGS`] for each build that was downloaded.
 const CACHE: &str = "/var/cache/smartup/changelogs";
-/// The age after which the file of a build that is no longer pending is deleted.
+/// The age after which the file of a build that is neither pending nor installed is deleted.
 const CACHE_TTL: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 /// One entry of a changelog (deb-changelog(5)).
@@ -182,7 +183,7 @@ impl<'a> Source<'a> {
 
 /// Reads the changelog of each source package, starting with the smallest downloads. The results are
 /// cached. A changelog that is damaged, or exceeds [`READ_TIMEOUT`] or [`MAX_VERSIONS`], becomes an error.
-pub(super) async fn read_changelogs(host: &Machine, sources: &mut [Source<'_>]) {
+pub(super) async fn read_changelogs(host: &Machine, sources: &mut [Source<'_>], installed: &SourcePackages) {
     let download = async |builds: Vec<String>, bytes: u64, time: Duration| {
         check_cache_space(host, bytes)?;
 
@@ -193,7 +194,7 @@ pub(super) async fn read_changelogs(host: &Machine, sources: &mut [Source<'_>]) 
     };
     read_in_batches(host, sources, download).await;
 
-    if let Err(error) = prune_cache(host, sources) {
+    if let Err(error) = prune_cache(host, sources, installed) {
         tracing::warn!("{}", error.chain());
     }
 }
@@ -312,6 +313,29 @@ fn is_older_than(host: &Machine, path: &Path, age: SignedDuration) -> bool {
     changed_at(host, path).is_some_and(|at| host.now().duration_since(at) > age)
 }
 
+/// Returns the installed builds whose changelog named `cve` when a check downloaded it. A host that
+/// excludes `/usr/share/doc` has no other copy. An unreadable file is no evidence of a fix.
+pub(super) fn cached_fixes(
+    host: &Machine,
+    cve: &str,
+    installed: &SourcePackages,
+) -> Vec<PackageName> {
+    let mut fixed_sources = BTreeSet::new();
+    for (build, source) in installed {
+        if let Ok(digest) = host.fs.read_to_string(cache_path(build))
+            && digest.lines().any(|line| line == cve)
+        {
+            fixed_sources.insert(source);
+        }
+    }
+
+    installed
+        .iter()
+        .filter(|(_, source)| fixed_sources.contains(source))
+        .map(|(build, _)| build.clone())
+        .collect()
+}
+
 fn cache_path(build: &PackageName) -> PathBuf {
     Path::new(CACHE).join(build.to_string())
 }
@@ -324,15 +348,16 @@ fn store(host: &Machine, build: &PackageName, digest: &str) -> Result<()> {
         .write_atomically(cache_path(build), digest.as_bytes(), 0o644)
 }
 
-fn prune_cache(host: &Machine, sources: &[Source<'_>]) -> Result<()> {
-    let pending: BTreeSet<_> = sources
+fn prune_cache(host: &Machine, sources: &[Source<'_>], installed: &SourcePackages) -> Result<()> {
+    let needed: BTreeSet<_> = sources
         .iter()
         .flat_map(Source::updates)
         .map(|update| cache_path(&update.name))
+        .chain(installed.keys().map(cache_path))
         .collect();
 
     for path in host.fs.entries(CACHE)? {
-        if is_older_than(host, &path, CACHE_TTL) && !pending.contains(&path) {
+        if is_older_than(host, &path, CACHE_TTL) && !needed.contains(&path) {
             host.fs.remove_file(path)?;
         }
     }
@@ -440,6 +465,27 @@ mod tests {
         assert_eq!(entries.len(), 2);
         assert!(entries[0].cves.iter().eq(["CVE-2026-1000"]));
         assert_eq!(entries[0].date, "2026-04-03T12:29:32Z".parse().ok());
+    }
+
+    #[test]
+    fn a_cached_changelog_proves_the_fix_only_for_its_installed_version() {
+        let root = tempfile::tempdir().unwrap();
+        let host = Machine::at(root.path());
+        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        store(&host, &build("libssl=2"), "ssl (2) stable;\nCVE-2026-10001").unwrap();
+        store(&host, &build("libssl=3"), "ssl (3) stable;\nCVE-2026-1000").unwrap();
+
+        let installed = [
+            ("libssl=2", "ssl=2"),
+            ("old=1", "ssl=1"),
+            ("tool=2", "ssl=2"),
+        ];
+        let installed = SourcePackages::from(installed.map(|(b, s)| (build(b), build(s))));
+        assert_eq!(
+            cached_fixes(&host, "CVE-2026-10001", &installed),
+            ["libssl=2", "tool=2"].map(build)
+        );
+        assert!(cached_fixes(&host, "CVE-2026-1000", &installed).is_empty());
     }
 
     /// The changelog of openjdk-17 17.0.21.1+2-1~deb12u1 in Debian 12 omits 17.0.19+10-1~deb12u2.

@@ -6,7 +6,7 @@ use system::{Error, Machine, Result};
 use updates_api::api::{FixBuilds, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact, advisory_name};
 
-use super::changelog_reader::{Entry, Source, read_changelogs};
+use super::changelog_reader::{Entry, Source, cached_fixes, read_changelogs};
 use super::control::Build;
 use super::{WITH_CACHE, native_architecture, query};
 use crate::output::check_output;
@@ -56,7 +56,7 @@ pub(super) async fn read_fixes(
             .filter_map(|update| predecessor(update, &installed))
             .any(|(_, old)| *old != source.name)
     });
-    read_changelogs(host, &mut sources).await;
+    read_changelogs(host, &mut sources, &installed).await;
 
     let listed: Vec<_> = updates.iter().map(|(update, _)| update).collect();
     let fixes = fixes_by_build(&sources, &listed, &installed);
@@ -135,7 +135,7 @@ pub(super) async fn look_up(
     let installed = installed_sources(host).await?;
     let mut results: Vec<_> = cves.iter().map(|id| FixBuilds::new(id.as_str())).collect();
     let mut sources = pending_sources(host, listed).await?;
-    read_changelogs(host, &mut sources).await;
+    read_changelogs(host, &mut sources, installed).await;
     for source in &sources {
         for result in &mut results {
             add_builds(result, source, listed, &installed);
@@ -155,6 +155,7 @@ pub(super) async fn look_up(
         let fixed = &mut result.installed;
         let matching = installed.keys().filter(|b| names.contains(b.name()));
         fixed.extend(matching.cloned());
+        fixed.extend(cached_fixes(host, &result.target, installed));
         fixed.retain(|build| missing.iter().all(|other| other.name() != build.name()));
         fixed.sort();
         fixed.dedup();
