@@ -17,6 +17,7 @@ use cluster::updates::client::{
 use kube::Client;
 use system::{Error, ErrorReason, Result};
 
+use super::connect::ConnectArgs;
 use super::target::{TARGET_OPTIONS, TargetArgs};
 use crate::output::Terminal;
 
@@ -102,6 +103,11 @@ impl ApiTargetArgs {
             Box::pin(UpdateObjects::find(route, self.dry_run)).await?,
             url,
         ))
+    }
+
+    /// Returns the SSH flags of the command.
+    pub fn connect(&self) -> ConnectArgs {
+        self.target.connect()
     }
 
     /// Returns the sources of the update history. Only a kubeconfig requires the operator.

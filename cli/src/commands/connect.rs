@@ -4,9 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use cluster::hosts::named::NamedHosts;
 use cluster::hosts::remote::{ConnectOptions, RemoteHosts};
+use config::SshDestination;
 use remote::session::SshTransport;
 use remote::ssh::{self, PassphraseStore, SudoPasswords};
+use remote::transport::JobTransport;
 use remote::upload::BinarySet;
 use system::{Result, RunMode};
 
@@ -67,6 +70,33 @@ impl ConnectArgs {
     /// # Errors
     /// Fails if the config or a secret file that the config references is unreadable or invalid.
     pub fn load_hosts(&self, file: &Path, keep: bool) -> Result<RemoteHosts> {
+        let options = ConnectOptions {
+            transport: self.transport()?,
+            connector: Arc::new(k3s::NetworkConnector),
+            workstation: system::Machine::local(),
+            parallel: self.parallel(),
+            mode: if keep {
+                RunMode::Apply
+            } else {
+                RunMode::DryRun
+            },
+        };
+        RemoteHosts::load(file, options, Arc::new(Terminal))
+    }
+
+    /// Prepares read-only connections to hosts without a cluster config.
+    ///
+    /// # Errors
+    /// Fails if a smartup binary for the hosts is unreadable.
+    pub fn named_hosts(&self, hosts: &[SshDestination]) -> Result<NamedHosts> {
+        Ok(NamedHosts::new(
+            hosts,
+            self.transport()?,
+            Arc::new(Terminal),
+        ))
+    }
+
+    fn transport(&self) -> Result<Arc<dyn JobTransport>> {
         let passphrases = PassphraseStore::from(|file: &Path| {
             output::suspend_live_lines(|| ssh::prompt_passphrase(file))
         });
@@ -79,18 +109,7 @@ impl ConnectArgs {
         };
 
         let binaries = BinarySet::find(&self.binary)?;
-        let options = ConnectOptions {
-            transport: Arc::new(SshTransport::new(ssh, binaries, self.parallel())),
-            connector: Arc::new(k3s::NetworkConnector),
-            workstation: system::Machine::local(),
-            parallel: self.parallel(),
-            mode: if keep {
-                RunMode::Apply
-            } else {
-                RunMode::DryRun
-            },
-        };
-        RemoteHosts::load(file, options, Arc::new(Terminal))
+        Ok(Arc::new(SshTransport::new(ssh, binaries, self.parallel())))
     }
 }
 

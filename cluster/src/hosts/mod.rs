@@ -5,6 +5,7 @@ pub mod clock;
 pub mod cluster_nodes;
 pub mod deployment;
 pub mod local;
+pub mod named;
 pub mod prompt_target;
 pub mod remote;
 pub mod rollout;

@@ -25,6 +25,8 @@ use crate::console::{Console, ProgressOptions};
 pub(super) enum Origin {
     /// The hosts are listed in the config of the cluster with this API address.
     Config(ApiHost),
+    /// The command line names the hosts, so their cluster is unknown.
+    Named,
     /// The command acts on this host, and shows the steps of each change.
     Local(ProgressOptions),
 }
@@ -194,7 +196,7 @@ impl JobRunner {
                     api: Some(api.clone()),
                     ca: self.ca.get().cloned(),
                 }),
-                Origin::Local(_) => None,
+                Origin::Named | Origin::Local(_) => None,
             },
             dry_run,
             input,

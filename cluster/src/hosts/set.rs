@@ -20,7 +20,7 @@ pub trait HostSet {
     /// Returns all hosts, in the order of cluster.yaml.
     fn all(&self) -> &[HostSpec];
 
-    /// Returns the cluster config, or `None` in a local run.
+    /// Returns the cluster config, or `None` if the command has none.
     fn config(&self) -> Option<&RemoteHosts>;
 
     /// Returns the cluster config with the files that the hosts receive, if the files were read.
@@ -30,7 +30,10 @@ pub trait HostSet {
 
     /// Returns this host in a local run, and `None` otherwise.
     fn local(&self) -> Option<&HostSpec> {
-        self.all().first().filter(|_| self.config().is_none())
+        if !self.runner().is_local() {
+            return None;
+        }
+        self.all().first()
     }
 
     /// Returns the servers. A local run returns this host in any role, because a job that needs a

@@ -15,6 +15,7 @@ lab-held|2|fixes=CVE-2026-0002|[ ! -e /srv/fail ]
 ";
 const LOCAL: &str = "--local";
 const SSH: &str = "--file=/root/cluster.yaml";
+const NAMED: &str = "--host=root@h1";
 
 /// Runs `smartup updates`, checks the exit code, and returns the JSON output.
 fn updates(host: &Host, args: &[&str], code: i32) -> Result<Value> {
@@ -60,7 +61,7 @@ fn reports_fixes_and_history_without_a_cluster() -> Result<()> {
     host.sh("apt-mark hold lab-held")?;
 
     let database = host.read("/var/lib/dpkg/status")?;
-    for target in [LOCAL, SSH] {
+    for target in [LOCAL, SSH, NAMED] {
         let report = updates(host, &["report", target, "--exit-code"], 3)?;
         let pointers = ["/from", "/to", "/reason", "/advisories/0"];
         let missing = fields(&report["nodes"][0]["missing"], &pointers);
@@ -88,6 +89,7 @@ fn reports_fixes_and_history_without_a_cluster() -> Result<()> {
     let csv = smartup_ok(host, &["updates", "report", LOCAL, "-o", "csv"])?;
     ensure!(csv.contains("\nh1,missing,lab-good,1-1,2-1,"), "{csv}");
     ensure!(host.read("/var/lib/dpkg/status")? == database);
+    host.sh("! ls /var/lib/smartup/bin/smartup-*")?;
 
     host.sh("apt-mark unhold lab-held && touch /srv/fail")?;
     install(host, "000000000000000a", "lab-good=2-1")?;
@@ -106,13 +108,20 @@ fn reports_fixes_and_history_without_a_cluster() -> Result<()> {
     let report = updates(host, &["report", LOCAL, "--exit-code"], 0)?;
     ensure!(report["nodes"][0]["missingCount"] == 0, "{report:#}");
 
+    // Minimal images exclude the installed changelogs.
+    host.sh("rm -rf /usr/share/doc/lab-good")?;
+    let answers = updates(host, &["report", NAMED, "--cve=CVE-2026-0001"], 0)?;
+    ensure!(answers[0]["state"] == "Fixed", "{answers:#}");
+
     // Neither an unreachable host nor a failed check counts as zero missing fixes.
     let hosts = ["h1, role: server", "127.0.0.2, role: agent, ssh: {port: 1}"];
     control.write_config(&yaml("", &hosts))?;
     host.sh("systemctl stop repository")?;
-    let report = updates(host, &["report", SSH, "--exit-code"], 1)?;
-    let nodes = fields(&report["nodes"], &["/state", "/missingCount"]);
-    let unknown = json!(["Unknown", null]);
-    ensure!(nodes == json!([unknown, unknown]), "{report:#}");
+    for target in [SSH, "--host=root@h1,127.0.0.2:1"] {
+        let report = updates(host, &["report", target, "--exit-code"], 1)?;
+        let nodes = fields(&report["nodes"], &["/state", "/missingCount"]);
+        let unknown = json!(["Unknown", null]);
+        ensure!(nodes == json!([unknown, unknown]), "{report:#}");
+    }
     updates(host, &["history", SSH], 1).map(drop)
 }

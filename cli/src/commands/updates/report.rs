@@ -7,12 +7,14 @@ use cluster::updates::audit::{
     AuditSources, CveState, format_csv, format_cve_answers, format_cve_csv, format_report,
     look_up_cves, read_report,
 };
+use config::SshDestination;
 use serde::Serialize;
-use system::{Error, Result};
+use system::{Error, ErrorReason, Result};
 use updates_api::CveId;
 
 use super::parse_argument;
 use crate::commands::api_target::ApiTargetArgs;
+use crate::commands::target::TARGET_OPTIONS;
 use crate::exit::success_code;
 use crate::output::{self, OutputFormat, Terminal};
 
@@ -30,6 +32,16 @@ pub struct ReportCommand {
     exit_code: bool,
     #[command(flatten)]
     format: output::FormatArgs<ReportFormat>,
+    /// Check this host over SSH, without a cluster config (repeatable)
+    #[arg(
+        long,
+        value_name = "[USER@]HOST[:PORT]",
+        value_delimiter = ',',
+        value_parser = parse_argument::<SshDestination>,
+        conflicts_with_all = ["nodes", "file", "local", "kubeconfig", "context"],
+        help_heading = TARGET_OPTIONS
+    )]
+    host: Vec<SshDestination>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -42,13 +54,28 @@ enum ReportFormat {
 
 impl ReportCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<ExitCode> {
-        let sources = Box::pin(target.open_audit()).await?;
+        let sources = Box::pin(self.open_sources(target)).await?;
         let is_vulnerable = if self.cve.is_empty() {
             Box::pin(self.list_fixes(&sources)).await?
         } else {
             Box::pin(self.look_up(&sources)).await?
         };
         Ok(success_code(self.exit_code, is_vulnerable))
+    }
+
+    async fn open_sources(&self, target: &ApiTargetArgs) -> Result<AuditSources> {
+        if !self.host.is_empty() {
+            let hosts = target.connect().named_hosts(&self.host)?;
+            return Ok(AuditSources::of_hosts(Box::new(hosts), &Terminal).await);
+        }
+
+        match Box::pin(target.open_audit()).await {
+            Err(e) if e.is(ErrorReason::UpdatesNotEnabled) => {
+                Err(e
+                    .hint("pass `--host HOST`, `-f FILE` or `--local` to query the hosts directly"))
+            }
+            sources => sources,
+        }
     }
 
     /// Prints the report. Returns true if a node lacks a fix or receives no more fixes.

@@ -171,12 +171,12 @@ fn remote_records((host, result): (&HostSpec, Result<(String, StoredHistory)>)) 
     }
 }
 
-/// Connects to the operator's API. Returns `None` if the target is this host and not a server.
+/// Connects to the operator's API. Returns `None` unless the target is a cluster config or this server.
 async fn find_operator(hosts: &dyn HostSet) -> Result<Option<UpdateObjects>> {
     let route = match (hosts.config(), local_kubeconfig()) {
         (Some(remote), _) => ApiRoute::from_hosts(remote).await?,
-        (None, Ok(path)) => ApiRoute::from_kubeconfigs(&[path], None).await?,
-        (None, Err(_)) => return Ok(None),
+        (None, Ok(path)) if hosts.is_local() => ApiRoute::from_kubeconfigs(&[path], None).await?,
+        (None, _) => return Ok(None),
     };
 
     let api = UpdateObjects::find(route.with_timeout(REQUEST_TIMEOUT), false).await?;
