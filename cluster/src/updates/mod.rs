@@ -12,6 +12,7 @@ pub mod history;
 pub mod immediate;
 pub mod node_requests;
 pub mod plan;
+pub mod readiness;
 pub mod rollback;
 pub mod share;
 pub mod status;

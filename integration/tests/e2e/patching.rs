@@ -36,6 +36,10 @@ fn reports_and_installs_missing_fixes() -> Result<()> {
     control.apply_ok(&[])?;
     wait_for_healthy_cluster(&[server], &[agent])?;
 
+    let look = smartup(server, &["updates", "plan", "--local", "-o", "json"])?;
+    let plan: Value = serde_json::from_str(&look.stdout).context(look.stderr)?;
+    ensure!(plan["drains"][1]["node"] == "h2", "{plan:#}");
+
     let admin = Admin::enable(control)?;
     let run_all = || {
         check_calendar(&admin)?;

@@ -27,7 +27,7 @@ const ARRIVAL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
 /// `k3s` crate.
-fn drain_rules(drain: &DrainSettings, clock: &Clock) -> DrainRules {
+pub fn drain_rules(drain: &DrainSettings, clock: &Clock) -> DrainRules {
     DrainRules {
         clock: clock.clone(),
         force: drain.force,

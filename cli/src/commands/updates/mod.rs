@@ -142,6 +142,9 @@ Examples:
     /// Shows when each node would be updated, which packages would be installed, and whether the
     /// node would be drained or rebooted. Also shows whether the node could undo a bad update. The
     /// times are estimates. A failed update or an unhealthy cluster can delay the remaining updates.
+    ///
+    /// If smart updates are not enabled, shows what would block the drain of each node, and which
+    /// applications would be down. A read-only kubeconfig suffices for that.
     #[command(after_help = "\
 Examples:
   # Show the plan
@@ -184,14 +187,17 @@ Examples:
     /// Also reports a newer k3s patch release, and the end of support for the distribution or for
     /// Kubernetes. JSON, YAML and CSV add the versions and the installed fixes.
     ///
-    /// With a cluster config or --local, the command also works without the operator and without a
-    /// cluster. Each host then refreshes its package lists. The command installs nothing.
+    /// With --host, --local or a cluster config, the command works without the operator and without
+    /// a cluster. Each host then refreshes its package lists. The command installs nothing.
     ///
     /// The exit code is 1 if the fixes of a node are unknown, for example after a failed check.
     #[command(after_help = "\
 Examples:
   # Find out which nodes are affected by a vulnerability
   smartup updates report --cve CVE-2026-12345
+
+  # Check two hosts over SSH
+  smartup updates report --host admin@node1,admin@node2
 
   # Export the report of all hosts
   smartup updates report -f cluster.yaml -o csv > fixes.csv

@@ -3,8 +3,9 @@
 use clap::Args;
 use cluster::updates::client::REQUEST_TIMEOUT;
 use cluster::updates::plan::{approve_plan, compute_plan, format_plan};
+use cluster::updates::readiness::{check_readiness, format_readiness};
 use jiff::Zoned;
-use system::Result;
+use system::{ErrorReason, Result};
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
@@ -24,11 +25,22 @@ pub struct ApproveCommand {
 
 impl PlanUpdatesCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
-        let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        let plan = compute_plan(&objects).await?;
-        output::print_data(&plan, self.format.output, |plan| {
-            format_plan(plan, &Zoned::now())
-        })
+        let plan = match target.open_objects(REQUEST_TIMEOUT).await {
+            Ok(objects) => compute_plan(&objects).await,
+            Err(e) => Err(e),
+        };
+
+        match plan {
+            Ok(plan) => output::print_data(&plan, self.format.output, |plan| {
+                format_plan(plan, &Zoned::now())
+            }),
+            Err(e) if e.is(ErrorReason::UpdatesNotEnabled) => {
+                let client = target.open_client(REQUEST_TIMEOUT).await?;
+                let readiness = check_readiness(&client).await?;
+                output::print_data(&readiness, self.format.output, format_readiness)
+            }
+            Err(e) => Err(e),
+        }
     }
 }
 

@@ -22,6 +22,10 @@ pub(super) struct DisruptionBudget {
     healthy: i32,
     needed: i32,
     allowed: i32,
+    expected: i32,
+    /// True if the PDB belongs to a custom resource.
+    has_operator: bool,
+    always_releases_unready: bool,
 }
 
 impl DisruptionBudget {
@@ -31,6 +35,14 @@ impl DisruptionBudget {
     fn from_pdb(pdb: PodDisruptionBudget, empty_selects_all: bool) -> Self {
         let namespace = pdb.namespace().unwrap_or_default();
         let name = pdb.name_any();
+        let has_operator = pdb
+            .owner_references()
+            .iter()
+            .any(|owner| owner.api_version.contains('.'));
+        let always_releases_unready = pdb.spec.as_ref().is_some_and(|spec| {
+            spec.unhealthy_pod_eviction_policy.as_deref() == Some("AlwaysAllow")
+        });
+
         let selector = pdb
             .spec
             .and_then(|s| s.selector)
@@ -49,6 +61,9 @@ impl DisruptionBudget {
             healthy,
             needed,
             allowed,
+            expected: status.expected_pods,
+            has_operator,
+            always_releases_unready,
         }
     }
 
@@ -73,6 +88,17 @@ impl DisruptionBudget {
     /// Returns true if the PDB allows an eviction once an additional pod is ready.
     pub(super) fn is_satisfied(&self) -> bool {
         self.healthy >= self.needed
+    }
+
+    /// Returns true if the PDB may allow an eviction later without a person: its operator can react
+    /// to the cordon, or more pods can become ready than the PDB requires.
+    pub(super) fn may_relax(&self) -> bool {
+        self.has_operator || self.expected > self.needed
+    }
+
+    /// Returns true if a pod that is not ready may leave although the PDB allows no disruption.
+    pub(super) fn releases_unready_pods(&self) -> bool {
+        self.always_releases_unready || (self.needed > 0 && self.is_satisfied())
     }
 
     fn covers(&self, pod: &Pod) -> bool {

@@ -4,6 +4,7 @@
 mod admission;
 mod budget;
 mod cordon;
+mod forecast;
 mod gate;
 mod order;
 mod placement;
@@ -37,6 +38,7 @@ use surge::{Surge, SurgeStep, Surges};
 pub use admission::{Admission, check_replacements, denied_replacements};
 pub use budget::has_budget;
 pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
+pub use forecast::{DrainForecast, forecast_drains};
 pub use gate::EvictionGate;
 pub use placement::{fits_node, may_move_to, may_run_on};
 pub use pod_filter::loses_data;
@@ -322,11 +324,7 @@ fn refuse_blocked(node: &str, plan: &DrainPlan<'_>) -> Result<()> {
         .hint("move or delete the pods, or pass --force to delete the pods permanently"));
     }
 
-    let names: Vec<String> = plan
-        .blocked
-        .iter()
-        .map(|(pod, reason)| format!("{pod} {reason}"))
-        .collect();
+    let names = plan.describe_blocked();
     Err(Error::refused(format!(
         "cannot drain {node}: the drain options do not allow evicting these pods: {}",
         shorten_list(&names, MAX_LISTED_PODS, "; ")
@@ -528,11 +526,8 @@ impl DrainSession {
     }
 
     async fn obstacles(&self, plan: &DrainPlan<'_>) -> kube::Result<DrainObstacles> {
-        let blocked = plan.blocked.iter();
         let mut found = DrainObstacles {
-            blocked: blocked
-                .map(|(pod, reason)| format!("{pod} {reason}"))
-                .collect(),
+            blocked: plan.describe_blocked(),
             jobs: describe_jobs(&plan.evict),
             left: plan.evict.len() + plan.terminating.len() + plan.blocked.len(),
             ready: plan.ready_pods(),
@@ -555,8 +550,7 @@ impl DrainSession {
         for (pod, reason) in rejected {
             let name = PodName::of_pod(pod);
             let blocking = budget::blocking_budgets(pod, &budgets);
-            let is_resolved_by_surge = matches!(blocking[..], [one] if one.is_satisfied())
-                && Surge::of_pod(&self.client, pod).await? == Surge::On;
+            let is_resolved_by_surge = self.is_resolved_by_surge(pod, &blocking).await?;
             if !irreplaceable.contains_key(&name) && !is_resolved_by_surge {
                 let message = describe_blocking_budgets(pod, &budgets);
                 found
@@ -575,6 +569,16 @@ impl DrainSession {
             found.is_admission_unchecked = admission.is_unchecked;
         }
         Ok(found)
+    }
+
+    /// Returns true if the replacement of `pod` starts first, and thereby satisfies its PDB.
+    async fn is_resolved_by_surge(
+        &self,
+        pod: &Pod,
+        blocking: &[&DisruptionBudget],
+    ) -> kube::Result<bool> {
+        Ok(matches!(blocking, [one] if one.is_satisfied())
+            && Surge::of_pod(&self.client, pod).await? == Surge::On)
     }
 
     /// Returns a message if the drain would take down a pinned pod, and then fail as it recently did.

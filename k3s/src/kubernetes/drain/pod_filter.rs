@@ -236,6 +236,14 @@ impl<'a> DrainPlan<'a> {
         plan
     }
 
+    /// Returns one message for each pod that blocks the drain.
+    pub(super) fn describe_blocked(&self) -> Vec<String> {
+        self.blocked
+            .iter()
+            .map(|(pod, reason)| format!("{pod} {reason}"))
+            .collect()
+    }
+
     /// Returns the number of ready pods that the drain must remove. A blocking pod counts as ready.
     pub(super) fn ready_pods(&self) -> usize {
         let pods = self.evict.iter().chain(&self.terminating);

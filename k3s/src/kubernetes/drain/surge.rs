@@ -96,7 +96,7 @@ fn replica_set_of(pod: &Pod) -> Option<&str> {
 
 /// Returns the name of the Deployment of `pod`. A Deployment names each `ReplicaSet` after itself
 /// and the hash of the pod template.
-fn deployment_of(pod: &Pod) -> Option<&str> {
+pub(super) fn deployment_of(pod: &Pod) -> Option<&str> {
     let (name, hash) = replica_set_of(pod)?.rsplit_once('-')?;
     (pod.labels().get(TEMPLATE_HASH)? == hash).then_some(name)
 }

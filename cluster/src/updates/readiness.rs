@@ -1,0 +1,112 @@
+//! Shows what the drain of each node would meet in a cluster without the operator.
+
+use k3s::DrainForecast;
+use kube::Client;
+use serde::Serialize;
+use system::{Clock, Result};
+use updates_api::api::UpdateManagerSpec;
+use updates_health::drain_check::drain_rules;
+
+use super::client::api_error;
+
+/// The output of `smartup updates plan` if smart updates are not enabled.
+#[derive(Debug, Serialize)]
+pub struct DrainReadiness {
+    drains: Vec<DrainForecast>,
+}
+
+/// Predicts the drain of each node with the operator's default settings, and changes nothing.
+///
+/// # Errors
+/// Fails if an API request fails.
+pub async fn check_readiness(client: &Client) -> Result<DrainReadiness> {
+    let rules = drain_rules(&UpdateManagerSpec::default().drain, &Clock::default());
+    let context = "cannot check the drains of the nodes";
+
+    match Box::pin(k3s::forecast_drains(client, &rules)).await {
+        Ok(drains) => Ok(DrainReadiness { drains }),
+        Err(e) if matches!(&e, kube::Error::Api(status) if status.code == 403) => {
+            Err(api_error(context, e).hint(
+                "use a kubeconfig that has the ClusterRole `view` in all namespaces, and may read \
+                 nodes and PersistentVolumes",
+            ))
+        }
+        Err(e) => Err(api_error(context, e)),
+    }
+}
+
+/// Formats a summary, and one paragraph for each node.
+pub fn format_readiness(readiness: &DrainReadiness) -> String {
+    let drains = &readiness.drains;
+    let blocked = drains
+        .iter()
+        .filter(|drain| !drain.lasting_blockers.is_empty())
+        .count();
+    let mut paragraphs = vec![format!(
+        "Smart updates are not enabled. Found a lasting drain blocker on {blocked} of {}.",
+        config::pluralize(drains.len(), "node")
+    )];
+    paragraphs.extend(drains.iter().map(format_node));
+
+    if drains.iter().any(|drain| drain.admission_unchecked) {
+        paragraphs.push(format!("Warning: {}.", k3s::ADMISSION_UNCHECKED));
+    }
+    paragraphs.join("\n\n")
+}
+
+fn format_node(drain: &DrainForecast) -> String {
+    let mut lines = Vec::new();
+    for (label, items) in [
+        ("blocked", &drain.lasting_blockers),
+        ("may resolve by itself", &drain.temporary_blockers),
+        (
+            "down until the node returns",
+            &drain.down_until_node_returns,
+        ),
+        ("down until rescheduled", &drain.down_until_rescheduled),
+    ] {
+        lines.extend(items.iter().map(|item| format!("  {label}: {item}")));
+    }
+
+    if lines.is_empty() {
+        return format!("{}: no blocker or outage found", drain.node);
+    }
+    format!("{}:\n{}", drain.node, lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_every_node_and_the_skipped_check() {
+        let drains = vec![
+            DrainForecast {
+                node: "h1".into(),
+                lasting_blockers: vec!["n/bare is not managed by a controller".into()],
+                temporary_blockers: vec!["Job n/backup is still running".into()],
+                down_until_node_returns: vec!["StatefulSet n/db".into()],
+                down_until_rescheduled: vec!["Deployment n/web".into()],
+                admission_unchecked: true,
+            },
+            DrainForecast {
+                node: "h2".into(),
+                ..DrainForecast::default()
+            },
+        ];
+
+        insta::assert_snapshot!(format_readiness(&DrainReadiness { drains }), @"
+        Smart updates are not enabled. Found a lasting drain blocker on 1 of 2 nodes.
+
+        h1:
+          blocked: n/bare is not managed by a controller
+          may resolve by itself: Job n/backup is still running
+          down until the node returns: StatefulSet n/db
+          down until rescheduled: Deployment n/web
+
+        h2: no blocker or outage found
+
+        Warning: no permission to check whether the API would admit the replacements of the pods.
+        ");
+    }
+}

@@ -1,0 +1,307 @@
+//! Predicts the blockers and the outages of a drain, with only the permission to read.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::api::{Api, ListParams};
+use kube::{Client, ResourceExt as _};
+use serde::Serialize;
+
+use super::admission::check_replacements;
+use super::budget::{DisruptionBudget, blocking_budgets, list_budgets};
+use super::placement::pinned_pods;
+use super::pod_filter::{
+    DrainPlan, DrainRules, PodName, SkipReason, controller_of, may_serve_other_pods,
+    pod_reports_ready, termination_reason,
+};
+use super::surge::{Surge, deployment_of, exclusive_claim};
+use super::{DrainSession, PodSource, describe_blocking_budgets, describe_jobs};
+
+const MAX_CONCURRENT_NODES: usize = 8;
+
+/// What a drain and a reboot of one node would meet now, while all other nodes keep running.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DrainForecast {
+    /// The name of the drained node.
+    pub node: String,
+    /// One message for each obstacle that remains until a person removes it.
+    pub lasting_blockers: Vec<String>,
+    /// One message for each obstacle that may go away by itself.
+    pub temporary_blockers: Vec<String>,
+    /// The workloads whose ready pods cannot leave the node.
+    pub down_until_node_returns: Vec<String>,
+    /// The workloads that have no ready pod while they move to another node.
+    pub down_until_rescheduled: Vec<String>,
+    /// True if the client may not check whether the API would admit the replacements.
+    pub admission_unchecked: bool,
+}
+
+/// Predicts the drain of each node. Even the dry run of an eviction requires the permission to
+/// evict, so the status of each `PodDisruptionBudget` takes its place.
+///
+/// # Errors
+/// Fails if the nodes, pods, budgets or volumes cannot be read.
+pub async fn forecast_drains(
+    client: &Client,
+    rules: &DrainRules,
+) -> kube::Result<Vec<DrainForecast>> {
+    let all = ListParams::default();
+    let nodes = Api::<Node>::all(client.clone()).list(&all).await?;
+    let pods = Api::<Pod>::all(client.clone()).list(&all).await?;
+    let workloads = serving_pods(&pods.items);
+
+    let forecasts: Vec<_> = nodes
+        .iter()
+        .map(|node| DrainSession::new(client, &node.name_any(), rules))
+        .map(|session| forecast_node(session, &workloads))
+        .collect();
+    futures::stream::iter(forecasts)
+        .buffered(MAX_CONCURRENT_NODES)
+        .try_collect()
+        .await
+}
+
+/// Returns the ready pods of each workload except for Jobs, keyed by `KIND NAMESPACE/NAME`.
+fn serving_pods(pods: &[Pod]) -> BTreeMap<String, Vec<&Pod>> {
+    let mut workloads: BTreeMap<String, Vec<&Pod>> = BTreeMap::new();
+    for pod in pods {
+        if !pod_reports_ready(pod) || pod.metadata.deletion_timestamp.is_some() {
+            continue;
+        }
+
+        let (kind, name) = match (deployment_of(pod), controller_of(pod)) {
+            (Some(name), _) => ("Deployment", name),
+            (None, Some(owner)) if owner.kind != "Job" => {
+                (owner.kind.as_str(), owner.name.as_str())
+            }
+            (None, _) => continue,
+        };
+        let workload = format!("{kind} {}/{name}", PodName::of_pod(pod).namespace);
+        workloads.entry(workload).or_default().push(pod);
+    }
+    workloads
+}
+
+async fn forecast_node(
+    session: DrainSession,
+    workloads: &BTreeMap<String, Vec<&Pod>>,
+) -> kube::Result<DrainForecast> {
+    let client = &session.client;
+    let pods = session.list_pods(PodSource::Fresh).await?;
+    let plan = session.plan(&pods).await?;
+    let mut forecast = Box::pin(forecast_blockers(&session, &plan)).await?;
+
+    let evicted: BTreeSet<_> = plan.evict.iter().copied().map(PodName::of_pod).collect();
+    let mut pinned = pinned_pods(client, &session.node, &plan.evict).await?;
+    for (pod, reason) in &plan.skipped {
+        if *reason == SkipReason::Protected {
+            pinned.insert(pod.clone());
+        }
+    }
+
+    for (workload, ready) in workloads {
+        if ready
+            .iter()
+            .all(|pod| pinned.contains(&PodName::of_pod(pod)))
+        {
+            forecast.down_until_node_returns.push(workload.clone());
+        } else if ready
+            .iter()
+            .all(|pod| evicted.contains(&PodName::of_pod(pod)))
+            && is_interrupted_by_move(client, ready).await?
+        {
+            forecast.down_until_rescheduled.push(workload.clone());
+        }
+    }
+    Ok(forecast)
+}
+
+/// Returns true if moving all `ready` pods of a workload causes an outage. The operator moves several
+/// pods in turn, unless they share a volume that only one node can use.
+async fn is_interrupted_by_move(client: &Client, ready: &[&Pod]) -> kube::Result<bool> {
+    Ok(match ready {
+        [only] => Surge::of_pod(client, only).await? != Surge::On,
+        [first, ..] if deployment_of(first).is_some() => {
+            exclusive_claim(client, first).await?.is_some()
+        }
+        _ => false,
+    })
+}
+
+/// Returns a forecast without the outages.
+async fn forecast_blockers(
+    session: &DrainSession,
+    plan: &DrainPlan<'_>,
+) -> kube::Result<DrainForecast> {
+    let budgets = list_budgets(&session.client, &plan.evict).await?;
+    let irreplaceable = session.irreplaceable_pods(&plan.evict, &budgets).await?;
+    let admission = check_replacements(&session.client, &plan.evict).await?;
+
+    let mut lasting = plan.describe_blocked();
+    lasting.extend(irreplaceable.values().cloned());
+    lasting.extend(admission.rejected);
+    let mut temporary = describe_jobs(&plan.evict);
+    temporary.extend(plan.terminating.iter().copied().map(termination_reason));
+
+    for pod in &plan.evict {
+        let blocking = blocking_budgets(pod, &budgets);
+        if !is_rejected(pod, &blocking)
+            || irreplaceable.contains_key(&PodName::of_pod(pod))
+            || session.is_resolved_by_surge(pod, &blocking).await?
+        {
+            continue;
+        }
+
+        let message = describe_blocking_budgets(pod, &budgets);
+        if matches!(blocking[..], [one] if one.may_relax() || may_serve_other_pods(pod)) {
+            temporary.extend(message);
+        } else {
+            lasting.extend(message);
+        }
+    }
+
+    Ok(DrainForecast {
+        node: session.node.clone(),
+        lasting_blockers: lasting,
+        temporary_blockers: temporary,
+        admission_unchecked: admission.is_unchecked,
+        ..DrainForecast::default()
+    })
+}
+
+/// Returns true if the API would reject the eviction of `pod`, given its [`blocking_budgets`]. See
+/// `pkg/registry/core/pod/storage/eviction.go` in Kubernetes.
+fn is_rejected(pod: &Pod, blocking: &[&DisruptionBudget]) -> bool {
+    if pod.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Pending") {
+        return false;
+    }
+
+    match blocking {
+        [] => false,
+        [one] => pod_reports_ready(pod) || !one.releases_unready_pods(),
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_fake_api::{FakeApi, status};
+    use serde_json::{Value, json};
+
+    use super::super::tests::{path, pod};
+    use super::*;
+
+    const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+
+    /// Returns an API with two nodes that only permits reading. The ready `pods` run on `h1`, and
+    /// belong to the workload with which their name starts.
+    fn read_only_api(pods: &[&str]) -> FakeApi {
+        let api = FakeApi::default();
+        for node in ["h1", "h2"] {
+            api.put(&format!("/api/v1/nodes/{node}"), json!({ "spec": {} }));
+        }
+        for name in pods {
+            pod(&api, name, "StatefulSet");
+            api.change(&path(name), |p| {
+                p["metadata"]["ownerReferences"][0]["name"] = json!(name.split('-').next());
+                p["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
+            });
+        }
+
+        api.on(|_, request| {
+            if request.path.ends_with("/selfsubjectaccessreviews") {
+                return Some((201, json!({ "spec": {}, "status": { "allowed": false } })));
+            }
+            (request.method != "GET").then(|| status(403, "forbidden"))
+        });
+        api
+    }
+
+    /// Protects `db` with a PDB that requires one of `expected` pods, of which one is healthy.
+    fn protect(api: &FakeApi, expected: u8, owners: &Value) {
+        let pdb = json!({
+            "metadata": { "ownerReferences": owners },
+            "spec": { "selector": { "matchLabels": { "app": "db" } } },
+            "status": { "currentHealthy": 1, "desiredHealthy": 1, "disruptionsAllowed": 0, "expectedPods": expected },
+        });
+        api.put(&format!("{BUDGETS}/db"), pdb);
+    }
+
+    async fn first_node(api: &FakeApi) -> kube::Result<DrainForecast> {
+        let rules = DrainRules {
+            keeps_protected_pods: true,
+            ..DrainRules::default()
+        };
+        Ok(forecast_drains(&api.client(), &rules).await?.remove(0))
+    }
+
+    #[tokio::test]
+    async fn finds_blockers_and_outages_without_the_permission_to_write() {
+        let api = read_only_api(&["bare", "backup", "db-1", "dns-1", "web-1", "web-2"]);
+        api.change(&path("bare"), |p| {
+            p["metadata"]["ownerReferences"] = json!([])
+        });
+        api.change(&path("backup"), |p| {
+            p["metadata"]["ownerReferences"][0]["kind"] = json!("Job");
+            p["status"]["containerStatuses"] = json!([{ "state": { "running": {} } }]);
+        });
+        api.change(&path("db-1"), |p| {
+            p["spec"]["nodeSelector"] = json!({ "disk": "ssd" })
+        });
+        api.change(&path("web-2"), |p| p["spec"]["nodeName"] = json!("h2"));
+
+        let found = first_node(&api).await.unwrap();
+        let expected = json!({
+            "node": "h1",
+            "lastingBlockers": ["default/bare is not managed by a controller"],
+            "temporaryBlockers": ["Job default/backup is still running"],
+            "downUntilNodeReturns": ["StatefulSet default/db"],
+            "downUntilRescheduled": ["StatefulSet default/dns"],
+            "admissionUnchecked": true,
+        });
+        assert_eq!(json!(found), expected);
+    }
+
+    #[tokio::test]
+    async fn a_budget_lasts_unless_an_operator_or_a_recovery_can_relax_it() {
+        let operator = json!([{ "apiVersion": "a.io/v1", "kind": "Db", "name": "db", "uid": "u" }]);
+        for (replicas, owners, ready, expected) in [
+            (1, json!([]), "True", (1, 0)),
+            (1, operator, "True", (0, 1)),
+            (2, json!([]), "True", (0, 1)),
+            (2, json!([]), "False", (0, 0)),
+        ] {
+            let api = read_only_api(&["db-1"]);
+            api.change(&path("db-1"), |p| {
+                p["status"]["conditions"][0]["status"] = json!(ready)
+            });
+            protect(&api, replicas, &owners);
+
+            let found = first_node(&api).await.unwrap();
+            let counts = (found.lasting_blockers.len(), found.temporary_blockers.len());
+            assert_eq!(counts, expected, "{found:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_protected_pod_of_a_single_node_is_an_outage() {
+        let api = read_only_api(&["db-1"]);
+        api.remove("/api/v1/nodes/h2");
+        protect(&api, 1, &json!([]));
+
+        let found = first_node(&api).await.unwrap();
+        assert!(found.lasting_blockers.is_empty(), "{found:?}");
+        assert_eq!(found.down_until_node_returns, ["StatefulSet default/db"]);
+    }
+
+    #[tokio::test]
+    async fn a_forbidden_query_is_an_error() {
+        for list in ["/api/v1/nodes", "/api/v1/pods", BUDGETS] {
+            let api = read_only_api(&["db-1"]);
+            api.fail("GET", list, 403);
+            assert!(first_node(&api).await.is_err(), "{list}");
+        }
+    }
+}
