@@ -19,7 +19,7 @@ use host::operator_install::{EnableRequest, EnableResult, PlansRequest};
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use system::{Error, Machine, Result};
-use updates_api::{MaintenanceWindow, PlanNamespace, upgrade_plan};
+use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, upgrade_plan};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs, parse_duration};
 use super::target::TARGET_OPTIONS;
@@ -49,8 +49,11 @@ Examples:
   # Allow updates at any time
   smartup enable-updates -f cluster.yaml --any-time
 
-  # Patch an existing k3s cluster without adopting the cluster
-  smartup enable-updates --server node1 --update-manager updates.yaml")]
+  # Patch one node of an existing k3s cluster, without adopting the cluster
+  smartup enable-updates --server node1 --pilot node3
+
+  # End the pilot, and patch all nodes
+  smartup enable-updates --server node1 --all-nodes")]
 pub struct EnableUpdatesCommand {
     /// Operator manifest to apply [default: /usr/share/smart-updates/maintenance-operator.yaml on
     /// the server if the file exists and is not from the smartup package, otherwise the built-in
@@ -82,6 +85,13 @@ pub struct EnableUpdatesCommand {
     /// Allow updates and reboots to start at any time. Removes all existing maintenance windows
     #[arg(long, conflicts_with = "update_manager")]
     any_time: bool,
+    /// Patch only these nodes (comma-separated Node names). The other nodes keep their own automatic
+    /// updates [default: keep the current pilot, or else patch all nodes]
+    #[arg(long, value_name = "NODES", value_delimiter = ',')]
+    pilot: Vec<ObjectName>,
+    /// End the pilot, and patch all nodes
+    #[arg(long, conflicts_with = "pilot")]
+    all_nodes: bool,
     /// File that contains the URL of the webhook for notifications, or - for stdin [default: keep
     /// the current URL]
     #[arg(long, value_name = "FILE")]
@@ -162,10 +172,13 @@ impl EnableUpdatesCommand {
     /// key of the cluster config.
     fn request(&self, config: Option<&Value>) -> Result<EnableRequest> {
         let windows = self.windows()?;
-        if config.is_some() && (windows.is_some() || self.update_manager.is_some()) {
+        let pilot_nodes = (self.all_nodes || !self.pilot.is_empty()).then(|| self.pilot.clone());
+        if config.is_some()
+            && (windows.is_some() || pilot_nodes.is_some() || self.update_manager.is_some())
+        {
             return Err(Error::invalid(
-                "--window, --any-time and --update-manager cannot be used if the cluster config \
-                 has an `updates` key",
+                "--window, --any-time, --pilot, --all-nodes and --update-manager cannot be used if \
+                 the cluster config has an `updates` key",
             )
             .hint("remove the flag, and edit the `updates` key instead"));
         }
@@ -180,6 +193,7 @@ impl EnableUpdatesCommand {
             manifest: self.manifest.as_deref().map(read_file).transpose()?,
             update_manager: update_manager.or_else(|| config.map(manager_manifest)),
             windows,
+            pilot_nodes,
             local_zone: TimeZone::system()
                 .iana_name()
                 .and_then(|name| name.parse().ok()),
@@ -283,6 +297,16 @@ mod tests {
         assert!(parse(&["--time-zone", "UTC"]).is_err());
         let invalid = parse(&["--window", "never", "4h"]).unwrap().request(None);
         assert_eq!(invalid.unwrap_err().kind, ErrorKind::Invalid);
+    }
+
+    #[test]
+    fn only_a_flag_changes_the_pilot() {
+        let pilot = |args: &[&str]| json!(parse(args).unwrap().request(None).unwrap().pilot_nodes);
+        assert_eq!(pilot(&[]), Value::Null);
+        assert_eq!(pilot(&["--pilot", "a,b"]), json!(["a", "b"]));
+        assert_eq!(pilot(&["--all-nodes"]), json!([]));
+        assert!(parse(&["--pilot", ""]).is_err());
+        assert!(parse(&["--pilot", "a", "--all-nodes"]).is_err());
     }
 
     #[test]

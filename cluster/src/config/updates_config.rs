@@ -46,7 +46,7 @@ pub fn manager_manifest(spec: &Value) -> String {
     manager.to_string()
 }
 
-/// The maintenance windows in the spec of an `UpdateManager`.
+/// The maintenance windows and the pilot in the spec of an `UpdateManager`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct UpdateSchedule {
@@ -56,6 +56,8 @@ struct UpdateSchedule {
     groups: Vec<GroupSchedule>,
     #[serde(deserialize_with = "lenient_list")]
     blackouts: Vec<Blackout>,
+    #[serde(deserialize_with = "lenient_list")]
+    pilot_nodes: Vec<String>,
 }
 
 /// The maintenance windows of a node group.
@@ -99,6 +101,13 @@ pub fn describe_schedule(spec: &Value) -> String {
 
     let blackouts = schedule.blackouts.iter();
     lines.extend(blackouts.map(|blackout| format!("No update starts {blackout}.")));
+
+    if !schedule.pilot_nodes.is_empty() {
+        lines.push(format!(
+            "Pilot: smartup patches only {}. The other nodes keep their own updaters.",
+            schedule.pilot_nodes.join(", ")
+        ));
+    }
     lines.join("\n")
 }
 

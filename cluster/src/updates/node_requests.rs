@@ -43,18 +43,31 @@ pub struct RequestResult {
 }
 
 /// Returns the names of the nodes that a request applies to. An empty `nodes`
-/// selects all nodes.
+/// selects all nodes, or the nodes of the pilot.
 ///
 /// # Errors
-/// Fails if a node is unknown, or if an API request fails.
+/// Fails if a node is unknown or outside the pilot, or if an API request fails.
 pub async fn select_nodes(objects: &UpdateObjects, nodes: &[String]) -> Result<Vec<String>> {
     let known = objects.node_labels().await?;
     if let Some(unknown) = nodes.iter().find(|n| !known.contains_key(n.as_str())) {
         let known: Vec<_> = known.keys().map(String::as_str).collect();
         return Err(no_such_node(unknown, &known));
     }
+
+    let manager = objects.read_manager().await?;
+    let spec = &manager.spec.valid;
+    if let Some(outside) = nodes.iter().find(|node| !spec.manages(node)) {
+        return Err(Error::refused(format!(
+            "the operator does not change {outside}, because the node is not in the pilot"
+        ))
+        .hint("add the node to `pilotNodes`, or to the flag --pilot of `smartup enable-updates`"));
+    }
+
     Ok(if nodes.is_empty() {
-        known.into_keys().collect()
+        known
+            .into_keys()
+            .filter(|node| spec.manages(node))
+            .collect()
     } else {
         nodes.to_vec()
     })

@@ -11,7 +11,8 @@ use updates_api::api::NodeUpdate;
 use updates_api::names;
 
 use super::finding::DoctorFinding;
-use crate::operator_install::overview::read_overview;
+use crate::operator_install::overview::{read_manager, read_overview};
+use crate::operator_install::pilot::pilot_of;
 
 const PATCHING: &str = "patching";
 const CHECK: &str = "update-checks";
@@ -115,13 +116,21 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
     Ok(warnings.collect())
 }
 
-/// Returns a warning for each installation of kured.
+/// Returns a warning for each installation of kured that can interfere with the operator.
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
 pub(super) async fn check_kured(client: &Client) -> Result<Vec<DoctorFinding>> {
-    let found = k3s::find_kured(client).await?.into_iter();
-    let warnings = found.map(|kured| DoctorFinding::warn(CHECK, kured.describe(), kured.hint()));
+    let Some(manager) = read_manager(client).await? else {
+        return Ok(Vec::new());
+    };
+    let is_pilot = pilot_of(&manager.data)?.is_some_and(|nodes| !nodes.is_empty());
+
+    let warnings = k3s::find_kured(client)
+        .await?
+        .into_iter()
+        .filter(|kured| kured.conflicts(is_pilot))
+        .map(|kured| DoctorFinding::warn(CHECK, kured.describe(), kured.hint(is_pilot)));
     Ok(warnings.collect())
 }
 

@@ -133,16 +133,25 @@ impl Job for GetOperatorBuild {
 /// A job that describes the automatic updater that the operator would replace on the host. The job
 /// returns `None` if no updater is enabled, or if the operator has already replaced the updater.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub struct PreviewTakeover {
     /// The field `host` of the `UpdateManager` spec.
     pub host: HostRules,
+    /// The field `pilotNodes` of the `UpdateManager` spec.
+    pub pilot_nodes: Vec<String>,
 }
 
 impl Job for PreviewTakeover {
     type Output = Option<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        if !self.pilot_nodes.is_empty()
+            && !self
+                .pilot_nodes
+                .contains(&context.k3s.node_name()?.to_string())
+        {
+            return Ok(None);
+        }
         if !held_services(&context.k3s)?.is_empty() {
             return Ok(None);
         }

@@ -16,7 +16,7 @@ use super::api::{ApiObjects, Applied};
 use super::deployment_status::{self, DeploymentStatus};
 use super::enable_result::EnableResult;
 use super::installation::{
-    EnableRequest, Installation, compare_with_cluster, name_patch, windows_patch, with_windows,
+    EnableRequest, Installation, compare_with_cluster, name_patch, with_fields,
 };
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::plans::{apply_plan_objects, revoke_plans};
@@ -355,7 +355,7 @@ async fn last_lines(pods: &OperatorPods, pod: &str) -> String {
 }
 
 /// Creates or updates the `UpdateManager`, and returns its manifest object. An existing
-/// `UpdateManager` changes only if the request contains a manifest or maintenance windows.
+/// `UpdateManager` changes only if the request contains a manifest, windows or pilot nodes.
 async fn update_manager(
     objects: &ApiObjects<'_>,
     installation: &Installation,
@@ -378,16 +378,16 @@ async fn update_manager(
             })
             .await?;
 
-        let windows = installation.windows.as_deref();
-        let windows = windows.filter(|_| object.is_kind(names::GROUP, "UpdateManager"));
+        let fields = installation.overrides();
+        let has_overrides = !fields.is_empty() && object.is_kind(names::GROUP, "UpdateManager");
         let replaces_spec = request.update_manager.is_some() || existing.is_none();
 
-        let applied = match (replaces_spec, windows) {
-            (true, Some(windows)) => objects.apply(&with_windows(object, windows)).await?,
-            (true, None) => objects.apply(object).await?,
+        let applied = match (replaces_spec, has_overrides) {
+            (true, true) => objects.apply(&with_fields(object, fields)).await?,
+            (true, false) => objects.apply(object).await?,
             // Server-side apply would remove the other fields that smartup has applied before.
-            (false, Some(windows)) => objects.merge(object, &windows_patch(windows)).await?,
-            (false, None) => Applied::Unchanged,
+            (false, true) => objects.merge(object, &json!({ "spec": fields })).await?,
+            (false, false) => Applied::Unchanged,
         };
 
         let name = name_patch(request, installation.current_manager.as_ref());

@@ -7,9 +7,9 @@ use config::json::{lenient, read_or_default, spec_of};
 use k3s::K3sHost;
 use kube::api::{Api, DynamicObject};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use system::{Clock, Error, Host, Machine, Result, StateChange};
-use updates_api::{MaintenanceWindow, PlanNamespace, TimeZoneName, names};
+use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, TimeZoneName, names};
 use updates_health::drain_check::describe_kept_pods;
 use updates_installer::ManifestOptions;
 
@@ -18,6 +18,7 @@ use super::installed_build::installed_build;
 use super::manifest::{ManifestObject, OperatorManifest, is_marked_custom};
 use super::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url, secret_object};
 use super::ownership::is_applied_by_smartup;
+use super::pilot::{PILOT_NODES, check_pilot, choose_pilot};
 use super::plans::{PlansRequest, current_namespace};
 use super::{choose_manifest, has_admission_policies, read_custom_manifest};
 use crate::disruption;
@@ -38,6 +39,9 @@ pub struct EnableRequest {
     /// The maintenance windows that replace those of the `UpdateManager`. An empty list allows
     /// updates at any time, and `None` replaces nothing.
     pub windows: Option<Vec<MaintenanceWindow>>,
+    /// The only nodes that the operator patches. An empty list selects all nodes, and `None` keeps
+    /// the selection of the manifest or of the cluster.
+    pub pilot_nodes: Option<Vec<ObjectName>>,
     /// The time zone of the nightly window that a new `UpdateManager` gets if nothing specifies
     /// when updates can start. `None` selects UTC.
     pub local_zone: Option<TimeZoneName>,
@@ -107,6 +111,8 @@ pub(super) struct Installation {
     pub manager: Option<OperatorManifest>,
     /// The windows that replace those of the `UpdateManager`, from the request or by default.
     pub windows: Option<Vec<MaintenanceWindow>>,
+    /// The value of `pilotNodes` after the installation, or `None` if the field stays unset.
+    pilot_nodes: Option<Vec<ObjectName>>,
     /// The Secret with the requested URL for notifications, if any.
     pub notify_secret: Option<ManifestObject>,
     /// The namespace whose upgrade Plans the operator runs before the installation, or `None` if
@@ -170,16 +176,48 @@ impl Installation {
         let manifest = operator_manifest(objects.host, request, &options)?;
         manifest.job()?;
 
+        let pilot_nodes =
+            choose_pilot(request.pilot_nodes.as_deref(), [desired, current.as_ref()])?;
+        if let Some(pilot) = &pilot_nodes
+            && !pilot.is_empty()
+        {
+            // Another operator would ignore the field, and patch all nodes.
+            if !manifest
+                .in_order()
+                .iter()
+                .any(|o| o.name == names::AGENT_DAEMON_SET)
+            {
+                return Err(
+                    Error::refused("only smartup's own operator supports a pilot")
+                        .hint("pass the output of `smartup operator manifest` to --manifest"),
+                );
+            }
+            check_pilot(&objects.client, pilot).await?;
+        }
+
         let notify_url = request.notify_url.as_ref();
         Ok(Self {
             manifest,
             options,
             manager,
             windows,
+            pilot_nodes,
             notify_secret: notify_url.map(|url| secret_object(Some(url))),
             previous_plans,
             current_manager: current,
         })
+    }
+
+    /// Returns the fields that replace those in the spec of the `UpdateManager`.
+    pub fn overrides(&self) -> Map<String, Value> {
+        let mut fields = Map::new();
+        if let Some(windows) = &self.windows {
+            fields.insert(WINDOWS.into(), json!(windows));
+        }
+        if let Some(nodes) = &self.pilot_nodes {
+            fields.insert(PILOT_NODES.into(), json!(nodes));
+        }
+        fields
     }
 
     /// Returns the manifest without the permissions that only the previous `UpdateManager` needed,
@@ -230,8 +268,8 @@ impl Installation {
             (_, None) => Value::Null,
         };
 
-        if let Some(windows) = &self.windows {
-            set_field(&mut spec, WINDOWS, json!(windows));
+        for (key, value) in self.overrides() {
+            set_field(&mut spec, &key, value);
         }
         Ok(spec)
     }
@@ -319,7 +357,15 @@ pub(super) async fn compare_with_cluster(
     }
 
     let kured = k3s::find_kured(&objects.client).await?;
-    let mut warnings: Vec<_> = kured.iter().map(k3s::Kured::warning).collect();
+    let is_pilot = installation
+        .pilot_nodes
+        .as_ref()
+        .is_some_and(|nodes| !nodes.is_empty());
+    let mut warnings: Vec<_> = kured
+        .iter()
+        .filter(|kured| kured.conflicts(is_pilot))
+        .map(|kured| kured.warning(is_pilot))
+        .collect();
     if !installation.options.admission_policy {
         warnings.push(
             "before Kubernetes 1.30, the operator cannot check whether the API would admit the \
@@ -415,11 +461,6 @@ fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
     }
 }
 
-/// Returns the merge patch that replaces the maintenance windows of an `UpdateManager`.
-pub(super) fn windows_patch(windows: &[MaintenanceWindow]) -> Value {
-    json!({ "spec": { WINDOWS: windows } })
-}
-
 /// Returns the merge patch that gives the `UpdateManager` the requested name of the cluster, or
 /// `None` if the `current` object needs no change.
 pub(super) fn name_patch(request: &EnableRequest, current: Option<&Value>) -> Option<Value> {
@@ -430,13 +471,13 @@ pub(super) fn name_patch(request: &EnableRequest, current: Option<&Value>) -> Op
         .then(|| json!({ "metadata": { "annotations": { names::CLUSTER_NAME_ANNOTATION: name } } }))
 }
 
-/// Returns a copy of an `UpdateManager` with other maintenance windows.
-pub(super) fn with_windows(
-    manager: &ManifestObject,
-    windows: &[MaintenanceWindow],
-) -> ManifestObject {
+/// Returns a copy of an `UpdateManager` with `fields` replaced in its spec.
+pub(super) fn with_fields(manager: &ManifestObject, fields: Map<String, Value>) -> ManifestObject {
     let mut spec: Value = spec_of(&manager.value.data);
-    set_field(&mut spec, WINDOWS, json!(windows));
+    for (key, value) in fields {
+        set_field(&mut spec, &key, value);
+    }
+
     let mut manager = manager.clone();
     set_field(&mut manager.value.data, "spec", spec);
     manager
@@ -621,7 +662,9 @@ mod tests {
                 names::GROUP
             );
             let manifest = OperatorManifest::parse(&text).unwrap();
-            let manager = with_windows(manifest.update_manager().unwrap(), &[]);
+            let mut fields = Map::new();
+            fields.insert(WINDOWS.into(), json!([]));
+            let manager = with_fields(manifest.update_manager().unwrap(), fields);
             assert_eq!(manager.value.data["spec"], expected);
         }
     }

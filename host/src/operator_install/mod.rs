@@ -12,6 +12,7 @@ mod manifest;
 pub(crate) mod notify_secret;
 pub mod overview;
 mod ownership;
+pub(crate) mod pilot;
 mod plans;
 
 pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates};

@@ -26,17 +26,24 @@ pub async fn has_controller(leases: &Api<Lease>, now: Timestamp) -> Result<bool>
     Ok(renewed.is_some_and(|at| now.duration_since(at.0) < LEADER_TIMEOUT))
 }
 
+/// Returns the `UpdateManager`, or `None` if the object or its CRD does not exist.
+pub(crate) async fn read_manager(client: &Client) -> Result<Option<DynamicObject>> {
+    let resource = ApiResource::erase::<UpdateManager>(&());
+    let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &resource);
+    match api.get(INSTANCE).await {
+        Ok(manager) => Ok(Some(manager)),
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+        Err(error) => Err(k3s::api_failure("cannot read the UpdateManager", &error)),
+    }
+}
+
 /// Returns the current overview, or `None` if smartup's operator has never reported one.
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects a request, or if the overview is invalid.
 pub async fn read_overview(client: &Client, now: Timestamp) -> Result<Option<Overview>> {
-    let resource = ApiResource::erase::<UpdateManager>(&());
-    let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &resource);
-    let manager = match api.get(INSTANCE).await {
-        Ok(manager) => manager,
-        Err(kube::Error::Api(status)) if status.code == 404 => return Ok(None),
-        Err(error) => return Err(k3s::api_failure("cannot read the UpdateManager", &error)),
+    let Some(manager) = read_manager(client).await? else {
+        return Ok(None);
     };
 
     let Some(stored) = manager.data.pointer("/status/overview") else {

@@ -1,4 +1,4 @@
-//! Detects kured, which reboots nodes without regard to smartup.
+//! Detects kured, which by default reboots nodes without regard to smartup.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::api::{Api, ListParams};
@@ -12,9 +12,18 @@ use super::api_error::api_failure;
 pub struct Kured {
     namespace: String,
     name: String,
+    has_blocking_selector: bool,
 }
 
 impl Kured {
+    /// The pod label with which the operator keeps kured from rebooting a node during a pilot.
+    pub const BLOCKING_LABEL: &str = "smartup/blocks-reboot";
+
+    /// Returns true if this kured can interfere with the operator.
+    pub fn conflicts(&self, is_pilot: bool) -> bool {
+        !(is_pilot && self.has_blocking_selector)
+    }
+
     /// Returns a message that describes the risk.
     pub fn describe(&self) -> String {
         format!(
@@ -24,17 +33,24 @@ impl Kured {
     }
 
     /// Returns the remedy.
-    pub fn hint(&self) -> String {
+    pub fn hint(&self, is_pilot: bool) -> String {
+        if is_pilot {
+            return format!(
+                "for the pilot, add `--blocking-pod-selector={}` to the flags of kured",
+                Self::BLOCKING_LABEL
+            );
+        }
+
         format!(
-            "uninstall kured once smartup's updates are enabled, for example with `kubectl -n {} \
+            "uninstall kured once smartup patches all nodes, for example with `kubectl -n {} \
              delete daemonset {}`",
             self.namespace, self.name
         )
     }
 
     /// Returns the risk and the remedy as one warning.
-    pub fn warning(&self) -> String {
-        format!("{}; {}", self.describe(), self.hint())
+    pub fn warning(&self, is_pilot: bool) -> String {
+        format!("{}; {}", self.describe(), self.hint(is_pilot))
     }
 }
 
@@ -50,6 +66,7 @@ pub async fn find_kured(client: &Client) -> Result<Vec<Kured>> {
     let found = all.iter().filter(|set| runs_kured(set)).map(|set| Kured {
         namespace: set.namespace().unwrap_or_default(),
         name: set.name_any(),
+        has_blocking_selector: has_blocking_selector(set),
     });
     Ok(found.collect())
 }
@@ -68,6 +85,27 @@ fn runs_kured(set: &DaemonSet) -> bool {
             let binary = container.command.iter().flatten().next();
             container.name == "kured" || binary.is_some_and(|path| path.ends_with("/kured"))
         })
+}
+
+/// kured reads its flags from the command line and from the environment.
+fn has_blocking_selector(set: &DaemonSet) -> bool {
+    let pod = set.spec.as_ref().and_then(|s| s.template.spec.as_ref());
+    pod.iter().flat_map(|pod| &pod.containers).any(|container| {
+        let values = container
+            .env
+            .iter()
+            .flatten()
+            .filter_map(|variable| variable.value.as_ref());
+        container
+            .command
+            .iter()
+            .chain(&container.args)
+            .flatten()
+            .chain(values)
+            .any(|text| {
+                text.trim_start_matches("--blocking-pod-selector=") == Kured::BLOCKING_LABEL
+            })
+    })
 }
 
 #[cfg(test)]
@@ -93,7 +131,26 @@ mod tests {
         }
 
         let found = find_kured(&api.client()).await.unwrap();
-        let warnings: Vec<_> = found.iter().map(Kured::warning).collect();
-        insta::assert_snapshot!(warnings.concat(), @"kured runs in DaemonSet ops/reboots, and can reboot a node while smartup updates another node; uninstall kured once smartup's updates are enabled, for example with `kubectl -n ops delete daemonset reboots`");
+        let warnings: Vec<_> = found.iter().map(|kured| kured.warning(false)).collect();
+        insta::assert_snapshot!(warnings.concat(), @"kured runs in DaemonSet ops/reboots, and can reboot a node while smartup updates another node; uninstall kured once smartup patches all nodes, for example with `kubectl -n ops delete daemonset reboots`");
+    }
+
+    #[tokio::test]
+    async fn only_a_pilot_with_the_blocking_selector_has_no_conflict() {
+        for (flag, conflicts) in [
+            ("--blocking-pod-selector=smartup/blocks-reboot", false),
+            ("--blocking-pod-selector=app=db,smartup/blocks-reboot", true),
+        ] {
+            let api = FakeApi::default();
+            let pod = json!({ "containers": [{ "name": "kured", "args": [flag] }] });
+            api.put(
+                "/apis/apps/v1/namespaces/ops/daemonsets/kured",
+                json!({ "spec": { "template": { "spec": pod } } }),
+            );
+
+            let found = find_kured(&api.client()).await.unwrap();
+            assert_eq!(found[0].conflicts(true), conflicts, "{flag}");
+            assert!(found[0].conflicts(false));
+        }
     }
 }

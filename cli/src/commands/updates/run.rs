@@ -73,6 +73,14 @@ impl RunUpdateCommand {
         let effect = format!("This installs the fix for {targets} now, on each node that lacks it");
         self.announce(target, objects, &effect, &preview)?;
 
+        // An empty list would also select the nodes outside a pilot.
+        let manager = objects.read_manager().await?;
+        let nodes = if manager.spec.valid.pilot_nodes.is_empty() {
+            nodes
+        } else {
+            selected
+        };
+
         // The request must not age during the prompt.
         request.at = Time(objects.api_time().await?);
         let rollout = FixRollout {

@@ -112,6 +112,7 @@ scenarios! {
         member_needs_a_person,
         node_is_off_for_weeks,
         parallel_updates,
+        pilot_and_switch,
         power_cut_during_an_installation,
         repair_of_a_broken_node,
         search_for_two,

@@ -25,7 +25,7 @@ use crate::values::k3s_release;
 use crate::{
     BannedPackages, Blackout, BootId, CaBundle, CheckPattern, CronJobName, GroupName, IntOrPercent,
     K3sTarget, MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups, Notice,
-    PackageName, PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
+    ObjectName, PackageName, PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
 
 // Do not skip the serialization of a group of settings that has its defaults. An edit would then
@@ -102,6 +102,12 @@ pub struct UpdateManagerSpec {
     /// Defaults to 1.
     #[serde(default = "one_node")]
     pub max_unavailable: IntOrPercent,
+    /// Names of the only nodes that the operator patches, drains and reboots. The other nodes keep
+    /// their own automatic updates, and still report their missing fixes. If empty, the operator
+    /// patches all nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 256))]
+    pub pilot_nodes: Vec<ObjectName>,
     /// Node groups in rollout order. A group receives an update only after all preceding groups
     /// have installed the update. Nodes that match no group are updated last.
     #[serde(default, skip_serializing_if = "NodeGroups::is_empty")]
@@ -164,6 +170,11 @@ pub struct UpdateManagerSpec {
 }
 
 impl UpdateManagerSpec {
+    /// Returns true if the operator may change a node, and false for a node outside the pilot.
+    pub fn manages(&self, node: &str) -> bool {
+        self.pilot_nodes.is_empty() || self.pilot_nodes.iter().any(|name| name.as_str() == node)
+    }
+
     /// Returns true if `suspend` or `suspension.until` suspends the cluster at `now`.
     pub fn is_suspended(&self, now: Timestamp) -> bool {
         let until = self.suspension.until.as_ref();
@@ -235,6 +246,7 @@ impl Default for UpdateManagerSpec {
             suspend: false,
             suspension: SuspensionSettings::default(),
             max_unavailable: IntOrPercent::ONE,
+            pilot_nodes: Vec::new(),
             groups: NodeGroups::default(),
             rollout: RolloutSettings::default(),
             stage_delays: StageDelays::default(),

@@ -16,6 +16,7 @@ mod notices;
 mod observed;
 mod other_tools;
 mod pacing;
+mod pilot;
 mod plan_watch;
 mod reconcile;
 mod rollout_status_publisher;
@@ -66,6 +67,7 @@ use self::observed::{
 };
 use self::other_tools::OtherTools;
 use self::pacing::{NodeStep, Pace, PassSummary};
+use self::pilot::KuredBlocker;
 use self::plan_watch::PlanWatch;
 use self::reconcile::{
     EventRecord, PendingWrites, PlanStatusWrite, SpecChange, StatusWrite, plan_writes,
@@ -324,6 +326,7 @@ impl LeadingController {
         let mut pace = Pace::STARTING;
         let mut throttle = StatusThrottle::default();
         let mut publisher = RolloutStatusPublisher::default();
+        let mut kured = KuredBlocker::default();
 
         loop {
             tokio::select! {
@@ -345,6 +348,7 @@ impl LeadingController {
                 executor,
                 (&mut channels, &mut publisher),
                 &mut throttle,
+                &mut kured,
             );
             let pass = Box::pin(pass).instrument(tracing::debug_span!("reconcile"));
 
@@ -401,11 +405,14 @@ impl LeadingController {
         executor: &mut Executor,
         (channels, publisher): (&mut ChannelWatch, &mut RolloutStatusPublisher),
         throttle: &mut StatusThrottle,
+        kured: &mut KuredBlocker,
     ) -> Result<Pace> {
         let Some((cluster, slots)) = cluster.zip(self.slots.current_objects()) else {
             return Ok(Pace::STARTING);
         };
 
+        // kured is blocked before the first step of an update, which checks its lock before the cordon.
+        kured.follow(&self.client, &cluster, self.clock.now()).await;
         self.silences.follow(&cluster);
         if let Some(manager) = &cluster.manager {
             executor.notifier.follow(manager);

@@ -22,6 +22,7 @@ use updates_planner::overview::{OverviewInput, overview};
 use super::executor::{NodeDecisions, UpdateEvent, announcements, suspect_found, versions_banned};
 use super::k3s_rollout::RolloutPlan;
 use super::observed::{ManagerView, NodeView, ObservedCluster};
+use super::pilot::unknown_nodes_cause;
 use super::plan_watch::ReleasedPlan;
 use super::status_throttle::{fitting_count, json_size};
 
@@ -228,7 +229,12 @@ fn overview_of(
         spec: manager.spec.as_ref().map_err(String::as_str),
         nodes: &decided.assessments,
         canary: &decided.standings.canary,
-        causes: decided.notices.iter().filter_map(notice_cause).collect(),
+        causes: decided
+            .notices
+            .iter()
+            .filter_map(notice_cause)
+            .chain(unknown_nodes_cause(cluster))
+            .collect(),
         before: before.map_or(&[], |before| &before.findings),
     };
     overview(&input, now)
@@ -737,6 +743,44 @@ mod tests {
             1,
             "the deployment Job waits for the update agents before an UpdateManager exists"
         );
+    }
+
+    fn pilot_on(node: &str) -> ObservedCluster {
+        let mut all = cluster(&["a", "b"]);
+        let manager = Arc::make_mut(all.manager.as_mut().unwrap());
+        manager.spec.as_mut().unwrap().pilot_nodes = vec![node.parse().unwrap()];
+        all
+    }
+
+    #[test]
+    fn an_unknown_pilot_node_needs_action() {
+        assert_eq!(unknown_nodes_cause(&pilot_on("a")), None);
+        let cause = unknown_nodes_cause(&pilot_on("typo")).unwrap();
+        assert_eq!(cause.grace_period, Some(jiff::SignedDuration::ZERO));
+    }
+
+    #[test]
+    fn kured_is_blocked_on_pilot_nodes_and_everywhere_during_an_update() {
+        let start = Timestamp::UNIX_EPOCH;
+        let blocked = |all: &ObservedCluster, hours| {
+            let at = start + jiff::SignedDuration::from_hours(hours);
+            let nodes = crate::controller::pilot::blocked_nodes(all, at).unwrap();
+            nodes.into_iter().collect::<Vec<_>>()
+        };
+        assert!(blocked(&cluster(&["a"]), 0).is_empty());
+
+        let mut all = pilot_on("a");
+        settle(&mut all);
+        assert_eq!(blocked(&all, 0), ["a"]);
+
+        let update = serde_json::json!({
+            "id": "0123456789abcdef", "reboot": "never", "phase": "Installing", "since": start, "startedAt": start,
+        });
+        Arc::make_mut(all.updates.get_mut("a").unwrap())
+            .spec
+            .transaction = serde_json::from_value(update).unwrap();
+        assert_eq!(blocked(&all, 1), ["a", "b"]);
+        assert_eq!(blocked(&all, 24), ["a"]);
     }
 
     #[test]

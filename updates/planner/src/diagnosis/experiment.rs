@@ -315,7 +315,9 @@ fn best_node<'a>(
     };
 
     let is_able = |node: &NodeInput<'_>| {
-        case.can_be_tried_on(node) && own.is_none_or(|own| group_of(own) == group_of(node))
+        input.spec.is_none_or(|spec| spec.manages(node.name()))
+            && case.can_be_tried_on(node)
+            && own.is_none_or(|own| group_of(own) == group_of(node))
     };
 
     let are_servers_needed = needs_remaining_servers(input, now);

@@ -30,14 +30,15 @@ pub(crate) enum Eligibility {
     Current,
 }
 
-/// Returns true if the host reports a pending reboot, and the reboot policy of its group allows
-/// reboots.
+/// Returns true if the host reports a pending reboot, and the pilot and the reboot policy of its
+/// group allow reboots.
 pub(crate) fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
-    PlannedReboot::of(
-        scope.group.reboot,
-        false,
-        status.reboot.needed == Tristate::Yes,
-    ) == PlannedReboot::Yes
+    scope.is_managed
+        && PlannedReboot::of(
+            scope.group.reboot,
+            false,
+            status.reboot.needed == Tristate::Yes,
+        ) == PlannedReboot::Yes
 }
 
 /// Returns true if a node should reboot, and nothing on the host blocks the reboot.
@@ -368,6 +369,9 @@ pub(crate) fn cancel_reason(
              host yet"
                 .into(),
         ));
+    }
+    if !scope.is_managed {
+        return Some((Reason::HostManaged, "the node is not in pilotNodes".into()));
     }
     if transaction.work == Work::Trial {
         let banned = transaction.packages.iter().find(|p| rules.is_banned(p))?;

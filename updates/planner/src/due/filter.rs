@@ -26,7 +26,7 @@ use crate::due::permission::{Choice, Permission};
 use crate::due::recall::{self, Recall};
 use crate::input::outage::is_set_aside;
 use crate::input::{NodeInput, PlanInput, versions};
-use crate::node_status::{hold_reasons, is_agent_silent};
+use crate::node_status::{is_agent_silent, takes_updates};
 
 /// Longest time that the replacement of a build in its repository adds to the stage delay, and to
 /// the soak times. A week includes one weekly maintenance window.
@@ -68,7 +68,13 @@ struct ApprovedItems<'a> {
 
 /// Properties of a node that determine which updates the node may install.
 #[derive(Clone, Copy)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the fields are independent flags"
+)]
 pub(crate) struct NodeScope<'h> {
+    /// False for a node outside the pilot, which other tools patch and reboot.
+    pub(crate) is_managed: bool,
     pub(crate) stage: UpdateStage,
     pub(crate) group: &'h GroupRules<'h>,
     /// `Banned` if a reboot would activate a banned version. Otherwise, `Suspect` if a reboot would
@@ -121,7 +127,7 @@ fn canary_holds<'a>(
         node.transaction().is_some() && !is_set_aside(node, now)
             || node.ready
                 && !node.is_broken()
-                && hold_reasons(input.spec, &node.node, now).is_empty()
+                && takes_updates(input.spec, &node.node, now)
                 && node.status().is_some_and(|s| !is_agent_silent(s, now))
     };
     let will_reboot = |node: &&NodeInput<'_>| {
@@ -220,16 +226,23 @@ impl<'a> UpdateFilter<'a> {
         self.recalls.get(node.name()).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns true if the hosts' own updaters install the updates instead of the operator.
-    fn installs_nothing(&self) -> bool {
-        self.spec.host.installer == Installer::Host
+    /// Returns true if the host's own updater installs the updates instead of the operator.
+    fn installs_nothing(&self, node: NodeScope<'_>) -> bool {
+        !node.is_managed || self.spec.host.installer == Installer::Host
     }
 
     /// Returns the stage and the group rules that apply to a node.
     pub(crate) fn node_scope<'s>(&'s self, node: &NodeInput<'s>) -> NodeScope<'s> {
         let group = self.spec.groups.position_of(node.node.labels);
-        let fix = RequestedFix::of(node, self.now).unwrap_or_default();
+        let is_managed = self.spec.manages(node.name());
+        let fix = if is_managed {
+            RequestedFix::of(node, self.now).unwrap_or_default()
+        } else {
+            RequestedFix::default()
+        };
+
         NodeScope {
+            is_managed,
             drain_hold: self.drains.refusal(node, fix.is_released()),
             awaits_canary: self.canary_waits.is_waiting(node),
             awaits_lost_canary: self.lost_canaries.waiting.contains(node.name()),
@@ -244,10 +257,10 @@ impl<'a> UpdateFilter<'a> {
         }
     }
 
-    /// Returns true if the host's own updater installs a package. The host's updater never installs
-    /// k3s.
-    fn is_host_managed(&self, package: &PackageName) -> bool {
-        self.installs_nothing() && !package.is_k3s_update()
+    /// Returns true if the operator leaves a package to the host. `installer: host` does not apply
+    /// to k3s.
+    fn is_host_managed(&self, package: &PackageName, node: NodeScope<'_>) -> bool {
+        !node.is_managed || self.installs_nothing(node) && !package.is_k3s_update()
     }
 
     /// Returns the time when the delay of an update ends. The security delay starts at `fix_since`.
@@ -319,7 +332,7 @@ impl<'a> UpdateFilter<'a> {
     /// Returns the reason why a package is refused because of the installer setting, a ban, an
     /// exclusion or a missing approval. Ignores the age of the package and earlier groups.
     pub(crate) fn refusal(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
-        if self.is_host_managed(package) {
+        if self.is_host_managed(package, node) {
             return Some(Permission::HostManaged);
         }
         if self.bans.includes(package) {
@@ -362,7 +375,7 @@ impl<'a> UpdateFilter<'a> {
         patch: PatchName,
         node: NodeScope<'_>,
     ) -> Option<Permission> {
-        if self.installs_nothing() {
+        if self.installs_nothing(node) {
             return Some(Permission::HostManaged);
         }
         if self.banned_versions.contains(&Version::Patch(patch)) {
@@ -398,7 +411,7 @@ impl<'a> UpdateFilter<'a> {
         // The age is checked first, because the check needs no lookup, and most updates that a
         // slow stage lacks are still within their delay.
         self.too_new(node, item)
-            .filter(|_| !self.is_host_managed(&item.name))
+            .filter(|_| !self.is_host_managed(&item.name, node))
             .unwrap_or_else(|| self.dependency_permission(item, node))
     }
 
@@ -453,7 +466,7 @@ impl<'a> UpdateFilter<'a> {
         }
 
         self.too_new(node, item)
-            .filter(|_| !self.installs_nothing())
+            .filter(|_| !self.installs_nothing(node))
             .or_else(|| self.refuses_patch(item.name, node))
             .or_else(|| self.canary_hold(&Version::Patch(item.name)))
             .or_else(|| node.group.patch_hold(item.name))

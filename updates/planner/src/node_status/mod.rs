@@ -159,21 +159,27 @@ fn host_rules(
     node: &StatusInput<'_>,
 ) -> HostRules {
     let before = node.update.map(|update| &update.spec);
-    let previous_rules = || before.map(|spec| spec.host.clone()).unwrap_or_default();
+    let previous = before.map(|spec| &spec.host);
 
-    let (mut rules, is_managed) = match manager {
+    let (rules, is_managed) = match manager {
         // A suspension is also the emergency stop, so it must not start another updater.
-        Some(Ok(spec)) => (spec.host.clone(), true),
+        Some(Ok(spec)) => (Some(&spec.host), spec.manages(node.name)),
         // An invalid spec neither takes over a host nor releases one.
-        Some(Err(_)) => (previous_rules(), before.is_some()),
-        // The host's updater must not interfere with an update in progress.
-        None => (
-            previous_rules(),
-            before.is_some_and(|spec| spec.transaction.is_some()),
-        ),
+        Some(Err(_)) => (previous, previous.is_some()),
+        None => (previous, false),
     };
+    let mut rules = rules.cloned().unwrap_or_default();
+    if !is_managed {
+        rules.installer = Installer::Host;
+    }
 
-    if !is_managed || node.report().is_some_and(|report| report.reboot_only) {
+    // The host's updater must not interfere with an update in progress.
+    if before
+        .is_some_and(|spec| spec.transaction.is_some() && spec.host.installer == Installer::Smartup)
+    {
+        rules.installer = Installer::Smartup;
+    }
+    if node.report().is_some_and(|report| report.reboot_only) {
         rules.installer = Installer::Host;
     }
     rules
@@ -268,6 +274,15 @@ pub fn hold_reasons(
         .filter(|(holds, _)| *holds)
         .map(|(_, reason)| reason)
         .collect()
+}
+
+/// Returns true if a node has no hold, and is not outside the pilot. Only such a node can be a canary.
+pub(crate) fn takes_updates(
+    spec: Option<&UpdateManagerSpec>,
+    node: &StatusInput<'_>,
+    now: Timestamp,
+) -> bool {
+    spec.is_some_and(|spec| spec.manages(node.name)) && hold_reasons(spec, node, now).is_empty()
 }
 
 /// Returns the time at which all [`hold_reasons`] of a node have expired. Returns `None` if the

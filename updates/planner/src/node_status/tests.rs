@@ -466,7 +466,7 @@ fn a_suspension_expires_only_if_every_hold_has_an_end() {
 }
 
 #[test]
-fn a_deleted_update_manager_releases_a_host_only_after_its_update() {
+fn a_host_gets_its_updater_back_only_after_its_update() {
     let mut hosts = [host("busy", &[], json!({})), host("idle", &[], json!({}))];
     let update = json!({
         "id": "0123456789abcdef", "packages": ["bash=5"], "reboot": "never", "startedAt": NOW,
@@ -474,8 +474,38 @@ fn a_deleted_update_manager_releases_a_host_only_after_its_update() {
     });
     hosts[0].update.as_mut().unwrap().spec.transaction = serde_json::from_value(update).unwrap();
 
-    let desired = desired_specs(None, None, &nodes(&hosts), None);
+    let pilot = spec(json!({ "pilotNodes": ["other"] }));
+    let reboots_only = spec(json!({ "host": { "installer": "host" } }));
+    for manager in [None, Some(Ok(&pilot)), Some(Ok(&reboots_only))] {
+        let desired = desired_specs(manager, None, &nodes(&hosts), None);
+        assert_eq!(desired["busy"].host.installer, Installer::Smartup);
+        assert_eq!(desired["idle"].host.installer, Installer::Host);
+    }
+}
 
-    assert_eq!(desired["busy"].host.installer, Installer::Smartup);
-    assert_eq!(desired["idle"].host.installer, Installer::Host);
+#[test]
+fn a_node_outside_the_pilot_is_reported_but_neither_patched_nor_rebooted() {
+    let outdated = json!({ "packages": packages(&[("bash=5", "2020-01-01T00:00:00Z")]) });
+    let hosts = [
+        host("a", &[], outdated.clone()),
+        host(
+            "b",
+            &[],
+            json!({ "packages": packages(&[]), "reboot": { "needed": updates_api::api::Tristate::Yes } }),
+        ),
+        host("pilot", &[], outdated),
+    ];
+    let pilot = spec(json!({ "pilotNodes": ["pilot"] }));
+
+    let desired = desired_specs(Some(Ok(&pilot)), None, &nodes(&hosts), None);
+    assert_eq!(desired["a"].host.installer, Installer::Host);
+    assert_eq!(desired["pilot"].host.installer, Installer::Smartup);
+
+    let (found, _) = statuses(Some(&pilot), &hosts);
+    assert_eq!(found[0].rpm_packages.reason, Some(Reason::HostManaged));
+    assert_eq!(found[1].rpm_packages.reason, None);
+    assert!(matches!(
+        found[2].rpm_packages.reason,
+        Some(Reason::Queued | Reason::Updating)
+    ));
 }

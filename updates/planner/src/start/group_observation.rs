@@ -96,12 +96,13 @@ pub(crate) fn first_held_wave(
 }
 
 /// Returns true if a node counts toward the status of its group. Nodes that are individually
-/// suspended or set aside do not count.
+/// suspended, set aside or outside the pilot do not count.
 fn counts_for_group(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> bool {
     let reasons = hold_reasons(ctx.input.spec, &node.node, ctx.now);
     reasons
         .iter()
         .all(|reason| *reason == Hold::ClusterSuspended)
+        && ctx.spec.manages(node.name())
         && !is_set_aside(node, ctx.now)
 }
 

@@ -547,6 +547,10 @@ fn due_work<'a: 'i, 'i>(
     undo: Option<&'i Undo>,
     ctx: &PlanContext<'_, 'i>,
 ) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'i>>), Option<WaitReason>> {
+    if !ctx.spec.manages(node.name()) {
+        return Err(None);
+    }
+
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
     let request = node
         .request

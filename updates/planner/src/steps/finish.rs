@@ -15,7 +15,7 @@ use super::{ActiveUpdate, rollback, store};
 use crate::diagnosis::{Aftermath, Experiment, REPAIR_TIME, Ruling};
 use crate::due::{backoff, eligibility, trial};
 use crate::input::{listed_updates, versions};
-use crate::node_status::hold_reasons;
+use crate::node_status::takes_updates;
 use crate::plan::{NextStep, PlanAction};
 
 impl ActiveUpdate<'_, '_> {
@@ -82,10 +82,7 @@ impl ActiveUpdate<'_, '_> {
 
         let is_open =
             !matches!(scope.group.gate, WindowGate::Closed(_)) || ctx.rules.is_requested(node);
-        if !is_open
-            || !self.is_recorded()
-            || !hold_reasons(ctx.input.spec, &node.node, ctx.now).is_empty()
-        {
+        if !is_open || !self.is_recorded() || !takes_updates(ctx.input.spec, &node.node, ctx.now) {
             return None;
         }
 

@@ -7,7 +7,7 @@ use super::route::Route;
 use super::{ActiveUpdate, RESTART_TIME};
 use crate::due::{eligibility, recall};
 use crate::input::NodeInput;
-use crate::node_status::hold_reasons;
+use crate::node_status::takes_updates;
 use crate::plan::NextStep;
 
 impl ActiveUpdate<'_, '_> {
@@ -55,7 +55,7 @@ impl ActiveUpdate<'_, '_> {
                 && other.transaction().is_none()
                 && has_no_backoff(other)
                 && !matches!(scope.group.gate, WindowGate::Closed(_))
-                && hold_reasons(ctx.input.spec, &other.node, ctx.now).is_empty()
+                && takes_updates(ctx.input.spec, &other.node, ctx.now)
                 && other.evidence().last().is_none_or(|last| {
                     last.skipped.is_empty() && last.result != PeriodResult::Incomplete
                 })

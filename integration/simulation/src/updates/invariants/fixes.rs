@@ -37,7 +37,15 @@ impl Model {
         let opened = self.windows.last_opening(now);
 
         let ids = || self.hosts.keys().copied();
-        let stopped: Vec<_> = ids().filter(|id| self.must_wait(*id, now)).collect();
+        let pilot = manager(state)["spec"]["pilotNodes"].as_array();
+        let is_outside = |id: HostId| {
+            pilot.is_some_and(|nodes| {
+                !nodes.is_empty() && nodes.iter().all(|node| node.as_str() != Some(NAMES[id]))
+            })
+        };
+        let stopped: Vec<_> = ids()
+            .filter(|id| is_outside(*id) || self.must_wait(*id, now))
+            .collect();
         let undrainable: Vec<_> = ids().filter(|id| self.has_protected_pod(*id)).collect();
         let mut withheld = self.withheld_builds(now);
         withheld.extend(self.builds_held_for_a_person(state));

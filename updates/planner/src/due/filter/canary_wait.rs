@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use crate::node_status::hold_reasons;
+use crate::node_status::takes_updates;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{AvailableUpdate, SecurityDelays, UpdateTransaction, Version, Work};
 use updates_api::{PackageName, WindowGate, window_gate};
@@ -279,7 +279,7 @@ pub(crate) fn first_in_order<'a>(
             (node.ready || node.transaction().is_some())
                 && !node.is_broken()
                 && node.blocked_drain().is_none()
-                && hold_reasons(input.spec, &node.node, rules.now).is_empty()
+                && takes_updates(input.spec, &node.node, rules.now)
         })
         .min_by_key(|node| {
             (

@@ -397,6 +397,9 @@ impl Assessor<'_> {
         if blocked.cause != BlockCause::NotRunning {
             return blocked.cause.into();
         }
+        if !self.scope.is_managed {
+            return self.permission_status(Permission::HostManaged);
+        }
 
         // A kernel that has failed can stay installed, but does not run.
         let build = &blocked.update.name;

@@ -1,0 +1,171 @@
+//! Coordinates a pilot with kured, and reports pilot nodes that do not exist.
+//!
+//! kured does not reboot a node that runs a pod that matches `--blocking-pod-selector`, so the
+//! controller labels the pods of the update agents. Taking kured's lock instead would require write
+//! access to a privileged `DaemonSet`, and would not keep kured from rebooting a pilot node.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use k3s::Kured;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Api, ListParams, Patch, PatchParams};
+use kube::{Client, ResourceExt as _};
+use serde_json::json;
+use tokio::time::Instant;
+use updates_api::{ObjectName, names};
+use updates_planner::node_status::Cause;
+
+use super::observed::ObservedCluster;
+
+const AGENT_SELECTOR: &str = "app.kubernetes.io/component=agent";
+/// The interval at which a replaced pod gets its label.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// The time for which one update blocks kured on other nodes. A `Broken` node can stay broken.
+const BLOCK_TIMEOUT: SignedDuration = SignedDuration::from_hours(24);
+
+/// Returns a cause if `pilotNodes` names a node that does not exist.
+pub(super) fn unknown_nodes_cause(cluster: &ObservedCluster) -> Option<Cause> {
+    let spec = cluster.manager.as_ref()?.spec.as_ref().ok()?;
+    let unknown: Vec<_> = spec
+        .pilot_nodes
+        .iter()
+        .map(ObjectName::as_str)
+        .filter(|name| !cluster.nodes.contains_key(*name))
+        .collect();
+    if unknown.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "The pilot names nodes that do not exist: {}",
+        unknown.join(", ")
+    );
+    Some(Cause {
+        remedy: Some("Set `pilotNodes` to names from `kubectl get nodes`.".into()),
+        ..Cause::new(None, &message).needs_action(true)
+    })
+}
+
+/// Returns the nodes that kured must not reboot, or `None` if the labels stay as they are.
+pub(super) fn blocked_nodes(cluster: &ObservedCluster, now: Timestamp) -> Option<BTreeSet<String>> {
+    let pilot: &[ObjectName] = match &cluster.manager {
+        Some(manager) => &manager.spec.as_ref().ok()?.pilot_nodes,
+        None => &[],
+    };
+    let is_updating = cluster
+        .updates
+        .values()
+        .filter_map(|update| update.spec.transaction.as_ref())
+        .any(|t| now.duration_since(t.started_at.0) < BLOCK_TIMEOUT);
+
+    if !is_updating {
+        Some(pilot.iter().map(ToString::to_string).collect())
+    } else if pilot.is_empty() {
+        // An update can outlast its pilot.
+        None
+    } else {
+        Some(cluster.nodes.keys().cloned().collect())
+    }
+}
+
+/// Keeps [`Kured::BLOCKING_LABEL`] on the update agents of the [`blocked_nodes`].
+#[derive(Default)]
+pub(super) struct KuredBlocker {
+    /// The nodes and the time of the last complete write.
+    written: Option<(BTreeSet<String>, Instant)>,
+}
+
+impl KuredBlocker {
+    /// Updates the labels. A failure must not stop a rollback, so it is logged, and the next call retries.
+    pub(super) async fn follow(
+        &mut self,
+        client: &Client,
+        cluster: &ObservedCluster,
+        now: Timestamp,
+    ) {
+        let Some(blocked) = blocked_nodes(cluster, now) else {
+            return;
+        };
+        if let Some((nodes, at)) = &self.written
+            && *nodes == blocked
+            && (blocked.is_empty() || at.elapsed() < REFRESH_INTERVAL)
+        {
+            return;
+        }
+
+        self.written = match label_agents(client, &blocked).await {
+            Ok(()) => Some((blocked, Instant::now())),
+            Err(e) => {
+                tracing::warn!(
+                    "cannot update the pod labels that block kured: {}",
+                    k3s::describe_api_error(&e)
+                );
+                None
+            }
+        };
+    }
+}
+
+async fn label_agents(client: &Client, blocked: &BTreeSet<String>) -> kube::Result<()> {
+    let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
+    let agents = api
+        .list(&ListParams::default().labels(AGENT_SELECTOR))
+        .await?;
+
+    for pod in &agents.items {
+        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
+        let blocks = node.is_some_and(|node| blocked.contains(node));
+        if blocks == pod.labels().contains_key(Kured::BLOCKING_LABEL) {
+            continue;
+        }
+
+        // The status subresource can change the labels of a pod, but not its image.
+        let patch = json!({ "metadata": { "labels": { (Kured::BLOCKING_LABEL): blocks.then_some("true") } } });
+        api.patch_status(
+            &pod.name_any(),
+            &PatchParams::default(),
+            &Patch::Merge(patch),
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_fake_api::FakeApi;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_agents_of_blocked_nodes_have_the_label() {
+        let api = FakeApi::default();
+        let path = |node: &str| format!("/api/v1/namespaces/{}/pods/{node}", names::NAMESPACE);
+        for (node, has_label) in [
+            ("joins", false),
+            ("leaves", true),
+            ("outside", false),
+            ("stays", true),
+        ] {
+            let mut labels = json!({ "app.kubernetes.io/component": "agent" });
+            if has_label {
+                labels[Kured::BLOCKING_LABEL] = json!("true");
+            }
+            api.put(&path(node), json!({ "metadata": { "labels": labels }, "spec": { "nodeName": node, "containers": [] } }));
+            // The fake API stores a subresource as a separate object.
+            api.put(&format!("{}/status", path(node)), json!({}));
+        }
+
+        let blocked = BTreeSet::from(["joins".to_owned(), "stays".to_owned()]);
+        label_agents(&api.client(), &blocked).await.unwrap();
+
+        assert_eq!(
+            api.changes(),
+            ["joins", "leaves"].map(|node| format!("PATCH {}/status", path(node)))
+        );
+        let joined = api.get(&path("joins/status")).unwrap();
+        assert_eq!(joined["metadata"]["labels"][Kured::BLOCKING_LABEL], "true");
+    }
+}
