@@ -146,7 +146,7 @@ pub struct UpdateManagerSpec {
     /// on the host, see `host.preDrainCommand` and `host.postUpdateCommand`.
     #[serde(default)]
     pub hooks: HookSettings,
-    /// Timeouts for the phases of an update. Each value is a duration in hours and minutes, e.g.
+    /// Timeouts for the phases of an update. Each value is a duration, e.g. `90s` or
     /// `1h30m`, up to `168h`.
     #[serde(default)]
     pub timeouts: PhaseTimeouts,

@@ -308,6 +308,11 @@ fn parsers_match_the_schemas() {
         "1h-1m",
         "1 h",
         "30s",
+        "0s",
+        "0h0m0s",
+        "1m60s",
+        "1s1m",
+        "168h1s",
         "1.5h",
         "9999999999h",
         "+5m",
@@ -387,6 +392,22 @@ fn parsers_match_the_schemas() {
 }
 
 #[test]
+fn durations_accept_seconds() {
+    let schema = schema::<WindowDuration>();
+    for (text, seconds) in [
+        ("90s", 90),
+        ("1m30s", 90),
+        ("1h0m0s", 3600),
+        ("167h59m59s", 604_799),
+    ] {
+        let duration: WindowDuration = text.parse().unwrap();
+        assert_eq!(duration.get().as_secs(), seconds);
+        assert!(StringRules::of(&schema).accepts(text), "{text}");
+        assert_parser_matches_schema::<WindowDuration>(text);
+    }
+}
+
+#[test]
 fn parse_errors_describe_valid_values() {
     let span = |s: &str| s.parse::<WindowDuration>().unwrap_err().to_string();
     let zone = |s: &str| s.parse::<TimeZoneName>().unwrap_err().to_string();
@@ -411,12 +432,12 @@ fn parse_errors_describe_valid_values() {
     ];
     let others = others.map(|e| e.to_string());
     insta::assert_snapshot!([&spans[..], &zones, &packages, &others].concat().join("\n"), @"
-    invalid duration '': must be whole hours and minutes, e.g. 1h30m, 2h or 45m
-    invalid duration '90': must be whole hours and minutes, e.g. 1h30m, 2h or 45m
+    invalid duration '': must be whole hours, minutes and seconds, e.g. 1h30m, 45m or 90s
+    invalid duration '90': must be whole hours, minutes and seconds, e.g. 1h30m, 45m or 90s
     invalid duration '1h60m': minutes must be at most 59 if hours are specified
     invalid duration '0m': must be greater than 0
     invalid duration '169h': must be at most 168h (7 days)
-    invalid duration '-1h': must be whole hours and minutes, e.g. 1h30m, 2h or 45m
+    invalid duration '-1h': must be whole hours, minutes and seconds, e.g. 1h30m, 45m or 90s
     invalid duration '99999999999h': must be at most 168h (7 days)
     invalid time zone '': must be an IANA time zone name (e.g. Europe/Berlin or UTC)
     invalid time zone 'Europe/Berln': must be an IANA time zone name (did you mean Europe/Berlin?)
@@ -461,7 +482,7 @@ proptest! {
     }
 
     #[test]
-    fn parser_and_schema_agree_on_random_text(text in "[a-z0-9:=.~+^_-]{1,20}(\\.noarch|\\.x86_64)?", span in "[0-9]{0,3}h?[0-9]{0,4}m?") {
+    fn parser_and_schema_agree_on_random_text(text in "[a-z0-9:=.~+^_-]{1,20}(\\.noarch|\\.x86_64)?", span in "[0-9]{0,3}h?[0-9]{0,4}m?([0-9]{1,3}s)?") {
         assert_parser_matches_schema::<PackageName>(&text);
         if span.parse::<WindowDuration>().is_ok() { assert_parser_matches_schema::<WindowDuration>(&span); }
     }

@@ -14,7 +14,7 @@ pub struct MaintenanceWindow {
     /// example, `0 1 * * 1-5` is 01:00 from Monday to Friday. `0 1 * * SUN#2` is 01:00 on the
     /// second Sunday of the month, and `SUN#L` is the last Sunday.
     pub schedule: CronSchedule,
-    /// Length of the window in hours and minutes, e.g. `1h30m`, `45m` or `2h`. The maximum is
+    /// Length of the window, e.g. `1h30m`, `45m` or `2h`. The maximum is
     /// `168h`.
     pub duration: WindowDuration,
     /// IANA time zone of the schedule, e.g. `Europe/Berlin`. Defaults to UTC.

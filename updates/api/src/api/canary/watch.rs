@@ -129,7 +129,7 @@ impl FromStr for WatchTime {
 
     fn from_str(text: &str) -> Result<Self, InvalidInput> {
         match text {
-            "0m" | "0h" => Ok(Self(None)),
+            "0s" | "0m" | "0h" => Ok(Self(None)),
             _ => Ok(Self(Some(text.parse()?))),
         }
     }
@@ -146,7 +146,7 @@ impl fmt::Display for WatchTime {
 
 text_type!(
     WatchTime,
-    pattern: format!("^0[hm]$|{}", WindowDuration::PATTERN),
-    max: 7,
-    "Duration in hours and minutes, e.g. 1h30m, 45m or 0m. The maximum is 168h."
+    pattern: format!("^0[hms]$|{}", WindowDuration::PATTERN),
+    max: 10,
+    "Duration, e.g. 1h30m, 90s or 0m. The maximum is 168h."
 );
