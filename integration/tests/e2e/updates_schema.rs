@@ -90,10 +90,10 @@ fn api_server_accepts_crds_and_rejects_invalid_specs() -> Result<()> {
     );
     assert!(stored.spec.suspend && !stored.spec.suspension.storage_nodes);
     let columns =
-        host.sh("k3s kubectl -n vz-maintenance-operator get updatemanagers | head -n 1")?;
+        host.sh("k3s kubectl -n vz-maintenance-operator get updatemanagers -o wide | head -n 1")?;
     assert_eq!(
         columns.split_whitespace().collect::<Vec<_>>().join(" "),
-        "NAME SUSPEND NODES UP-TO-DATE PENDING BLOCKED SUSPENDED UNKNOWN AGE"
+        "NAME SUSPEND NODES UP-TO-DATE PENDING BLOCKED SUSPENDED UNKNOWN AGE VERDICT"
     );
 
     check_invalid_specs(host)?;

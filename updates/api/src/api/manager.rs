@@ -45,12 +45,13 @@ use crate::{
     doc = "UpdateManager configures automatic node updates and reports their status.",
     printcolumn = r#"{"name":"Suspend","type":"boolean","jsonPath":".spec.suspend"}"#,
     printcolumn = r#"{"name":"Nodes","type":"integer","jsonPath":".status.summary.nodes"}"#,
-    printcolumn = r#"{"name":"Up-to-date","type":"integer","jsonPath":".status.summary.upToDate"}"#,
-    printcolumn = r#"{"name":"Pending","type":"integer","jsonPath":".status.summary.pending"}"#,
-    printcolumn = r#"{"name":"Blocked","type":"integer","jsonPath":".status.summary.blocked"}"#,
-    printcolumn = r#"{"name":"Suspended","type":"integer","jsonPath":".status.summary.suspended"}"#,
-    printcolumn = r#"{"name":"Unknown","type":"integer","jsonPath":".status.summary.unknown"}"#,
-    printcolumn = r#"{"name":"Age","type":"date","jsonPath":".metadata.creationTimestamp"}"#
+    printcolumn = r#"{"name":"Up-to-date","type":"integer","jsonPath":".status.summary.upToDate","priority":1}"#,
+    printcolumn = r#"{"name":"Pending","type":"integer","jsonPath":".status.summary.pending","priority":1}"#,
+    printcolumn = r#"{"name":"Blocked","type":"integer","jsonPath":".status.summary.blocked","priority":1}"#,
+    printcolumn = r#"{"name":"Suspended","type":"integer","jsonPath":".status.summary.suspended","priority":1}"#,
+    printcolumn = r#"{"name":"Unknown","type":"integer","jsonPath":".status.summary.unknown","priority":1}"#,
+    printcolumn = r#"{"name":"Age","type":"date","jsonPath":".metadata.creationTimestamp"}"#,
+    printcolumn = r#"{"name":"Verdict","type":"string","jsonPath":".status.overview.verdict"}"#
 )]
 pub struct UpdateManagerSpec {
     /// Maintenance windows in which updates may start. An update that has started continues after

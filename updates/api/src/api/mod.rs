@@ -80,5 +80,5 @@ use kube::CustomResourceExt as _;
 /// The CRDs contain no CEL rules (`x-kubernetes-validations`). The field does not exist before
 /// Kubernetes 1.23, and older versions of kubectl reject unknown fields.
 pub fn crds() -> [CustomResourceDefinition; 2] {
-    [UpdateManager::crd(), NodeUpdate::crd()]
+    [UpdateManager::crd(), NodeUpdate::crd()].map(schema::without_unsigned_formats)
 }

@@ -1,6 +1,37 @@
 //! JSON schemas for built-in Kubernetes types.
 
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
+    CustomResourceDefinition, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
+};
 use schemars::{Schema, SchemaGenerator, json_schema};
+
+/// Removes formats such as `uint16`, which the API server ignores with a warning.
+pub(crate) fn without_unsigned_formats(
+    mut crd: CustomResourceDefinition,
+) -> CustomResourceDefinition {
+    for version in &mut crd.spec.versions {
+        if let Some(validation) = &mut version.schema
+            && let Some(schema) = &mut validation.open_api_v3_schema
+        {
+            remove_unsigned_formats(schema);
+        }
+    }
+    crd
+}
+
+fn remove_unsigned_formats(schema: &mut JSONSchemaProps) {
+    schema.format.take_if(|format| format.starts_with("uint"));
+
+    if let Some(properties) = &mut schema.properties {
+        properties.values_mut().for_each(remove_unsigned_formats);
+    }
+    if let Some(JSONSchemaPropsOrArray::Schema(item)) = &mut schema.items {
+        remove_unsigned_formats(item);
+    }
+    if let Some(JSONSchemaPropsOrBool::Schema(value)) = &mut schema.additional_properties {
+        remove_unsigned_formats(value);
+    }
+}
 
 /// Returns the schema of a Kubernetes timestamp.
 pub(crate) fn time_schema(_: &mut SchemaGenerator) -> Schema {

@@ -392,6 +392,12 @@ fn parsers_match_the_schemas() {
 }
 
 #[test]
+fn the_crds_have_no_format_that_causes_a_warning() {
+    let text = serde_json::to_string(&(super::crds(), crate::upgrade_plan::plan_crd())).unwrap();
+    assert!(!text.contains(r#""format":"uint"#));
+}
+
+#[test]
 fn durations_accept_seconds() {
     let schema = schema::<WindowDuration>();
     for (text, seconds) in [

@@ -49,7 +49,8 @@ pub fn plan_crd() -> Value {
             _ => {}
         }
     }
-    let mut definition = json!(UpgradePlan::crd());
+    let crd = crate::api::schema::without_unsigned_formats(UpgradePlan::crd());
+    let mut definition = json!(crd);
     drop_defaults(&mut definition);
     definition
 }
