@@ -256,7 +256,7 @@ pub fn for_object_storage(timeout: Duration, proxy: &HttpProxy) -> Result<Client
 }
 
 /// Returns a client for a monitoring service or a webhook. The client trusts only `roots`, follows
-/// no redirects and has a timeout of 5 s.
+/// no redirects and has a timeout of 5 s. The proxy variables of this process apply.
 ///
 /// # Errors
 /// Fails if `roots` contains an invalid certificate.

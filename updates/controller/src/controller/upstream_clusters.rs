@@ -119,17 +119,7 @@ async fn read_kubeconfigs(client: &Client) -> Result<BTreeMap<String, Vec<u8>>, 
 /// Fails if the kubeconfig is invalid, if the cluster is unreachable, or if the status is missing,
 /// invalid or outdated.
 async fn fetch_status(clients: &ClusterClients, kubeconfig: &[u8]) -> Result<GroupStatus> {
-    let error_context = "invalid kubeconfig for the upstream cluster";
-    let text = std::str::from_utf8(kubeconfig).context(error_context)?;
-    let kubeconfig = sanitize_kubeconfig(Kubeconfig::from_yaml(text).context(error_context)?);
-
-    let options = KubeConfigOptions::default();
-    let mut config = Config::from_custom_kubeconfig(kubeconfig, &options)
-        .await
-        .context(error_context)?;
-    config.connect_timeout = Some(REQUEST_TIMEOUT);
-    config.read_timeout = Some(REQUEST_TIMEOUT);
-    config.default_retry = false;
+    let config = upstream_config(kubeconfig).await?;
     let client = clients.for_config(config)?;
 
     let maps = Api::<ConfigMap>::namespaced(client, names::NAMESPACE);
@@ -141,6 +131,23 @@ async fn fetch_status(clients: &ClusterClients, kubeconfig: &[u8]) -> Result<Gro
         ))
     })?;
     parse_status(&map, clients.clock.now())
+}
+
+async fn upstream_config(kubeconfig: &[u8]) -> Result<Config> {
+    let error_context = "invalid kubeconfig for the upstream cluster";
+    let text = std::str::from_utf8(kubeconfig).context(error_context)?;
+    let kubeconfig = sanitize_kubeconfig(Kubeconfig::from_yaml(text).context(error_context)?);
+
+    let options = KubeConfigOptions::default();
+    let mut config = Config::from_custom_kubeconfig(kubeconfig, &options)
+        .await
+        .context(error_context)?;
+    // kube fills this field from `$HTTPS_PROXY`, which is meant for notifications.
+    config.proxy_url = None;
+    config.connect_timeout = Some(REQUEST_TIMEOUT);
+    config.read_timeout = Some(REQUEST_TIMEOUT);
+    config.default_retry = false;
+    Ok(config)
 }
 
 /// Removes all credentials except tokens from a kubeconfig, as well as CA file paths and proxies. A
@@ -210,5 +217,43 @@ mod tests {
         assert!(old.contains("2026-11-21T09:00:00Z"), "{old}");
         insta::assert_snapshot!(parse(None).unwrap_err(), @"the upstream cluster has not published a status yet");
         insta::assert_snapshot!(parse(Some("{}")).unwrap_err(), @"cannot parse the status of the upstream cluster: missing field `at` at line 1 column 2");
+    }
+
+    /// Runs itself in a child process, because all tests of a process share the environment.
+    #[tokio::test]
+    async fn the_proxy_variables_apply_to_webhooks_but_not_to_kubernetes() {
+        use crate::controller::http_client::http_client;
+        use crate::controller::http_client::tests::{install_provider, serve_responses};
+
+        install_provider();
+        if std::env::var_os("SMARTUP_TEST_CHILD").is_none() {
+            let (proxy, _requests) = serve_responses(vec![(200, String::new())]).await;
+            let mut child = tokio::process::Command::new(std::env::current_exe().unwrap());
+            child
+                .arg("the_proxy_variables_apply_to_webhooks_but_not_to_kubernetes")
+                .env("SMARTUP_TEST_CHILD", "1")
+                .env("NO_PROXY", ".svc")
+                .env("HTTP_PROXY", proxy.as_str())
+                .env("HTTPS_PROXY", proxy.as_str());
+            let output = child.output().await.unwrap();
+            let report = String::from_utf8_lossy(&output.stdout);
+            assert!(report.contains(" 1 passed"), "{report}");
+            return;
+        }
+
+        let request = http_client(None).unwrap().post("http://webhook.invalid/");
+        assert!(request.send().await.unwrap().status().is_success());
+
+        let kubeconfig = b"current-context: a
+contexts: [{name: a, context: {cluster: a, user: a}}]
+clusters: [{name: a, cluster: {server: 'https://upstream.invalid'}}]
+users: [{name: a, user: {token: t}}]";
+        assert!(
+            upstream_config(kubeconfig)
+                .await
+                .unwrap()
+                .proxy_url
+                .is_none()
+        );
     }
 }
