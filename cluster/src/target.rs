@@ -40,9 +40,9 @@ pub enum Scope {
     /// Like `ConfigOrLocal`, for a command that deletes a cluster without a prompt. Only `-f` can
     /// select a cluster config.
     Unconfirmed,
-    /// Like `ConfigOrLocal`, for a command that installs or uninstalls the operator. A cluster
-    /// config requires `-f` if the other `updates` commands would use a kubeconfig instead.
-    Operator,
+    /// Like `Api`, for a command that does more with access to the hosts. A k3s node takes
+    /// precedence over its `~/.kube/config` and over the kubeconfig of k3s.
+    HostsOrApi,
     /// The command can use a cluster config, a kubeconfig or this host, because the command needs
     /// only the Kubernetes API.
     Api,
@@ -76,17 +76,17 @@ impl Scope {
                 .hint("pass `-f FILE`, set $SMARTUP_CONFIG, or create ./cluster.yaml"),
             Self::Kubeconfig => Error::invalid("no kubeconfig found for --context")
                 .hint("pass `--kubeconfig PATH`, set $KUBECONFIG, or create ~/.kube/config"),
-            Self::Local | Self::ConfigOrLocal | Self::Unconfirmed | Self::Operator => {
+            Self::Local | Self::ConfigOrLocal | Self::Unconfirmed => {
                 Error::invalid("no cluster config found, and this host is not a k3s node").hint(
                     "pass `-f FILE` or set $SMARTUP_CONFIG to select a cluster, or pass `--local` \
                      to select this host",
                 )
             }
-            Self::Api if is_kubectl_plugin => {
+            Self::Api | Self::HostsOrApi if is_kubectl_plugin => {
                 Error::invalid("no kubeconfig found, and this host is not a k3s node")
                     .hint("pass `--kubeconfig PATH` or `-f FILE`, or set $KUBECONFIG")
             }
-            Self::Api => Error::invalid(
+            Self::Api | Self::HostsOrApi => Error::invalid(
                 "no cluster config or kubeconfig found, and this host is not a k3s node",
             )
             .hint(
@@ -150,27 +150,16 @@ fn is_kubectl_plugin(argv0: &OsStr) -> bool {
     Path::new(argv0).ends_with(KUBECTL_PLUGIN)
 }
 
-/// Fails if `scope` does not accept `config`, a cluster config that no flag selected.
-fn check_implicit_config(config: &Path, scope: Scope, environment: Environment) -> Result<()> {
+/// Returns the error for an unconfirmed reset of `config`, a cluster config that no flag selected.
+fn implicit_config_error(config: &Path) -> Error {
     let config = config.display();
-    match (scope, choose(None, Scope::Api, environment)) {
-        (Scope::Unconfirmed, _) => Err(Error::invalid(format!(
-            "--yes requires -f or --local, because smartup found {config} and would otherwise \
-             reset all hosts in that file"
-        ))
-        .hint(format!(
-            "pass `--local` to select only this host, or `-f {config}` to delete the whole cluster"
-        ))),
-        (Scope::Operator, Some(Target::Kubeconfig(_))) => Err(Error::invalid(format!(
-            "ambiguous target: this command would use {config}, but the other `updates` commands \
-             use the current kubeconfig context"
-        ))
-        .hint(format!(
-            "pass `-f {config}` to select that cluster, or `--local` to select this host. This \
-             command cannot use a kubeconfig"
-        ))),
-        _ => Ok(()),
-    }
+    Error::invalid(format!(
+        "--yes requires -f or --local, because smartup found {config} and would otherwise reset \
+         all hosts in that file"
+    ))
+    .hint(format!(
+        "pass `--local` to select only this host, or `-f {config}` to delete the whole cluster"
+    ))
 }
 
 /// Chooses the cluster or host that a command acts on, or returns `None` if `scope` has no
@@ -183,18 +172,28 @@ fn choose(flag: Option<Target>, scope: Scope, environment: Environment) -> Optio
         .default_kubeconfig
         .map(|path| Target::Kubeconfig(vec![path]));
     let this_node = environment.is_node.then_some(Target::Local);
+    let has_own_kubeconfig =
+        kubeconfig_variable == Some(Target::Kubeconfig(vec![k3s::paths::KUBECONFIG.into()]));
 
     flag.or(match scope {
         Scope::Local => Some(Target::Local),
         Scope::Config => config_variable.or(default_config),
         Scope::Kubeconfig => kubeconfig_variable.or(default_kubeconfig),
-        Scope::ConfigOrLocal | Scope::Unconfirmed | Scope::Operator => {
+        Scope::ConfigOrLocal | Scope::Unconfirmed => {
             config_variable.or(default_config).or(this_node)
         }
         // A plugin must act on the same cluster as kubectl.
-        Scope::Api if environment.is_kubectl_plugin => {
+        Scope::Api | Scope::HostsOrApi if environment.is_kubectl_plugin => {
             kubeconfig_variable.or(default_kubeconfig).or(this_node)
         }
+        Scope::HostsOrApi if environment.is_node && has_own_kubeconfig => {
+            config_variable.or(this_node)
+        }
+        Scope::HostsOrApi => config_variable
+            .or(kubeconfig_variable)
+            .or(default_config)
+            .or(this_node)
+            .or(default_kubeconfig),
         Scope::Api => config_variable
             .or(kubeconfig_variable)
             .or(default_config)
@@ -211,13 +210,16 @@ fn choose(flag: Option<Target>, scope: Scope, environment: Environment) -> Optio
 /// target is this host.
 pub fn resolve(flag: Option<Target>, scope: Scope, environment: Environment) -> Result<Target> {
     let is_implicit = flag.is_none();
-    let target = choose(flag, scope, environment.clone())
-        .ok_or_else(|| scope.not_found(environment.is_kubectl_plugin))?;
+    let is_plugin = environment.is_kubectl_plugin;
+    let target = choose(flag, scope, environment).ok_or_else(|| scope.not_found(is_plugin))?;
     if target == Target::Local {
         require_linux("acting on the local host")?;
     }
-    if let (true, Target::Config(config)) = (is_implicit, &target) {
-        check_implicit_config(config, scope, environment)?;
+    if is_implicit
+        && scope == Scope::Unconfirmed
+        && let Target::Config(config) = &target
+    {
+        return Err(implicit_config_error(config));
     }
     Ok(target)
 }
@@ -315,5 +317,14 @@ mod tests {
         assert!(hint.contains("`--local`") && hint.contains("`-f env.yaml`"));
         assert_eq!(reset(Some(Target::Local)).unwrap(), Target::Local);
         assert_eq!(reset(Some(config("env.yaml"))).unwrap(), config("env.yaml"));
+    }
+
+    #[test]
+    fn the_kubeconfig_of_k3s_does_not_hide_the_host() {
+        let server = Environment {
+            kubeconfig_variable: Some(vec![k3s::paths::KUBECONFIG.into()]),
+            ..environment("node")
+        };
+        assert_eq!(choose(None, Scope::HostsOrApi, server), Some(Target::Local));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use config::Role;
 use k3s::{ClusterLease, K3sHost, LeaseHolder, Quorum};
 use kube::Client;
-use system::{Context as _, Error, ErrorReason, Host, HostFacts, Result};
+use system::{Context as _, Error, ErrorReason, Host, HostFacts, Result, Waiter};
 
 use crate::health;
 use crate::membership::Membership;
@@ -68,12 +68,25 @@ pub async fn acquire_cluster_lease(
     client: &Client,
     operation: &str,
 ) -> Result<OperationLease> {
+    acquire_lease_from(Some(k3s), &host.waiter(), client, operation).await
+}
+
+/// Acquires the Lease like [`acquire_cluster_lease`]. `server` is `None` on a workstation.
+pub(crate) async fn acquire_lease_from(
+    server: Option<&K3sHost>,
+    host: &Waiter,
+    client: &Client,
+    operation: &str,
+) -> Result<OperationLease> {
     if host.dry_run.is_active() {
         return Ok(OperationLease(None));
     }
 
     let holder = LeaseHolder {
-        host: k3s.node_name()?.to_string(),
+        host: match server {
+            Some(k3s) => k3s.node_name()?.to_string(),
+            None => host.hostname(),
+        },
         pid: host.process_id(),
         operation: operation.to_owned(),
     };

@@ -58,6 +58,37 @@ impl StatusReport {
     }
 }
 
+/// The part of a [`StatusReport`] that needs only the Kubernetes API.
+#[derive(Debug, Serialize)]
+pub struct ApiReport {
+    nodes: Vec<NodeInfo>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    updates: Option<MaybeKnown<Overview>>,
+}
+
+impl ApiReport {
+    /// Reads the Nodes and the operator's verdict.
+    ///
+    /// # Errors
+    /// Fails if the Nodes cannot be listed.
+    pub async fn read(client: &kube::Client, now: jiff::Timestamp) -> Result<Self> {
+        let nodes = k3s::list_nodes(client).await?;
+        let updates = read_overview(client, now).await;
+        Ok(Self {
+            nodes,
+            updates: updates.transpose().map(MaybeKnown::of),
+        })
+    }
+
+    /// Formats the report as human-readable text.
+    pub fn render(&self) -> String {
+        let mut text = Vec::from_iter(self.updates.as_ref().map(format_updates));
+        text.push(format_nodes(&self.nodes));
+        text.push("\nTo also see etcd and the hosts, pass `-f FILE` or `--local`.".into());
+        text.join("\n")
+    }
+}
+
 /// A value, or the reason why the value could not be determined.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -295,10 +326,7 @@ pub fn format_cluster(report: &StatusReport) -> String {
         ..
     } = report;
 
-    let mut text = Vec::from_iter(updates.as_ref().map(|updates| match updates {
-        MaybeKnown::Yes(overview) => format!("{}\n", overview.headline()),
-        MaybeKnown::No { unknown } => format!("The patch status is unknown: {unknown}\n"),
-    }));
+    let mut text = Vec::from_iter(updates.as_ref().map(format_updates));
     text.push(match &api.error {
         None => format!("API     {} is reachable", api.url),
         Some(reason) => format!("API     {} is UNREACHABLE: {reason}", api.url),
@@ -324,10 +352,7 @@ pub fn format_cluster(report: &StatusReport) -> String {
     text.push(String::new());
     text.push(match nodes {
         MaybeKnown::No { unknown } => format!("NODES   unknown: {unknown}"),
-        MaybeKnown::Yes(nodes) => format_table(
-            &["node", "role", "status", "version", "address"],
-            nodes.iter().map(node_row).collect(),
-        ),
+        MaybeKnown::Yes(nodes) => format_nodes(nodes),
     });
 
     match etcd {
@@ -388,6 +413,20 @@ pub fn format_host(report: &StatusReport, title: &str) -> String {
     text.extend(format_files(&host.files));
     text.extend(format_firewall(&host.firewall));
     text.join("\n")
+}
+
+fn format_updates(updates: &MaybeKnown<Overview>) -> String {
+    match updates {
+        MaybeKnown::Yes(overview) => format!("{}\n", overview.headline()),
+        MaybeKnown::No { unknown } => format!("The patch status is unknown: {unknown}\n"),
+    }
+}
+
+fn format_nodes(nodes: &[NodeInfo]) -> String {
+    format_table(
+        &["node", "role", "status", "version", "address"],
+        nodes.iter().map(node_row).collect(),
+    )
 }
 
 fn node_row(n: &NodeInfo) -> Vec<String> {

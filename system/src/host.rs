@@ -7,15 +7,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::wait::ProbeResult;
+use crate::wait::{ProbeResult, Waiter};
 use crate::{
-    Checkpoint, Error, EventReporter, FileState, HostFacts, HostOption, Journal, Machine, Result,
-    RunEvent, SeLinux, UndoRecord, mark_changed,
+    Checkpoint, EventReporter, FileState, HostFacts, Journal, Machine, Result, SeLinux, UndoRecord,
+    mark_changed,
 };
-
-/// The initial delay between two probes of a wait. The delay doubles up to `MAX_PROBE_DELAY`.
-const INITIAL_PROBE_DELAY: Duration = Duration::from_millis(25);
-const MAX_PROBE_DELAY: Duration = Duration::from_millis(200);
 
 /// The host on which steps run, with the resources that steps need.
 #[derive(Debug)]
@@ -105,57 +101,26 @@ impl Host {
         self.facts.selinux
     }
 
-    /// Reports the condition that a step is waiting for.
-    pub fn report_waiting(&self, step: &str, message: impl Into<String>) {
-        self.reporter.report(RunEvent::Waiting {
-            step: step.to_owned(),
-            message: message.into(),
-        });
+    /// Returns the part of this run that an operation on the Kubernetes API needs.
+    pub fn waiter(&self) -> Waiter {
+        Waiter {
+            machine: self.machine.clone(),
+            reporter: self.reporter.clone(),
+            stop: self.stop.clone(),
+            deadline: self.deadline,
+        }
     }
 
-    /// Polls `probe` with a backoff of up to 200 ms until the probe returns a value. Reports the
-    /// unmet condition whenever the condition changes.
-    ///
-    /// # Errors
-    /// Fails if `probe` fails, the deadline passes, or the user interrupts the run. The error for a
-    /// timeout or an interruption includes the last unmet condition.
-    pub async fn wait_for<T, F>(&self, step: &str, awaited: &str, mut probe: F) -> Result<T>
+    /// Reports the condition that a step is waiting for.
+    pub fn report_waiting(&self, step: &str, message: impl Into<String>) {
+        self.waiter().report_waiting(step, message);
+    }
+
+    /// Polls `probe` until the probe returns a value. See [`Waiter::wait_for`].
+    pub async fn wait_for<T, F>(&self, step: &str, awaited: &str, probe: F) -> Result<T>
     where
         F: AsyncFnMut() -> Result<ProbeResult<T>>,
     {
-        let started = Instant::now();
-        let mut last_status = String::new();
-        let mut delay = INITIAL_PROBE_DELAY;
-
-        loop {
-            let missing = match probe().await? {
-                ProbeResult::Done(value) => return Ok(value),
-                ProbeResult::Missing(condition) => condition,
-            };
-            if missing != last_status {
-                self.report_waiting(step, missing.clone());
-                last_status = missing;
-            }
-
-            if self.stop.is_cancelled() {
-                return Err(Error::failed(format!(
-                    "interrupted while waiting for {awaited}: {last_status}"
-                ))
-                .hint("run the same command again to resume"));
-            }
-            if Instant::now() >= self.deadline {
-                return Err(Error::failed(format!(
-                    "timed out after {}s waiting for {awaited}: {last_status}",
-                    started.elapsed().as_secs()
-                ))
-                .hint(format!(
-                    "run the same command again to keep waiting, or increase {}",
-                    HostOption::Timeout.name(self.syntax)
-                )));
-            }
-
-            tokio::time::sleep(delay).await;
-            delay = MAX_PROBE_DELAY.min(delay * 2);
-        }
+        self.waiter().wait_for(step, awaited, probe).await
     }
 }

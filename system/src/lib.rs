@@ -85,4 +85,4 @@ pub use systemd::steps::{LoadDropInsStep, OnChange, ReloadUnitStep, UnitStep};
 pub use systemd::unit_command::UnitCommand;
 pub use systemd::unit_log::last_lines;
 pub use systemd::{Systemd, UnitState, UnitUptime};
-pub use wait::ProbeResult;
+pub use wait::{ProbeResult, Waiter};

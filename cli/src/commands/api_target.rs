@@ -167,15 +167,36 @@ impl ApiTargetArgs {
         })
     }
 
+    /// Returns a client if a command with [`Scope::HostsOrApi`] targets a kubeconfig. Otherwise,
+    /// [`Self::host_args`] selects the hosts.
+    ///
+    /// # Errors
+    /// Fails if there is no target, or if the kubeconfig is invalid.
+    pub async fn kubeconfig_client(&self) -> Result<Option<Client>> {
+        match self.resolve_in(Scope::HostsOrApi)? {
+            Target::Kubeconfig(_) => self.open_client(REQUEST_TIMEOUT).await.map(Some),
+            Target::Config(_) | Target::Local => Ok(None),
+        }
+    }
+
+    /// Returns the flags that select a cluster config or this host.
+    pub fn host_args(&self) -> &TargetArgs {
+        &self.target
+    }
+
     /// Returns true if the target is this host.
     pub fn is_local(&self) -> bool {
         self.resolve().is_ok_and(|target| target == Target::Local)
     }
 
     fn resolve(&self) -> Result<Target> {
+        self.resolve_in(Scope::Api)
+    }
+
+    fn resolve_in(&self, scope: Scope) -> Result<Target> {
         let scope = match self.context {
             Some(_) => Scope::Kubeconfig,
-            None => Scope::Api,
+            None => scope,
         };
         self.target.resolve(scope, self.kubeconfig.as_deref())
     }

@@ -7,12 +7,14 @@ use clap::Args;
 use cluster::config::input::read_file;
 use cluster::hosts::prompt_target;
 use cluster::target::Scope;
+use cluster::updates::api_installer::ApiInstaller;
 use cluster::updates::disable::{describe_result, disable};
 use host::job::operator::DisableUpdates;
 use system::{Machine, Result};
 
-use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
-use crate::output::{self, ProgressDisplay};
+use super::api_target::ApiTargetArgs;
+use super::args::{ConfirmArgs, DryRunArgs};
+use crate::output::{self, OutputArgs, ProgressDisplay, Terminal};
 
 /// Uninstall the operator and stop patching the nodes
 ///
@@ -45,38 +47,63 @@ pub struct DisableCommand {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    common: ReachArgs,
+    target: ApiTargetArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 impl DisableCommand {
     pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
-        let output = &self.common.output;
+        let output = &self.output;
         let dry_run = self.dry_run.enabled;
-        let hosts = self
-            .common
-            .hosts(machine, Scope::Operator, dry_run, verbose)
-            .await?;
         let job = DisableUpdates {
             manifest: self.manifest.as_deref().map(read_file).transpose()?,
             now: self.no_wait,
         };
 
+        let (done, planned) = if let Some(client) = self.target.kubeconfig_client().await? {
+            let installer = ApiInstaller::new(client, machine, &Terminal, dry_run);
+            let progress = self.confirm_and_start(&self.target.describe_target()?, verbose)?;
+            let done = installer.disable(&job, progress.reporter()).await;
+            progress.finish().await;
+            (done, installer.planned())
+        } else {
+            let hosts = self
+                .target
+                .host_args()
+                .hosts(
+                    machine,
+                    Scope::HostsOrApi,
+                    dry_run,
+                    output.progress(verbose),
+                )
+                .await?;
+            let progress = self.confirm_and_start(&prompt_target::cluster(&*hosts), verbose)?;
+            let done = disable(&*hosts, &job, &progress.reporter()).await;
+            progress.finish().await;
+            (done, hosts.planned())
+        };
+
+        if dry_run {
+            return output.print_dry_run(done.map(|_| planned));
+        }
+        output.print(done, describe_result)?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn confirm_and_start(&self, target: &str, verbose: u8) -> Result<ProgressDisplay> {
+        let dry_run = self.dry_run.enabled;
         if !dry_run && !self.confirm.yes {
             output::require_confirmation(
-                &prompt_target::cluster(&*hosts),
+                target,
                 "This uninstalls the operator and deletes its settings, including all maintenance \
                  windows and bans.\n",
             )?;
         }
-
-        let progress = ProgressDisplay::start(output.events, verbose > 0, dry_run);
-        let done = disable(&*hosts, &job, &progress.reporter()).await;
-        progress.finish().await;
-
-        if dry_run {
-            return output.print_dry_run(done.map(|_| hosts.planned()));
-        }
-        output.print(done, describe_result)?;
-        Ok(ExitCode::SUCCESS)
+        Ok(ProgressDisplay::start(
+            self.output.events,
+            verbose > 0,
+            dry_run,
+        ))
     }
 }

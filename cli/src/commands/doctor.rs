@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use cluster::doctor::examination::{examine_cluster, examine_this_host};
-use host::doctor::{CHECKS, DoctorVerdict};
+use cluster::target::Scope;
+use host::doctor::{CHECKS, DoctorVerdict, examine_api};
 use system::Result;
 
-use super::target::TargetArgs;
+use super::api_target::ApiTargetArgs;
 use crate::exit::report_code;
 use crate::output::{self, findings};
 use crate::signals::stop_on_signal;
@@ -18,7 +19,7 @@ use crate::signals::stop_on_signal;
 /// Checks the host configuration, the kernel and firewall state, the virtual IP (VIP) or the
 /// endpoint, the certificates, the Kubernetes API, the nodes and etcd. With a cluster config,
 /// smartup also checks that the hosts have matching settings and can reach each other on the
-/// required ports.
+/// required ports. With a kubeconfig, smartup checks only the Nodes and the patching.
 ///
 /// The command changes nothing. The exit code is 1 if a check fails.
 #[derive(Debug, Args)]
@@ -46,15 +47,32 @@ pub struct DoctorCommand {
     )]
     checks: Vec<String>,
     #[command(flatten)]
-    target: TargetArgs,
+    target: ApiTargetArgs,
 }
 
 impl DoctorCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        let failed = match self.target.load_remote(false)? {
+        let client = self.target.kubeconfig_client().await?;
+        let remote = match client {
+            Some(_) => None,
+            None => self
+                .target
+                .host_args()
+                .load_remote_in(Scope::HostsOrApi, false)?,
+        };
+
+        let failed = match remote {
             None => {
-                let k3s = k3s::K3sHost::local_or_recorded().await;
-                let found = examine_this_host(&k3s, &self.checks, stop_on_signal()?).await?;
+                let found = if let Some(client) = &client {
+                    let target = self.target.describe_target()?;
+                    anstream::eprintln!(
+                        "Checking {target}. To also check the hosts, pass `-f FILE` or `--local`."
+                    );
+                    Box::pin(examine_api(client, &self.checks, jiff::Timestamp::now())).await?
+                } else {
+                    let k3s = k3s::K3sHost::local_or_recorded().await;
+                    examine_this_host(&k3s, &self.checks, stop_on_signal()?).await?
+                };
                 output::print_data(&found, self.format.output, |found| {
                     findings::format_single_host(found)
                 })?;

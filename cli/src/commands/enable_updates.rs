@@ -9,21 +9,25 @@ use cluster::adopt::upstream_cluster::upstream_hosts;
 use cluster::apply::operator_setup::{describe_windows, install_operator, install_question};
 use cluster::config::input::{read_file, read_notify_url};
 use cluster::config::updates_config::manager_manifest;
+use cluster::console::Console as _;
 use cluster::hosts::prompt_target;
 use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
+use cluster::updates::api_installer::ApiInstaller;
 use cluster::updates::enable::{prepare, summary};
 use config::{SecretText, SshDestination};
 use host::job::operator::EnableUpdates;
-use host::operator_install::{EnableRequest, EnableResult, PlansRequest};
+use host::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use system::{Error, Machine, Result};
 use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, upgrade_plan};
+use updates_installer::image::ImageReference;
 
-use super::args::{ConfirmArgs, DryRunArgs, ReachArgs, parse_duration};
+use super::api_target::ApiTargetArgs;
+use super::args::{ConfirmArgs, DryRunArgs, parse_duration};
 use super::target::TARGET_OPTIONS;
-use crate::output::{self, ProgressDisplay};
+use crate::output::{self, OutputArgs, ProgressDisplay, Terminal};
 
 /// Install the operator, which keeps the nodes patched
 ///
@@ -60,6 +64,10 @@ pub struct EnableUpdatesCommand {
     /// manifest]
     #[arg(long, value_name = "FILE")]
     manifest: Option<PathBuf>,
+    /// Container image of this smartup version to pull from a registry. Required with a kubeconfig,
+    /// unless the operator already runs the imported image of this binary
+    #[arg(long, value_name = "IMAGE", conflicts_with = "manifest")]
+    image: Option<ImageReference>,
     /// UpdateManager manifest to apply. Overrides the existing update settings
     /// [default: /usr/share/smart-updates/update-manager.yaml on the server, if the cluster has no
     /// UpdateManager yet and the file is not from the smartup package]
@@ -114,7 +122,7 @@ pub struct EnableUpdatesCommand {
     #[arg(
         long,
         value_name = "SERVER",
-        conflicts_with_all = ["file", "local"],
+        conflicts_with_all = ["file", "local", "kubeconfig", "context"],
         help_heading = TARGET_OPTIONS
     )]
     server: Option<SshDestination>,
@@ -126,24 +134,39 @@ pub struct EnableUpdatesCommand {
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    common: ReachArgs,
+    target: ApiTargetArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 impl EnableUpdatesCommand {
     pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
-        let output = &self.common.output;
         let dry_run = self.dry_run.enabled;
+
+        if self.server.is_none()
+            && let Some(client) = self.target.kubeconfig_client().await?
+        {
+            let installer = ApiInstaller::new(client, machine, &Terminal, dry_run);
+            let done = self.enable_through_api(&installer, verbose).await;
+            return self.print(done, installer.planned(), verbose);
+        }
 
         let hosts: Box<dyn HostSet> = match &self.server {
             Some(server) => {
-                let connect = self.common.target.connect();
+                let connect = self.target.host_args().connect();
                 Box::new(
                     upstream_hosts(server, &|file, _| connect.load_hosts(file, !dry_run)).await?,
                 )
             }
             None => {
-                self.common
-                    .hosts(machine, Scope::Operator, dry_run, verbose)
+                self.target
+                    .host_args()
+                    .hosts(
+                        machine,
+                        Scope::HostsOrApi,
+                        dry_run,
+                        self.output.progress(verbose),
+                    )
                     .await?
             }
         };
@@ -160,9 +183,18 @@ impl EnableUpdatesCommand {
         }
 
         let done = self.enable(&*hosts, request, verbose).await;
+        self.print(done, hosts.planned(), verbose)
+    }
 
-        if dry_run {
-            return output.print_dry_run(done.map(|_| hosts.planned()));
+    fn print(
+        &self,
+        done: Result<EnableResult>,
+        planned: Vec<String>,
+        verbose: u8,
+    ) -> Result<ExitCode> {
+        let output = &self.output;
+        if self.dry_run.enabled {
+            return output.print_dry_run(done.map(|_| planned));
         }
         output.print(done, |done| summary(done, verbose > 0))?;
         Ok(ExitCode::SUCCESS)
@@ -191,6 +223,7 @@ impl EnableUpdatesCommand {
                 None => PlansRequest::Unchanged,
             },
             manifest: self.manifest.as_deref().map(read_file).transpose()?,
+            image: self.image.as_ref().map(ToString::to_string),
             update_manager: update_manager.or_else(|| config.map(manager_manifest)),
             windows,
             pilot_nodes,
@@ -241,27 +274,54 @@ impl EnableUpdatesCommand {
     ) -> Result<EnableResult> {
         let (surveyed, preview) = prepare(hosts, &request).await?;
 
-        if hosts.is_dry_run() || self.confirm.yes {
-            hosts.console.notice(&describe_windows(&preview));
+        let target = match &self.server {
+            Some(server) => format!("the cluster of {server}"),
+            None => prompt_target::cluster(hosts),
+        };
+        let job = self.confirmed_job(&target, &preview, request)?;
+
+        let progress = ProgressDisplay::start(self.output.events, verbose > 0, false);
+        let done = install_operator(hosts, &surveyed, &job, &progress.reporter()).await;
+        progress.finish().await;
+        done
+    }
+
+    async fn enable_through_api(
+        &self,
+        installer: &ApiInstaller<'_>,
+        verbose: u8,
+    ) -> Result<EnableResult> {
+        let request = EnableRequest {
+            notify_url: self.notify.as_deref().map(read_notify_url).transpose()?,
+            ..self.request(None)?
+        };
+        let preview = installer.prepare(&request).await?;
+        let job = self.confirmed_job(&self.target.describe_target()?, &preview, request)?;
+
+        let progress = ProgressDisplay::start(self.output.events, verbose > 0, false);
+        let done = installer.enable(&job, progress.reporter()).await;
+        progress.finish().await;
+        done
+    }
+
+    fn confirmed_job(
+        &self,
+        target: &str,
+        preview: &EnablePreview,
+        request: EnableRequest,
+    ) -> Result<EnableUpdates> {
+        if self.dry_run.enabled || self.confirm.yes {
+            Terminal.notice(&describe_windows(preview));
         } else {
-            let target = match &self.server {
-                Some(server) => format!("the cluster of {server}"),
-                None => prompt_target::cluster(hosts),
-            };
-            output::require_confirmation(&target, &install_question(&preview))?;
+            output::require_confirmation(target, &install_question(preview))?;
         }
 
-        let job = EnableUpdates {
+        Ok(EnableUpdates {
             request,
             timeout: self.timeout,
             resumed: false,
             awaits_cni: false,
-        };
-
-        let progress = ProgressDisplay::start(self.common.output.events, verbose > 0, false);
-        let done = install_operator(hosts, &surveyed, &job, &progress.reporter()).await;
-        progress.finish().await;
-        done
+        })
     }
 }
 

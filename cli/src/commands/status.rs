@@ -4,16 +4,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::console::ProgressOptions;
+use cluster::console::{Console as _, ProgressOptions};
+use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
 use host::job::host::GetStatus;
-use host::status::{self, StatusReport};
+use host::status::{self, ApiReport, StatusReport};
+use kube::Client;
 use serde_json::{Value, json};
 use system::{Machine, Result};
 
-use super::target::TargetArgs;
+use super::api_target::ApiTargetArgs;
 use crate::exit;
-use crate::output::{self, OutputFormat};
+use crate::output::{self, OutputFormat, Terminal};
 use crate::signals::stop_on_signal;
 
 /// Show the status of the cluster and its hosts
@@ -21,7 +23,7 @@ use crate::signals::stop_on_signal;
 /// Shows the nodes and the etcd members. If the cluster has a virtual IP (VIP), also shows the
 /// server that holds the VIP. For each host, shows the state of the systemd units, firewall rules
 /// and files that smartup manages. The exit code is 1 if the Kubernetes API is unreachable through
-/// the VIP or the endpoint.
+/// the VIP or the endpoint. With a kubeconfig, shows only the patch status and the nodes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -40,33 +42,54 @@ pub struct StatusCommand {
     #[arg(short, long)]
     watch: bool,
     #[command(flatten)]
-    target: TargetArgs,
+    target: ApiTargetArgs,
 }
 
 impl StatusCommand {
     pub async fn run(self, machine: &Machine) -> Result<ExitCode> {
-        let stop = stop_on_signal()?;
+        if let Some(client) = self.target.kubeconfig_client().await? {
+            return self
+                .repeat(async || Box::pin(self.show_api(&client)).await)
+                .await;
+        }
+
         let hosts = self
             .target
-            .hosts(
-                machine,
-                Scope::ConfigOrLocal,
-                true,
-                ProgressOptions::default(),
-            )
+            .host_args()
+            .hosts(machine, Scope::HostsOrApi, true, ProgressOptions::default())
             .await?;
+        self.repeat(async || Box::pin(self.show_hosts(&*hosts)).await)
+            .await
+    }
 
+    async fn show_api(&self, client: &Client) -> Result<ExitCode> {
+        let report = ApiReport::read(client, jiff::Timestamp::now()).await;
+        self.clear_screen();
+        match report {
+            Ok(report) => output::print_data(&report, self.format.output, ApiReport::render)?,
+            Err(error) if self.watch => Terminal.error(&error),
+            Err(error) => return Err(error),
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn show_hosts(&self, hosts: &dyn HostSet) -> Result<ExitCode> {
+        let mut responses = hosts.call_all(hosts.all(), &GetStatus).await;
+        self.clear_screen();
+        if let Some((_, report)) = responses.pop_if(|_| hosts.is_local()) {
+            let report = report?;
+            output::print_data(&report, self.format.output, status::render_status)?;
+            Ok(exit::report_code(report.is_api_reachable()))
+        } else {
+            self.print_all(responses)
+        }
+    }
+
+    /// Calls `show` once, or until the user interrupts `--watch`.
+    async fn repeat(&self, show: impl AsyncFn() -> Result<ExitCode>) -> Result<ExitCode> {
+        let stop = stop_on_signal()?;
         loop {
-            let mut responses = hosts.call_all(hosts.all(), &GetStatus).await;
-            self.clear_screen();
-            let code = if let Some((_, report)) = responses.pop_if(|_| hosts.is_local()) {
-                let report = report?;
-                output::print_data(&report, self.format.output, status::render_status)?;
-                exit::report_code(report.is_api_reachable())
-            } else {
-                self.print_all(responses)?
-            };
-
+            let code = show().await?;
             if !self.watch {
                 return Ok(code);
             }

@@ -243,17 +243,27 @@ mod tests {
     }
 
     #[test]
-    fn operator_commands_reject_a_config_that_api_commands_ignore() {
+    fn commands_for_hosts_or_the_api_follow_the_kubeconfig() {
         let default = || Some(config("cluster.yaml"));
         for (flags, available, expected) in [
-            ("", "$KUBECONFIG ./cluster.yaml", None),
-            ("", "plugin $SMARTUP_CONFIG ~/.kube/config", None),
+            (
+                "",
+                "$KUBECONFIG ./cluster.yaml",
+                Some(kubeconfig(&["a", "b"])),
+            ),
+            (
+                "",
+                "plugin $SMARTUP_CONFIG ~/.kube/config",
+                Some(kubeconfig(&["home"])),
+            ),
             ("", "./cluster.yaml ~/.kube/config", default()),
             ("", ALL, Some(config("env.yaml"))),
-            ("", "$KUBECONFIG node", Some(Target::Local)),
+            ("", "$KUBECONFIG node", Some(kubeconfig(&["a", "b"]))),
+            ("", "~/.kube/config", Some(kubeconfig(&["home"]))),
+            ("", "~/.kube/config node", Some(Target::Local)),
             ("-f cluster.yaml", "$KUBECONFIG ./cluster.yaml", default()),
         ] {
-            let target = resolved(flags, Scope::Operator, available);
+            let target = resolved(flags, Scope::HostsOrApi, available);
             assert_eq!(target, expected, "{flags}: {available}");
         }
     }

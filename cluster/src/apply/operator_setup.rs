@@ -310,8 +310,8 @@ pub async fn install_operator(
     job: &EnableUpdates,
     reporter: &EventReporter,
 ) -> Result<EnableResult> {
-    // A custom manifest has its own image. Without cluster.yaml, `init` and `join` import the image.
-    if job.request.manifest.is_none() && !remote.is_local() {
+    // Without cluster.yaml, `init` and `join` import the image.
+    if job.request.needs_imported_image() && !remote.is_local() {
         install_images(remote, hosts, reporter).await?;
     }
     let job = |resumed: bool| EnableUpdates {

@@ -30,20 +30,11 @@ pub async fn prepare<'a>(
         }
     };
 
-    for warning in schedule_warnings(&preview.spec) {
+    for warning in warnings(request, &preview) {
         hosts.console.warn(&warning);
     }
 
-    for warning in &preview.warnings {
-        hosts.console.warn(warning);
-    }
-
     if request.manifest.is_none() {
-        if preview.has_custom_operator {
-            hosts
-                .console
-                .warn("this replaces an operator from a custom manifest, Helm or kubectl");
-        }
         for takeover in preview_takeovers(hosts, hosts.all(), &preview.spec).await {
             if hosts.is_dry_run() {
                 hosts.plan(takeover);
@@ -56,6 +47,16 @@ pub async fn prepare<'a>(
     }
 
     Ok((surveyed, preview))
+}
+
+/// Returns the warnings to show before the user confirms the installation.
+pub(super) fn warnings(request: &EnableRequest, preview: &EnablePreview) -> Vec<String> {
+    let mut warnings = schedule_warnings(&preview.spec);
+    warnings.extend_from_slice(&preview.warnings);
+    if request.manifest.is_none() && preview.has_custom_operator {
+        warnings.push("this replaces an operator from a custom manifest, Helm or kubectl".into());
+    }
+    warnings
 }
 
 /// Describes the result of installing the operator. The applied objects are listed only if

@@ -1,5 +1,6 @@
 //! Manages smart updates through the Kubernetes API, and formats the update status.
 
+pub mod api_installer;
 pub mod audit;
 pub mod bans;
 pub mod client;

@@ -172,12 +172,12 @@ impl NodeAddresses {
 }
 
 /// Returns the doctor findings `nodes` (all nodes are Ready and uncordoned) and, with a VIP,
-/// `node-ip` (no node uses the VIP as its address). `own` is the name of this host's node. If
+/// `node-ip` (no node uses the VIP as its address). `own` names this host's node, if any. If
 /// `external_cni` is true, all nodes that wait for a CNI plugin share one finding.
 pub fn check_nodes(
     syntax: OptionSyntax,
     nodes: &[NodeAddresses],
-    own: &str,
+    own: Option<&str>,
     vip: Option<IpAddr>,
     external_cni: bool,
 ) -> Vec<DoctorFinding> {
@@ -208,7 +208,9 @@ pub fn check_nodes(
                 )
             }),
     );
-    if !nodes.iter().any(|n| n.info.name == own) {
+    if let Some(own) = own
+        && !nodes.iter().any(|n| n.info.name == own)
+    {
         found.push(DoctorFinding::fail(
             NODES,
             format!("node {own} is not registered in the cluster"),
@@ -317,7 +319,7 @@ mod tests {
         let found = check_nodes(
             OptionSyntax::Flag,
             nodes,
-            "h1",
+            Some("h1"),
             "10.0.0.10".parse().ok(),
             false,
         );
@@ -373,7 +375,7 @@ mod tests {
             check_nodes(
                 OptionSyntax::Flag,
                 &nodes,
-                "h1",
+                Some("h1"),
                 "10.0.0.10".parse().ok(),
                 external_cni,
             )
@@ -392,7 +394,7 @@ mod tests {
     #[test]
     fn node_addresses_are_not_checked_without_a_vip() {
         let nodes = [node("h1", "True", "10.0.0.11", "10.0.0.11")];
-        let found = check_nodes(OptionSyntax::Flag, &nodes, "h1", None, false);
+        let found = check_nodes(OptionSyntax::Flag, &nodes, Some("h1"), None, false);
         assert!(found.len() == 1 && found[0].check == NODES, "{found:?}");
     }
 

@@ -331,6 +331,39 @@ fn to_findings(found: impl IntoIterator<Item = system::PreflightFinding>) -> Vec
     found.into_iter().map(DoctorFinding::from).collect()
 }
 
+/// Runs the checks that need only the Kubernetes API. If `only` is not empty, returns a finding for
+/// each check in `only`, and for no other check.
+///
+/// # Errors
+/// Fails if the Nodes cannot be listed.
+pub async fn examine_api(
+    client: &kube::Client,
+    only: &[String],
+    now: jiff::Timestamp,
+) -> Result<Vec<DoctorFinding>> {
+    let nodes = api::list_nodes(client).await?;
+    let mut found = api::check_nodes(system::OptionSyntax::Flag, &nodes, None, None, false);
+    match operator_findings(client, now).await {
+        Ok(findings) => found.extend(findings),
+        Err(error) => found.extend(DoctorProbe::UpdateChecks.error_findings(&error, true)),
+    }
+
+    found.retain(|f| only.is_empty() || only.contains(&f.check));
+    for check in only {
+        if !found.iter().any(|f| f.check == *check) {
+            let hint = Some("pass `-f FILE` or `--local`".to_owned());
+            found.push(DoctorFinding::unknown(
+                check,
+                "this check requires access to the hosts",
+                hint,
+            ));
+        }
+    }
+
+    found.sort_by_key(DoctorFinding::rank);
+    Ok(found)
+}
+
 /// Runs the checks that `only` lists, or all applicable checks if `only` is empty. Returns the
 /// findings in the order of [`CHECKS`].
 pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<DoctorFinding> {
@@ -558,7 +591,7 @@ async fn node_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     Ok(api::check_nodes(
         examined.host.syntax,
         &nodes,
-        examined.k3s.node_name()?.as_str(),
+        Some(examined.k3s.node_name()?.as_str()),
         examined.vip().map(|vip| vip.addr()),
         uses_external_cni(examined),
     ))
@@ -588,10 +621,17 @@ async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
 
 async fn update_check_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
-    let mut found = vec![update_checks::check_patching(&client, examined.k3s.now()).await?];
-    found.extend(update_checks::check_skipped(&client).await?);
-    found.extend(update_checks::check_kured(&client).await?);
-    found.push(notifications::check_target(&client).await?);
+    operator_findings(&client, examined.k3s.now()).await
+}
+
+async fn operator_findings(
+    client: &kube::Client,
+    now: jiff::Timestamp,
+) -> Result<Vec<DoctorFinding>> {
+    let mut found = vec![update_checks::check_patching(client, now).await?];
+    found.extend(update_checks::check_skipped(client).await?);
+    found.extend(update_checks::check_kured(client).await?);
+    found.push(notifications::check_target(client).await?);
     Ok(found)
 }
 

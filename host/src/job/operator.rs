@@ -88,9 +88,11 @@ impl Job for EnableUpdates {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
+        let client = admin_client(&context.k3s, None).await?;
         operator_install::enable_updates(
-            &context.k3s,
-            &host,
+            client,
+            Some(&context.k3s),
+            &host.waiter(),
             &self.request,
             self.resumed,
             self.awaits_cni,
@@ -111,7 +113,8 @@ impl Job for PreviewUpdates {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
         let host = context.open_host(PREVIEW_TIMEOUT).await?;
-        operator_install::preview_updates(&context.k3s, &host, &self.0).await
+        let client = admin_client(&context.k3s, None).await?;
+        operator_install::preview_updates(client, &host.waiter(), &self.0).await
     }
 }
 
@@ -177,9 +180,11 @@ impl Job for DisableUpdates {
     type Output = DisableResult;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let mut host = context.open_host(DISABLE_TIMEOUT).await?;
+        let mut host = context.open_host(DISABLE_TIMEOUT).await?.waiter();
+        let client = admin_client(&context.k3s, None).await?;
         operator_install::disable_updates(
-            &context.k3s,
+            client,
+            Some(&context.k3s),
             &mut host,
             self.manifest.as_deref(),
             self.now,

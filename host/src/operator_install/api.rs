@@ -12,7 +12,7 @@ use kube::discovery::{self, ApiGroup, Scope, pinned_kind, verbs};
 use kube::error::DiscoveryError;
 use kube::{Client, ResourceExt as _};
 use serde_json::Value;
-use system::{Error, Host, ProbeResult, Result, RetryPolicy};
+use system::{Error, ProbeResult, Result, RetryPolicy, Waiter};
 use tokio::time::Instant;
 use updates_api::names;
 
@@ -27,8 +27,8 @@ const GROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A Kubernetes client for objects of any kind. The client retries requests after transient errors.
 pub struct ApiObjects<'a> {
-    /// The host whose deadline limits the retries, and that reports the progress.
-    pub host: &'a Host,
+    /// The run whose deadline limits the retries, and that reports the progress.
+    pub host: &'a Waiter,
     /// The client for the Kubernetes API.
     pub client: Client,
 }

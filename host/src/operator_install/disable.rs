@@ -6,12 +6,12 @@ use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionSpec;
-use kube::ResourceExt as _;
 use kube::api::{Api, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::GroupVersionKind;
+use kube::{Client, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use system::{Context as _, Error, Host, ProbeResult, Result};
+use system::{Context as _, Error, ProbeResult, Result, Waiter};
 use tokio::time::Instant;
 use updates_api::names;
 use updates_installer::ManifestOptions;
@@ -41,7 +41,7 @@ pub const DISABLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for node updates in progress to finish.
 const UPDATE_FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Uninstalls the operator. The function must run on a server.
+/// Uninstalls the operator. `server` is this host, or `None` on a workstation.
 ///
 /// `custom_manifest` is the text of the manifest from which the operator was installed. The default
 /// is the vendor's manifest on this host, or the built-in manifest. Unless `no_wait` is true, the
@@ -51,12 +51,12 @@ const UPDATE_FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Refuses if another operation is in progress. Fails if an update does not finish within an hour,
 /// or if an object cannot be deleted. The error lists the finalizers that block the deletion.
 pub async fn disable_updates(
-    k3s: &K3sHost,
-    host: &mut Host,
+    client: Client,
+    server: Option<&K3sHost>,
+    host: &mut Waiter,
     custom_manifest: Option<&str>,
     no_wait: bool,
 ) -> Result<DisableResult> {
-    let client = disruption::admin_client(k3s, None).await?;
     let dry_run = host.dry_run.is_active();
 
     if !no_wait && !dry_run {
@@ -77,7 +77,7 @@ pub async fn disable_updates(
     let manifest = installed_manifest(&objects, custom_manifest).await?;
 
     let lease =
-        disruption::acquire_cluster_lease(k3s, host, &client, "disabling smart updates").await?;
+        disruption::acquire_lease_from(server, host, &client, "disabling smart updates").await?;
     let result = async {
         let mut result = DisableResult::default();
 

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{Api, DeleteParams, DynamicObject, ListParams, LogParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::json;
-use system::{Context as _, Error, Host, ProbeResult, Result};
+use system::{Context as _, Error, ProbeResult, Result, Waiter};
 use tokio::time::Instant;
 use updates_api::names;
 
@@ -26,7 +26,9 @@ use crate::disruption;
 const LOG_TAIL_LINES: i64 = 10;
 
 /// Installs the operator in the cluster, and waits until every node has reported its update status.
-/// The function must run on a server. If `resumed` is true, another server started the installation
+/// `server` is this host, or `None` on a workstation, which cannot check the etcd members.
+///
+/// If `resumed` is true, another server started the installation
 /// and was lost, so the cluster gets time to recover.
 ///
 /// If `awaits_cni` is true, nodes without a CNI plugin count as healthy. The operator's pods cannot
@@ -36,14 +38,14 @@ const LOG_TAIL_LINES: i64 = 10;
 /// Refuses if the cluster is unhealthy, or if another operation is in progress. Fails as soon as
 /// the operator cannot start.
 pub async fn enable_updates(
-    k3s: &K3sHost,
-    host: &Host,
+    client: Client,
+    server: Option<&K3sHost>,
+    host: &Waiter,
     request: &EnableRequest,
     resumed: bool,
     awaits_cni: bool,
 ) -> Result<EnableResult> {
-    let client = disruption::admin_client(k3s, None).await?;
-    check_cluster_health(k3s, host, &client, resumed, awaits_cni).await?;
+    check_cluster_health(server, host, &client, resumed, awaits_cni).await?;
 
     let objects = ApiObjects {
         host,
@@ -65,7 +67,7 @@ pub async fn enable_updates(
     let job = manifest.job()?.clone();
 
     let lease =
-        disruption::acquire_cluster_lease(k3s, host, &client, "enabling smart updates").await?;
+        disruption::acquire_lease_from(server, host, &client, "enabling smart updates").await?;
     let result = async {
         let mut enabled = EnableResult {
             job: job.name.clone(),
@@ -123,8 +125,8 @@ pub async fn enable_updates(
 /// Refuses if the cluster is unhealthy. If `wait` is true, waits for the cluster to become healthy
 /// instead.
 async fn check_cluster_health(
-    k3s: &K3sHost,
-    host: &Host,
+    server: Option<&K3sHost>,
+    host: &Waiter,
     client: &Client,
     wait: bool,
     awaits_cni: bool,
@@ -132,16 +134,18 @@ async fn check_cluster_health(
     if wait {
         return host
             .wait_for("cluster", "the cluster to become healthy", async || {
-                Ok(match find_cluster_problems(k3s, client, awaits_cni).await {
-                    Ok(found) if found.is_empty() => ProbeResult::Done(()),
-                    Ok(found) => ProbeResult::Missing(found.join("; ")),
-                    Err(e) => ProbeResult::Missing(e.chain()),
-                })
+                Ok(
+                    match find_cluster_problems(server, client, awaits_cni).await {
+                        Ok(found) if found.is_empty() => ProbeResult::Done(()),
+                        Ok(found) => ProbeResult::Missing(found.join("; ")),
+                        Err(e) => ProbeResult::Missing(e.chain()),
+                    },
+                )
             })
             .await;
     }
 
-    let found = find_cluster_problems(k3s, client, awaits_cni).await?;
+    let found = find_cluster_problems(server, client, awaits_cni).await?;
     if found.is_empty() {
         return Ok(());
     }
@@ -157,14 +161,17 @@ async fn check_cluster_health(
 
 /// Returns a description of each node that is not Ready and of each unhealthy etcd member.
 async fn find_cluster_problems(
-    k3s: &K3sHost,
+    server: Option<&K3sHost>,
     client: &Client,
     awaits_cni: bool,
 ) -> Result<Vec<String>> {
     let mut nodes = k3s::list_nodes(client).await?;
     nodes.retain(|node| !(awaits_cni && node.awaits_cni()));
     // A cluster that smartup did not create may use another datastore than embedded etcd.
-    let members = if k3s.fs.exists(k3s::paths::etcd(k3s))? && !k3s.uses_sqlite()? {
+    let members = if let Some(k3s) = server
+        && k3s.fs.exists(k3s::paths::etcd(k3s))?
+        && !k3s.uses_sqlite()?
+    {
         k3s::etcd_members(k3s).await?
     } else {
         Vec::new()
@@ -311,7 +318,8 @@ async fn await_job(
                     let hint = if no_image {
                         "run `smartup enable-updates -f cluster.yaml` to install the operator \
                          image on every host. Without cluster.yaml, run the same `smartup init` or \
-                         `smartup join` command again on the affected host"
+                         `smartup join` command again on the affected host. If you passed `--image`, \
+                         check that every node can pull that image"
                             .into()
                     } else {
                         format!(

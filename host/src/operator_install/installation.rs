@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 
 use config::SecretText;
 use config::json::{lenient, read_or_default, spec_of};
-use k3s::K3sHost;
+use kube::Client;
 use kube::api::{Api, DynamicObject};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use system::{Clock, Error, Host, Machine, Result, StateChange};
+use system::{Clock, Error, Machine, Result, StateChange, Waiter};
 use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, TimeZoneName, names};
 use updates_health::drain_check::describe_kept_pods;
 use updates_installer::ManifestOptions;
+use updates_installer::image::ImageReference;
 
 use super::api::{ApiObjects, DryRun};
 use super::installed_build::installed_build;
@@ -21,7 +22,6 @@ use super::ownership::is_applied_by_smartup;
 use super::pilot::{PILOT_NODES, check_pilot, choose_pilot};
 use super::plans::{PlansRequest, current_namespace};
 use super::{choose_manifest, has_admission_policies, read_custom_manifest};
-use crate::disruption;
 use crate::operator_image::operator_image;
 use crate::version::{Build, refuse_downgrade};
 
@@ -33,6 +33,8 @@ pub struct EnableRequest {
     /// The text of a custom operator manifest. `None` selects the vendor's manifest on the server,
     /// or otherwise the built-in manifest.
     pub manifest: Option<String>,
+    /// The image for the built-in manifest. `None` selects the image that smartup imports.
+    pub image: Option<String>,
     /// The manifest of the `UpdateManager`. Without a manifest, an existing object is kept, and a
     /// new object comes from the server's manifest or is empty.
     pub update_manager: Option<String>,
@@ -49,6 +51,13 @@ pub struct EnableRequest {
     pub notify_url: Option<SecretText>,
     /// The name of the cluster in the status and in notifications. `None` keeps the current name.
     pub cluster_name: Option<String>,
+}
+
+impl EnableRequest {
+    /// Returns true if the operator runs the image that smartup imports on the hosts.
+    pub fn needs_imported_image(&self) -> bool {
+        self.manifest.is_none() && self.image.is_none()
+    }
 }
 
 /// The predicted result of installing the operator.
@@ -283,11 +292,10 @@ const WINDOWS: &str = "maintenanceWindows";
 /// # Errors
 /// Fails if the request is invalid, or if the API rejects an object.
 pub async fn preview_updates(
-    k3s: &K3sHost,
-    host: &Host,
+    client: Client,
+    host: &Waiter,
     request: &EnableRequest,
 ) -> Result<EnablePreview> {
-    let client = disruption::admin_client(k3s, None).await?;
     let objects = ApiObjects { host, client };
     let installation = Installation::prepare(&objects, request).await?;
     compare_with_cluster(&objects, &installation, request).await
@@ -513,6 +521,11 @@ fn operator_manifest(
     request: &EnableRequest,
     options: &ManifestOptions,
 ) -> Result<OperatorManifest> {
+    if let Some(image) = &request.image {
+        let image: ImageReference = image.parse()?;
+        return OperatorManifest::parse(&updates_installer::render_manifest(&image, options)?);
+    }
+
     let mut manifest = choose_manifest(machine, request.manifest.as_deref(), options, || {
         operator_image(machine).map(|own| own.reference().clone())
     })?;

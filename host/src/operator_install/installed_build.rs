@@ -12,7 +12,7 @@ const VERSION_LABEL: &str = "app.kubernetes.io/version";
 ///
 /// # Errors
 /// Fails if the API request fails.
-pub(crate) async fn installed_build(client: &Client) -> kube::Result<Option<String>> {
+pub async fn installed_build(client: &Client) -> kube::Result<Option<String>> {
     let api = Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE);
     let agents = api.get_opt(updates_api::names::AGENT_DAEMON_SET).await?;
 

@@ -19,7 +19,7 @@ pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates};
 pub use enable::enable_updates;
 pub use enable_result::EnableResult;
 pub use installation::{EnablePreview, EnableRequest, preview_updates};
-pub(crate) use installed_build::installed_build;
+pub use installed_build::installed_build;
 pub use manifest::OperatorManifest;
 pub use plans::PlansRequest;
 

@@ -286,8 +286,33 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
         .context("the notes do not explain how to get started")?;
     let (manager, _) = manager.split_once("EOF").context("no final EOF")?;
     h1.write("/root/manager.yaml", 0o600, manager)?;
-    h1.sh("sed -i 's/^  //' /root/manager.yaml; k3s kubectl apply -f /root/manager.yaml")
-        .map(drop)
+    h1.sh("sed -i 's/^  //' /root/manager.yaml; k3s kubectl apply -f /root/manager.yaml")?;
+
+    a_kubeconfig_is_sufficient(h1, &updater)
+}
+
+/// Replaces, inspects and uninstalls the operator through the Kubernetes API.
+fn a_kubeconfig_is_sufficient(host: &Host, updater: &Updater<'_>) -> Result<()> {
+    host.sh("cp /etc/rancher/k3s/k3s.yaml /root/admin.yaml")?;
+    let run =
+        |arguments: &str| host.sh(&format!("KUBECONFIG=/root/admin.yaml smartup {arguments}"));
+
+    run("enable-updates --yes")?;
+    updater.wait_until_blocked()?;
+
+    let status = run("status")?;
+    ensure!(
+        status.contains("h1") && !status.contains("THIS HOST"),
+        "{status}"
+    );
+    let findings = run("doctor --checks nodes,disk -o json")?;
+    ensure!(
+        findings.contains("requires access to the hosts"),
+        "{findings}"
+    );
+
+    run("disable --yes")?;
+    updater.ensure_restored()
 }
 
 #[test]

@@ -1,0 +1,144 @@
+//! Installs and uninstalls the operator with only a kubeconfig. The workstation runs the code that
+//! a server otherwise runs as a job.
+
+use std::time::Duration;
+
+use host::job::operator::{DisableUpdates, EnableUpdates};
+use host::operator_image::operator_image;
+use host::operator_install::{
+    DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, disable_updates,
+    enable_updates, installed_build, preview_updates,
+};
+use kube::Client;
+use system::{Error, EventReporter, Machine, Result, Waiter};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::enable::warnings;
+use crate::console::Console;
+
+const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Access to the Kubernetes API of a cluster whose hosts are out of reach.
+pub struct ApiInstaller<'a> {
+    client: Client,
+    machine: Machine,
+    console: &'a dyn Console,
+}
+
+impl<'a> ApiInstaller<'a> {
+    /// Creates an installer that runs on `machine`.
+    pub fn new(client: Client, machine: &Machine, console: &'a dyn Console, dry_run: bool) -> Self {
+        let machine = if dry_run {
+            machine.for_dry_run()
+        } else {
+            machine.clone()
+        };
+        Self {
+            client,
+            machine,
+            console,
+        }
+    }
+
+    /// Returns the changes that a dry run has skipped.
+    pub fn planned(&self) -> Vec<String> {
+        self.machine.dry_run.skipped()
+    }
+
+    /// Predicts the changes of [`Self::enable`], and shows the warnings.
+    ///
+    /// # Errors
+    /// Fails if the API is unreachable, or if the request needs an image that the hosts may lack.
+    pub async fn prepare(&self, request: &EnableRequest) -> Result<EnablePreview> {
+        let installed = self.read_build().await?;
+        if request.needs_imported_image() {
+            let own = operator_image(&self.machine)?;
+            if installed.as_deref() != Some(own.reference().version()) {
+                return Err(Error::invalid(
+                    "cannot import the operator's image on the hosts through a kubeconfig",
+                )
+                .hint(format!(
+                    "pass `--server HOST` or `-f FILE` to import the image over SSH, or pass \
+                     `--image IMAGE` with an image in a registry. If every host already has the \
+                     image, pass `--image {}`",
+                    own.reference()
+                )));
+            }
+        }
+
+        // The console's token would handle SIGINT, which must still cancel the prompt that follows.
+        let waiter = self.waiter(
+            EventReporter::default(),
+            CancellationToken::new(),
+            PREVIEW_TIMEOUT,
+        );
+        let preview = Box::pin(preview_updates(self.client.clone(), &waiter, request)).await?;
+        for warning in warnings(request, &preview) {
+            self.console.warn(&warning);
+        }
+        Ok(preview)
+    }
+
+    /// Installs the operator. See [`enable_updates`].
+    pub async fn enable(
+        &self,
+        job: &EnableUpdates,
+        reporter: EventReporter,
+    ) -> Result<EnableResult> {
+        let waiter = self.waiter(reporter, self.console.stop_token()?, job.timeout);
+        Box::pin(enable_updates(
+            self.client.clone(),
+            None,
+            &waiter,
+            &job.request,
+            job.resumed,
+            job.awaits_cni,
+        ))
+        .await
+    }
+
+    /// Uninstalls the operator. See [`disable_updates`].
+    pub async fn disable(
+        &self,
+        job: &DisableUpdates,
+        reporter: EventReporter,
+    ) -> Result<DisableResult> {
+        if self.read_build().await?.is_some() {
+            self.console.warn(
+                "with a kubeconfig, a host gets its own automatic updates back only if its update \
+                 agent is running; pass `-f FILE` to restore every host over SSH",
+            );
+        }
+
+        let mut waiter = self.waiter(reporter, self.console.stop_token()?, DISABLE_TIMEOUT);
+        Box::pin(disable_updates(
+            self.client.clone(),
+            None,
+            &mut waiter,
+            job.manifest.as_deref(),
+            job.now,
+        ))
+        .await
+    }
+
+    /// Unlike later requests, this request is not retried, so that a wrong kubeconfig fails at once.
+    async fn read_build(&self) -> Result<Option<String>> {
+        let build = installed_build(&self.client).await;
+        build.map_err(|e| k3s::api_failure("cannot read the operator's version", &e))
+    }
+
+    fn waiter(
+        &self,
+        reporter: EventReporter,
+        stop: CancellationToken,
+        timeout: Duration,
+    ) -> Waiter {
+        Waiter {
+            machine: self.machine.clone(),
+            reporter,
+            stop,
+            deadline: Instant::now() + timeout,
+        }
+    }
+}
