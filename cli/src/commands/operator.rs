@@ -32,7 +32,7 @@ enum OperatorAction {
     #[command(after_help = "\
 Examples:
   # Install the operator on Kubernetes 1.30 or later
-  smartup operator manifest --admission-policy | kubectl apply -f -
+  smartup operator manifest | kubectl apply -f -
 
   # Write a manifest that uses an image from your registry
   smartup operator manifest --image registry.example.com/operator:0.1.0 > operator.yaml")]
@@ -41,10 +41,10 @@ Examples:
         /// that smartup installs on each host
         #[arg(long, value_name = "IMAGE")]
         image: Option<ImageReference>,
-        /// Include admission policies that stop a compromised node from forging the update status
-        /// of other nodes, for example to trigger reboots. Requires Kubernetes 1.30 or later
+        /// Omit the admission policies, and the permissions that they restrict. Required before
+        /// Kubernetes 1.30
         #[arg(long)]
-        admission_policy: bool,
+        no_admission_policies: bool,
         /// Allow the operator to delete pods. Required for the update setting
         /// `drain.disableEviction`
         #[arg(long)]
@@ -180,14 +180,14 @@ impl OperatorCommand {
         match self.command {
             OperatorAction::Manifest {
                 image,
-                admission_policy,
+                no_admission_policies,
                 pod_deletion,
                 job_hooks,
                 plans,
             } => {
                 let image = image_or_default(image)?;
                 let options = ManifestOptions {
-                    admission_policy,
+                    admission_policy: !no_admission_policies,
                     pod_deletion,
                     job_hooks,
                     plans,

@@ -242,10 +242,8 @@ async fn drain_all(
 
 /// Checks that the admission policy limits the controller to dry runs.
 fn check_dry_run_permission(host: &Host) -> Result<()> {
-    host.sh(
-        "smartup operator manifest --admission-policy --image example.com/operator:1 |
-        k3s kubectl apply --server-side -f -",
-    )?;
+    host.sh("smartup operator manifest --image example.com/operator:1 |
+        k3s kubectl apply --server-side -f -")?;
 
     let namespace = names::NAMESPACE;
     let run = format!(

@@ -76,7 +76,13 @@ fn check_package(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<
     let completed = ". /usr/share/bash-completion/completions/smartup && complete -p smartup";
     host.run(["bash", "-c", completed])?;
     let packaged = documents(&host.read(&format!("{MANIFESTS}/maintenance-operator.yaml"))?)?;
-    ensure!(packaged == documents(&smartup_ok(host, &["operator", "manifest"])?)?);
+    ensure!(
+        packaged
+            == documents(&smartup_ok(
+                host,
+                &["operator", "manifest", "--no-admission-policies"]
+            )?)?
+    );
     if heading == "Debian and Ubuntu" {
         check_apply_unit(lab, host)?;
     }
@@ -237,9 +243,7 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
         ))
     };
 
-    let rendered = helm(
-        "template x /root/operator.tgz --include-crds --api-versions admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy",
-    )?;
+    let rendered = helm("template x /root/operator.tgz --include-crds --kube-version 1.30.0")?;
     ensure!(
         documents(&rendered)? == documents(&h1.read("/root/operator.yaml")?)?,
         "the chart and the manifest are the same"

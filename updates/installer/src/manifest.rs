@@ -109,8 +109,9 @@ const PULL_POLICY_BY_VALUE: &str = "{{ .Values.image.pullPolicy | default \
     (hasPrefix \"smartup.local/\" .Values.image.repository | ternary \"Never\" \"IfNotPresent\") }}";
 
 /// The Helm condition for the objects that require `ValidatingAdmissionPolicy` support.
-const IF_ADMISSION_POLICIES: &str = "{{- if .Capabilities.APIVersions.Has \
-    \"admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy\" }}";
+/// `helm template` knows the Kubernetes version, but not the kinds that a cluster serves.
+const IF_ADMISSION_POLICIES: &str =
+    "{{- if semverCompare \">=1.30.0-0\" .Capabilities.KubeVersion.Version }}";
 
 /// The template inputs that differ between variants of the operator manifest.
 struct VariableParts<'a> {
