@@ -177,13 +177,15 @@ fn documents(text: &str) -> Result<Vec<Value>> {
 /// tolerations, appear in the rendered objects.
 fn values_are_rendered(host: &Host) -> Result<()> {
     let pod_values = |cpu: &str| json!({ "resources": { "limits": { "cpu": cpu } }, "tolerations": [{ "key": cpu }] });
-    let values = json!({
+    let mut values = json!({
         "image": { "repository": "example.com/operator", "tag": "1.0", "pullPolicy": "Always" },
         "imagePullSecrets": [{ "name": "registry" }],
         "controller": pod_values("1"),
         "agent": pod_values("2"),
         "podMonitor": { "enabled": true, "labels": { "release": "monitoring" }, "interval": "1m" },
     });
+    let proxy = json!({ "name": "HTTPS_PROXY", "value": "http://proxy:3128" });
+    values["controller"]["env"] = json!([proxy]);
     host.write("/root/custom.json", 0o600, values.to_string())?;
     let all = documents(&host.sh("helm template x /root/operator.tgz -f /root/custom.json")?)?;
     let find = |kind: &str| {
@@ -199,6 +201,7 @@ fn values_are_rendered(host: &Host) -> Result<()> {
         let (container, expected) = (&pod["containers"][0], &values[key]);
         let mut tolerations = vec![expected["tolerations"][0].clone()];
         if kind == "Deployment" {
+            ensure!(container["env"][3] == proxy, "{container:#}");
             let cordon = json!({ "key": "node.kubernetes.io/unschedulable", "operator": "Exists", "effect": "NoSchedule" });
             let pending = json!({ "key": "maintenance.virtuozzo.io/update-pending", "operator": "Exists", "effect": "PreferNoSchedule" });
             tolerations = [vec![cordon, pending], tolerations].concat();
@@ -252,7 +255,8 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
     ensure!(typo.is_err(), "an unknown value must be rejected");
     values_are_rendered(h1)?;
 
-    // The page installs the chart with an UpdateManager.
+    // The page installs the chart with an UpdateManager. The namespace can exist, for Secrets.
+    h1.sh(&format!("k3s kubectl create namespace {OPERATOR}"))?;
     let updater = Updater::on(h1)?;
     let names = [
         (" --image registry.example.com/operator:0.1.0", ""),

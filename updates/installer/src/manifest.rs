@@ -236,6 +236,10 @@ mod tests {
             let workload = documents.iter().find(|d| d["kind"] == kind).unwrap();
             let pod = &workload["spec"]["template"]["spec"];
             let mut tolerations = pod["tolerations"].as_array().unwrap().clone();
+            if kind != "Job" {
+                assert_eq!(pod["priorityClassName"], values[key]["priorityClassName"]);
+                assert_eq!(pod["affinity"], values[key]["affinity"]);
+            }
             if kind == "Deployment" {
                 // No Helm value can remove these tolerations.
                 assert_eq!(
