@@ -124,6 +124,7 @@ scenarios! {
         unban_a_kernel,
         update_without_a_drain,
         webhook_on_the_updated_node,
+        weekly_summary,
     ],
     edge_cases: [
         all_nodes_fail_late,

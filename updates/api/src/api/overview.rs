@@ -64,6 +64,10 @@ pub struct Notified {
     /// End of the period that the last summary covered.
     #[schemars(schema_with = "schema::time_schema")]
     pub summary_at: Time,
+    /// Time of the last summary that was sent, or the start of the first period. A summary without
+    /// news can be omitted for a week after this time.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub sent_at: Time,
     /// Time of the latest ban that was announced.
     #[schemars(schema_with = "schema::time_schema")]
     pub ban_at: Time,

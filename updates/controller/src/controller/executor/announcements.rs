@@ -1,7 +1,8 @@
 //! Decides which notification is due. This module does no I/O.
 //!
 //! A ban and a finding that needs an administrator are announced at once. Everything else is part of
-//! one summary after each maintenance window, and after a rollback outside a window.
+//! one summary after each maintenance window, and after a rollback outside a window. A summary is sent
+//! at least weekly, so that silence means that the operator is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,10 @@ use crate::controller::observed::ObservedCluster;
 /// The longest time for which a summary waits for the updates that outlast their window. The default
 /// timeouts of a drain, an installation and a reboot add up to less.
 const MAX_SUMMARY_DELAY: SignedDuration = SignedDuration::from_hours(2);
+/// The time after which a summary is sent even without news.
+const SUMMARY_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// The time between two weekly windows when daylight saving time ends.
+const LONGEST_WEEK: SignedDuration = SignedDuration::from_hours(7 * 24 + 1);
 /// The value of `{{ event }}` for a finding that needs an administrator.
 pub(super) const ACTION_EVENT: &str = "action";
 const SECONDS_PER_DAY: i64 = 24 * 3600;
@@ -59,6 +64,7 @@ pub(super) fn due(
     let stamp = whole_seconds(now).unwrap_or(Time(now));
     let before = notified.cloned().unwrap_or_else(|| Notified {
         summary_at: stamp.clone(),
+        sent_at: stamp.clone(),
         ban_at: stamp.clone(),
         findings: Vec::new(),
     });
@@ -86,7 +92,14 @@ pub(super) fn due(
     let spec = manager
         .and_then(|manager| manager.spec.as_ref().ok())
         .unwrap_or(&default);
-    let waited = now.duration_since(summary_time(spec, before.summary_at.0));
+    let sent_at = before.sent_at.0;
+    let is_within_week = |at: Timestamp| at.duration_since(sent_at) <= LONGEST_WEEK;
+    let scheduled = summary_time(spec, before.summary_at.0);
+    let waited = if is_within_week(scheduled) {
+        now.duration_since(scheduled)
+    } else {
+        now.duration_since(sent_at) - SUMMARY_INTERVAL
+    };
     let informed_at = (&before.summary_at).max(&before.ban_at);
     let is_due = !waited.is_negative() || is_outdated(cluster, spec, informed_at, now);
     let is_summary = is_due && (!is_busy || waited >= MAX_SUMMARY_DELAY);
@@ -97,8 +110,9 @@ pub(super) fn due(
         let has_ban = is_banned_after(&before.summary_at);
         lines = describe_runs(cluster, (before.summary_at.0, stamp.0), has_ban);
     }
-    let has_summary = is_summary
-        && (!lines.is_empty() || overview.due_fixes > 0 || overview.next_action().is_some());
+    let has_news = !lines.is_empty() || overview.due_fixes > 0 || overview.next_action().is_some();
+    // A summary without news is left to a later window of the same week.
+    let has_summary = is_summary && (has_news || !is_within_week(summary_time(spec, stamp.0)));
 
     let event = match () {
         () if has_summary => Some("summary"),
@@ -144,6 +158,11 @@ pub(super) fn due(
         .replace("\n\n", "\n"),
     });
     let after = Notified {
+        sent_at: if has_summary {
+            stamp.clone()
+        } else {
+            before.sent_at
+        },
         summary_at: if is_summary { stamp } else { before.summary_at },
         ban_at: last_ban.into_iter().fold(before.ban_at, Ord::max),
         findings: keys.into_iter().collect(),

@@ -372,6 +372,83 @@ fn needs_action() -> updates_api::api::UpdateManagerStatus {
     }
 }
 
+fn quiet_overview() -> updates_api::api::Overview {
+    serde_json::from_value(json!({ "cluster": "demo", "verdict": "demo: The verdict." })).unwrap()
+}
+
+#[test]
+fn a_quiet_cluster_sends_one_summary_a_week() {
+    let windows = |schedule: &str| json!([{ "schedule": schedule, "duration": "4h", "timeZone": "Europe/Berlin" }]);
+    let blackouts = json!([{ "from": "2026-10-01", "to": "2026-12-31" }]);
+    // A Thursday. Daylight saving time ends on October 25.
+    let start: Timestamp = "2026-10-15T12:00:00Z".parse().unwrap();
+
+    for (spec, expected) in [
+        (json!({}), "10-22 00, 10-29 00, 11-05 00"),
+        (json!({ "suspend": true }), "10-22 00, 10-29 00, 11-05 00"),
+        (
+            json!({ "maintenanceWindows": "invalid" }),
+            "10-22 00, 10-29 00, 11-05 00",
+        ),
+        (
+            json!({ "maintenanceWindows": windows("0 1 * * *") }),
+            "10-22 03, 10-29 04, 11-05 04",
+        ),
+        (
+            json!({ "maintenanceWindows": windows("0 1 * * 6") }),
+            "10-17 03, 10-24 03, 10-31 04",
+        ),
+        (
+            json!({ "maintenanceWindows": windows("0 1 17 * *") }),
+            "10-17 03, 10-24 03, 10-31 03",
+        ),
+        (
+            json!({ "maintenanceWindows": windows("0 1 * * 6"), "blackouts": blackouts }),
+            "10-22 12, 10-29 12, 11-05 12",
+        ),
+    ] {
+        let (_, cluster) = cluster(&[("h1", None)], &spec);
+        let (mut stored, mut sent) = (None::<updates_api::api::Notified>, Vec::new());
+        for hour in 0..=21 * 24 {
+            let at = start + SignedDuration::from_hours(hour);
+            let (due, after) =
+                super::announcements::due(&cluster, &quiet_overview(), stored.as_ref(), at);
+            stored = Some(after);
+            if let Some(due) = due {
+                assert_eq!(due.event, "summary");
+                sent.push(at.strftime("%m-%d %H").to_string());
+            }
+        }
+        assert_eq!(sent.join(", "), expected, "{spec}");
+    }
+}
+
+#[tokio::test]
+async fn a_rejected_weekly_summary_is_sent_again_despite_an_endless_update() {
+    let responses = [403, 200].map(|code| (code, String::new()));
+    let (url, requests) = http_client::tests::serve_responses(responses.into()).await;
+    let (api, cluster) = cluster(&[("h1", Some(transaction("Draining")))], &json!({}));
+    set_notify_url(&api, &url);
+    let mut notifier = new_executor(&api).notifier;
+    notifier.follow(cluster.manager.as_ref().unwrap());
+    notifier.status_changed().await;
+
+    let quiet = updates_api::api::UpdateManagerStatus {
+        overview: Some(quiet_overview()),
+        ..Default::default()
+    };
+    for (hours, is_sent) in [(0, false), (168, true), (169, true), (200, false)] {
+        notifier.announce(&cluster, &quiet, now() + SignedDuration::from_hours(hours));
+        if is_sent {
+            notifier.status_changed().await;
+        }
+    }
+
+    assert_eq!(notifier.status().failure(), None);
+    notifier.flush().await;
+    assert_eq!(requests.lock().unwrap().len(), 2);
+}
+
 #[tokio::test]
 async fn a_rejected_notification_is_sent_again_until_the_webhook_accepts_it() {
     let responses = [403, 200].map(|code| (code, String::new()));
