@@ -21,14 +21,17 @@ use super::local_run;
 /// and a k3s token. Without a join token, pass --token-file with --vip or --endpoint. smartup
 /// verifies the cluster and the token before changing this host.
 ///
+/// If the host has no k3s binary and you select none, smartup downloads the version that the
+/// cluster ran when the join token was created.
+///
 /// With --vip, a server reads the VRRP router ID and interval from the advertisements of the
 /// existing servers. You can therefore also join a cluster that was set up manually.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("api").args(["vip", "endpoint"]))]
 #[command(after_help = "\
 Examples:
-  # Join as a server, and download k3s
-  smartup join --role server --join-token-file server.token --k3s-version v1.36.3+k3s1
+  # Join as a server
+  smartup join --role server --join-token-file server.token
 
   # Join as an agent node, with a join token from node1
   ssh node1 smartup token create --role agent | smartup join --role agent --join-token-file -

@@ -28,7 +28,10 @@ To add a node, create a join token on this server. Keep the token secret:
   (umask 077; smartup token create --role server > server.token)
 Then run this command on the new host:
   smartup join --role server --join-token-file server.token
-For an agent node, pass `--role agent` to both commands.";
+For an agent node, pass `--role agent` to both commands.
+
+To install OS updates every night, run as root on this server:
+  smartup enable-updates --local";
 
 /// The result of `smartup init` or `smartup join`, as `-o` prints it.
 #[derive(Debug, Serialize)]

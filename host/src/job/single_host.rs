@@ -139,9 +139,14 @@ impl Job for SetUpHost {
         setup::check_datastore(&context.k3s, &host)?;
 
         let mut request = self.clone().into_request()?;
-        if request.first && !setup::has_joined(&context.k3s, request.options.role)? {
-            request.etcd = Some(k3s::measure_etcd_timing(&host, &[]).await?);
-            request.options.k3s = or_default_release(&context.k3s, request.options.k3s).await?;
+        if !setup::has_joined(&context.k3s, request.options.role)? {
+            if request.first {
+                request.etcd = Some(k3s::measure_etcd_timing(&host, &[]).await?);
+            }
+            if let Some(release) = default_release(request.first, request.cluster_k3s.clone())? {
+                request.options.k3s =
+                    or_release(&context.k3s, request.options.k3s, release).await?;
+            }
         }
 
         let mut setup = HostSetup::resolve(&context.k3s, &host, request).await?;
@@ -174,14 +179,26 @@ impl Job for SetUpHost {
     }
 }
 
-/// Returns `source`, or [`ReleaseReference::DEFAULT`] if the user selected no k3s and the host has
-/// no k3s binary.
-async fn or_default_release(k3s: &K3sHost, source: K3sSource) -> Result<K3sSource> {
+/// Returns the release for a new node. Returns `None` if the node joins a cluster whose version is
+/// unknown or is not a published release.
+fn default_release(first: bool, cluster: Option<K3sVersion>) -> Result<Option<ReleaseReference>> {
+    if first {
+        return Ok(Some(ReleaseReference::DEFAULT.parse()?));
+    }
+    Ok(cluster.and_then(|version| ReleaseReference::new(version, None)))
+}
+
+/// Returns `source`, or `release` if the user selected no k3s and the host has no k3s binary.
+async fn or_release(
+    k3s: &K3sHost,
+    source: K3sSource,
+    release: ReleaseReference,
+) -> Result<K3sSource> {
     if source != K3sSource::Host || k3s::source_binary(k3s, &source).await?.is_some() {
         return Ok(source);
     }
     Ok(K3sSource::Release {
-        version: ReleaseReference::DEFAULT.parse()?,
+        version: release,
         mirror: None,
     })
 }
@@ -190,11 +207,21 @@ async fn or_default_release(k3s: &K3sHost, source: K3sSource) -> Result<K3sSourc
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_joining_host_gets_only_the_version_of_its_cluster() {
+        let cluster: K3sVersion = "v1.35.2+k3s1".parse().unwrap();
+        let release = default_release(false, Some(cluster.clone())).unwrap();
+
+        assert_eq!(release.unwrap().version(), &cluster);
+        assert_eq!(default_release(false, None).unwrap(), None);
+    }
+
     #[tokio::test]
     async fn only_a_host_without_k3s_gets_the_default_release() {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
-        let select = async |source| or_default_release(&k3s, source).await.unwrap();
+        let release = default_release(true, None).unwrap().unwrap();
+        let select = async |source| or_release(&k3s, source, release.clone()).await.unwrap();
 
         let file = K3sSource::File("k3s".into());
         assert_eq!(select(file.clone()).await, file);

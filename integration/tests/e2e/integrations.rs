@@ -130,11 +130,9 @@ fn start_web_pod(server: &Host, node: &str) -> Result<()> {
 fn join_with_cloud_init(machine: &Host, server: &Host) -> Result<()> {
     install(machine, &["cloud-init"])?;
     let checksum = machine.sh(PACK_SCRIPT)?;
-    let version = server.sh("k3s --version | sed -n 1p | cut -d ' ' -f 3")?;
     let user_data = include_str!("../../../deploy/cloud-init/agent.yaml")
         .replace("TARBALL_URL", "file:///srv/smartup.tar.gz")
         .replace("TARBALL_SHA256", checksum.trim())
-        .replace("v1.36.3+k3s1", version.trim())
         .replace("smartup join", &smartup_command(&["join"]).join(" "))
         .replace("JOIN_TOKEN", &create_join_token(server, "agent")?);
 
