@@ -21,6 +21,9 @@ use crate::signals::stop_on_signal;
 /// smartup also checks that the hosts have matching settings and can reach each other on the
 /// required ports. With a kubeconfig, smartup checks only the Nodes and the patching.
 ///
+/// The command prints the problems, notes on lasting conditions, and a count. With -v, and in JSON
+/// or YAML, the output also has the checks that passed.
+///
 /// The command changes nothing. The exit code is 1 if a check fails.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -31,7 +34,7 @@ Examples:
   # Run two checks on this host
   smartup doctor --local --checks vip,etcd-members
 
-  # Print the problems as JSON
+  # Print the problems and the notes as JSON
   smartup doctor -o json | jq '.[] | select(.verdict != \"ok\")'")]
 pub struct DoctorCommand {
     #[command(flatten)]
@@ -74,7 +77,7 @@ impl DoctorCommand {
                     examine_this_host(&k3s, &self.checks, stop_on_signal()?).await?
                 };
                 output::print_data(&found, self.format.output, |found| {
-                    findings::format_single_host(found)
+                    findings::format_single_host(found, verbose > 0)
                 })?;
                 found.iter().any(|f| f.verdict == DoctorVerdict::Fail)
             }

@@ -4,13 +4,22 @@ use cluster::console::shorten_names;
 use cluster::doctor::cross_host::HostFinding;
 use host::doctor::{DoctorFinding, DoctorVerdict};
 
-/// Formats all `smartup doctor` findings of a single host, followed by a summary line.
-pub fn format_single_host(findings: &[DoctorFinding]) -> String {
-    let mut text: Vec<String> = findings.iter().map(|f| finding_line(f, None)).collect();
-    text.extend([
-        String::new(),
-        format!("{}.", count_verdicts(findings.iter().map(|f| f.verdict))),
-    ]);
+/// Formats the findings of a single host, followed by a summary line. Passed checks are included only
+/// if `include_ok` is true.
+pub fn format_single_host(findings: &[DoctorFinding], include_ok: bool) -> String {
+    let mut text: Vec<String> = findings
+        .iter()
+        .filter(|f| include_ok || f.verdict != DoctorVerdict::Ok)
+        .map(|f| finding_line(f, None))
+        .collect();
+    if !text.is_empty() {
+        text.push(String::new());
+    }
+
+    text.push(format!(
+        "{}.",
+        count_verdicts(findings.iter().map(|f| f.verdict))
+    ));
     text.join("\n")
 }
 
@@ -110,7 +119,7 @@ mod tests {
 
     #[test]
     fn formats_the_findings_of_a_single_host() {
-        insta::assert_snapshot!(format_single_host(&found()), @r"
+        insta::assert_snapshot!(format_single_host(&found(), true), @r"
         ok       root               runs as root
         warn     clock              nothing keeps this host's clock right
                                     hint: install chrony
@@ -120,6 +129,25 @@ mod tests {
         unknown  etcd-members       no response within 6 s
 
         1 ok, 1 warn, 1 failed, 1 unknown.
+        ");
+    }
+
+    #[test]
+    fn shows_only_problems_and_notes_by_default() {
+        let mut all = found();
+        assert_eq!(
+            format_single_host(&all[..1], false),
+            "1 ok, 0 warn, 0 failed, 0 unknown."
+        );
+
+        all.truncate(2);
+        all.push(DoctorFinding::note("update-checks", "a note", None));
+        insta::assert_snapshot!(format_single_host(&all, false), @r"
+        warn     clock              nothing keeps this host's clock right
+                                    hint: install chrony
+        note     update-checks      a note
+
+        1 ok, 1 warn, 0 failed, 0 unknown.
         ");
     }
 

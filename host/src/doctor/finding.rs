@@ -344,7 +344,8 @@ pub const CHECKS: &[DoctorCheck] = &[
         name: "update-checks",
         scope: CheckScope::Cluster,
         description: "Warns if a health check was skipped for the latest update of a node, because \
-            the check already failed before the update. Skipped on agent nodes and etcd-only \
+            the check already failed before the update. Notes lasting conditions, such as outdated \
+            services, a newer k3s or the end of support. Skipped on agent nodes and etcd-only \
             servers.",
     },
     DoctorCheck {
@@ -393,12 +394,14 @@ pub const CHECKS: &[DoctorCheck] = &[
     },
 ];
 
-/// The verdict of a doctor check: ok, warning, failure or unknown.
+/// The verdict of a doctor check: ok, note, warning, failure or unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DoctorVerdict {
     /// The doctor check passed.
     Ok,
+    /// The check found a lasting condition that is worth knowing, but is not a problem.
+    Note,
     /// The check found a condition that needs attention or can soon cause a failure.
     Warn,
     /// The doctor check found a problem that counts as a failure.
@@ -408,10 +411,11 @@ pub enum DoctorVerdict {
 }
 
 impl DoctorVerdict {
-    /// Returns the label of the verdict for text output: `ok`, `warn`, `FAIL` or `unknown`.
+    /// Returns the label of the verdict for text output: `ok`, `note`, `warn`, `FAIL` or `unknown`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
+            Self::Note => "note",
             Self::Warn => "warn",
             Self::Fail => "FAIL",
             Self::Unknown => "unknown",
@@ -451,6 +455,11 @@ impl DoctorFinding {
     /// Creates a finding for a check that passed.
     pub fn ok(check: &str, message: impl Into<String>) -> Self {
         Self::new(check, DoctorVerdict::Ok, message, None)
+    }
+
+    /// Creates a note, which the default output shows although nothing is wrong.
+    pub fn note(check: &str, message: impl Into<String>, hint: Option<String>) -> Self {
+        Self::new(check, DoctorVerdict::Note, message, hint)
     }
 
     /// Creates a warning, with a hint on how to resolve the problem.

@@ -18,6 +18,7 @@ mod redundancy;
 mod snapshots;
 mod system_pods;
 mod update_checks;
+mod update_notes;
 mod vrrp;
 
 use std::path::Path;

@@ -11,11 +11,12 @@ use updates_api::api::NodeUpdate;
 use updates_api::names;
 
 use super::finding::DoctorFinding;
+use super::update_notes::{cluster_notes, host_notes};
 use crate::operator_install::overview::{read_manager, read_overview};
 use crate::operator_install::pilot::pilot_of;
 
 const PATCHING: &str = "patching";
-const CHECK: &str = "update-checks";
+pub(super) const CHECK: &str = "update-checks";
 /// The number of `NodeUpdates` per response. Each object lists all available packages.
 const PAGE_SIZE: u32 = 50;
 /// The maximum number of nodes that a finding names.
@@ -61,7 +62,7 @@ async fn check_without_overview(client: &Client) -> Result<DoctorFinding> {
     ))
 }
 
-/// Returns a warning for each distinct set of skipped checks.
+/// Returns a warning for each distinct set of skipped checks, followed by the notes on the updates.
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
@@ -71,6 +72,7 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
     let mut params = ListParams::default().limit(PAGE_SIZE);
 
     let mut skipped = BTreeMap::<String, Vec<String>>::new();
+    let mut noted = BTreeMap::<String, Vec<String>>::new();
     loop {
         let page = match api.list(&params).await {
             Ok(page) => page,
@@ -90,6 +92,10 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
                 let checks = checks.replace(char::is_control, " ");
                 skipped.entry(checks).or_default().push(update.name_any());
             }
+            for note in host_notes(&update) {
+                let note = note.replace(char::is_control, " ");
+                noted.entry(note).or_default().push(update.name_any());
+            }
         }
 
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
@@ -98,12 +104,6 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
         }
     }
 
-    if skipped.is_empty() {
-        return Ok(vec![DoctorFinding::ok(
-            CHECK,
-            "no update has skipped a health check",
-        )]);
-    }
     let warnings = skipped.into_iter().map(|(checks, nodes)| {
         let nodes = config::shorten_list(&nodes, MAX_LISTED_NODES, ", ");
         DoctorFinding::warn(
@@ -113,7 +113,26 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
              in the UpdateManager",
         )
     });
-    Ok(warnings.collect())
+    let mut found: Vec<_> = warnings.collect();
+    if found.is_empty() {
+        found.push(DoctorFinding::ok(
+            CHECK,
+            "no update has skipped a health check",
+        ));
+    }
+
+    for (note, nodes) in noted {
+        let nodes = config::shorten_list(&nodes, MAX_LISTED_NODES, ", ");
+        found.push(DoctorFinding::note(
+            CHECK,
+            format!("on {nodes}: {note}"),
+            None,
+        ));
+    }
+    if let Some(manager) = read_manager(client).await? {
+        found.extend(cluster_notes(&manager.data)?);
+    }
+    Ok(found)
 }
 
 /// Returns a warning for each installation of kured that can interfere with the operator.
@@ -166,6 +185,39 @@ mod tests {
         let found = check_skipped(&api.client()).await.unwrap();
         assert_eq!(found[0].verdict, DoctorVerdict::Warn);
         assert!(found[0].message.ends_with("h1: network/pods: refused"));
+    }
+
+    #[tokio::test]
+    async fn groups_hosts_with_the_same_note() {
+        let api = FakeApi::default();
+        let outdated = json!({ "needed": "no", "outdatedServices": ["cron.service"] });
+        let unknown = json!({ "needed": "unknown", "message": "no kernel" });
+        for (node, reboot) in [("a", &outdated), ("b", &unknown), ("c", &outdated)] {
+            let update = json!({
+                "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "NodeUpdate",
+                "spec": { "stage": "fast", "requestedStage": "fast", "check": "a" },
+                "status": {
+                    "agentVersion": "1", "reportedAt": "2026-11-21T12:00:00Z", "kernel": "6", "check": "a",
+                    "reboot": reboot, "rebootOnly": node == "b",
+                },
+            });
+            api.put(
+                &format!("/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/nodeupdates/{node}"),
+                update,
+            );
+        }
+
+        let mut found = check_skipped(&api.client()).await.unwrap();
+        found.retain(|finding| finding.verdict == DoctorVerdict::Note);
+        let notes: Vec<_> = found.into_iter().map(|finding| finding.message).collect();
+        assert_eq!(
+            notes,
+            [
+                "on b: cannot determine whether a reboot is required: no kernel",
+                "on b: reboot only: an image-based host installs updates with its own tool",
+                "on a, c: restart the services that still use outdated files, or reboot: cron.service",
+            ]
+        );
     }
 
     #[tokio::test]

@@ -6,8 +6,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 use kube::api::{Api, ApiResource, DynamicObject};
 use serde::Deserialize as _;
+use serde_json::Value;
 use system::{Context as _, Result};
-use updates_api::api::{Overview, UpdateManager};
+use updates_api::api::{Overview, UpdateManager, UpdateManagerStatus};
 use updates_api::names::{CONTROLLER_LEASE, INSTANCE, NAMESPACE};
 
 /// The age of the leader Lease after which the stored status is outdated. A new leader takes over
@@ -35,6 +36,16 @@ pub(crate) async fn read_manager(client: &Client) -> Result<Option<DynamicObject
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
         Err(error) => Err(k3s::api_failure("cannot read the UpdateManager", &error)),
     }
+}
+
+/// Parses the status of an `UpdateManager`. Returns `None` unless smartup's operator wrote the status.
+pub(crate) fn own_status(manager: &Value) -> Result<Option<UpdateManagerStatus>> {
+    if manager.pointer("/status/overview").is_none() {
+        return Ok(None);
+    }
+    UpdateManagerStatus::deserialize(&manager["status"])
+        .map(Some)
+        .context("cannot parse the UpdateManager")
 }
 
 /// Returns the current overview, or `None` if smartup's operator has never reported one.

@@ -25,11 +25,12 @@ fn config(settings: &str) -> String {
     yaml(&format!("{COMMON_SETTINGS}\n{settings}"), &SMALL_CLUSTER)
 }
 
-/// Returns the exit code of `smartup doctor`, and the findings that are not `ok`.
+/// Returns the exit code of `smartup doctor`, and the findings that are neither `ok` nor a note.
 fn doctor(control: &Control<'_>) -> Result<(i32, Vec<Value>)> {
     let outcome = control.run("doctor", &["-o", "json"])?;
     let mut findings: Vec<Value> = serde_json::from_str(&outcome.stdout).context(outcome.stderr)?;
     findings.retain(|f| f["verdict"] != "ok" && !MACHINE_CHECKS.iter().any(|c| f["check"] == *c));
+    findings.retain(|f| f["verdict"] != "note");
     Ok((outcome.code, findings))
 }
 
