@@ -2,17 +2,33 @@
 
 use host::format_table;
 use jiff::Timestamp;
-use updates_api::api::{GroupStatus, UpdateManagerStatus};
+use updates_api::api::{GroupStatus, Reason, UpdateManagerStatus};
 use updates_api::{NodeGroup, NodeGroups, time_format};
 
-/// Formats a table with a row for each upstream cluster and each node group. Returns `None` if the
-/// table would be empty.
+/// Formats a table with a row for each upstream cluster and each node group. Returns `None` unless one
+/// of them is unhealthy or holds up a security fix.
 pub fn groups_table(
     groups: &NodeGroups,
     status: &UpdateManagerStatus,
     now: Timestamp,
 ) -> Option<String> {
-    let clusters = status.standings.upstream_clusters.iter();
+    let standings = &status.standings;
+    let is_unhealthy = standings
+        .upstream_clusters
+        .iter()
+        .chain(&standings.groups)
+        .any(|group| group.unhealthy_reason.is_some());
+    let holds_up_fix = status.overview.as_ref().is_some_and(|overview| {
+        overview
+            .findings
+            .iter()
+            .any(|finding| finding.reason == Some(Reason::WaitingForCanary))
+    });
+    if !is_unhealthy && !holds_up_fix {
+        return None;
+    }
+
+    let clusters = standings.upstream_clusters.iter();
     let rows: Vec<_> = clusters
         .map(|cluster| cluster_row(cluster, now))
         .chain(

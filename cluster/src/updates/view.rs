@@ -14,7 +14,7 @@ use updates_api::time_format::TIME_FORMAT;
 
 use super::group_view;
 use super::stored::{Reports, StoredManager};
-use super::windows::describe_windows;
+use super::windows::describe_window_state;
 
 /// The state from which `smartup updates status` prints its table.
 #[derive(Debug, Clone, Copy)]
@@ -29,7 +29,8 @@ pub struct StatusView<'a> {
     pub now: Timestamp,
 }
 
-/// Formats the verdict, a table with a row for each node, and the causes that hold up updates.
+/// Formats the verdict, a table with a row for each node, and the causes that hold up updates. Lasting
+/// conditions that hold up nothing belong to `smartup doctor`.
 pub fn format_status(view: StatusView<'_>) -> String {
     let StatusView {
         manager,
@@ -61,7 +62,11 @@ pub fn format_status(view: StatusView<'_>) -> String {
 
     let mut notes = Vec::new();
     if let Some(overview) = overview.as_ref().filter(|_| view.has_controller) {
-        notes.extend(findings.iter().map(|finding| overview.describe(finding)));
+        // A finding without a reason is a notice, such as a newer k3s.
+        let causes = findings
+            .iter()
+            .filter(|f| f.needs_action || f.reason.is_some());
+        notes.extend(causes.map(|finding| overview.describe(finding)));
         notes.extend(describe_waits(&status.nodes, findings));
     }
     notes.extend(describe_unreported(
@@ -70,17 +75,6 @@ pub fn format_status(view: StatusView<'_>) -> String {
         findings,
         now,
     ));
-    let unknown = status.notices.iter().filter(|notice| notice.is_unknown());
-    notes.extend(unknown.map(updates_api::Notice::text));
-    let unclassified =
-        all_reported(reports).filter(|(_, (_, r))| r.packages.iter().any(|l| l.unclassified));
-    let unclassified: Vec<_> = unclassified.map(|(node, _)| node).collect();
-    if !unclassified.is_empty() {
-        let names = config::shorten_list(&unclassified, 5, ", ");
-        notes.push(format!(
-            "On {names}: the distribution marks no security fixes, so any update can be one"
-        ));
-    }
     let has_effect = findings
         .iter()
         .any(|f| f.reason == Some(Reason::ClusterUnhealthy));
@@ -90,14 +84,14 @@ pub fn format_status(view: StatusView<'_>) -> String {
         .filter(|c| !has_effect || c.type_ != NODES_AVAILABLE);
     notes.extend(conditions.filter_map(unmet_condition));
     notes.extend(describe_progress(reports));
-    notes.extend(describe_watches(&status.nodes, view));
     notes.extend(describe_host_needs(reports));
-
-    let has_date = status.nodes.iter().any(|node| node.next_update.is_some());
-    notes.extend(describe_windows(&manager.spec, !has_date, now));
-    if status.nodes.iter().any(|node| node.missing_fixes.is_some()) {
-        notes.push("To list the missing fixes, run `smartup updates report`.".into());
-    }
+    let invalid = manager.spec.invalid_windows();
+    notes.extend(
+        invalid
+            .iter()
+            .map(|window| format!("Invalid maintenance window: {window}")),
+    );
+    notes.extend(closing_line(&status.nodes, findings, view));
 
     let sections = [
         Some(headline),
@@ -109,26 +103,38 @@ pub fn format_status(view: StatusView<'_>) -> String {
     sections.join("\n\n")
 }
 
-fn describe_watches(nodes: &[NodeStatus], view: StatusView<'_>) -> Option<String> {
-    const MAX_WATCHES: usize = 5;
+/// Returns the only line that follows the table of a healthy cluster.
+fn closing_line(
+    nodes: &[NodeStatus],
+    findings: &[Finding],
+    view: StatusView<'_>,
+) -> Option<String> {
+    let mut sentences = Vec::new();
+    if nodes.iter().all(|node| node.next_update.is_none()) {
+        sentences.extend(describe_window_state(&view.manager.spec, view.now));
+    } else if view.has_controller {
+        sentences.extend(nodes.iter().find_map(|node| {
+            let reason = shown_reason(node, findings)?;
+            is_routine(reason).then(|| reason.remedy(&node.id))
+        }));
+    }
 
-    let watches: Vec<_> = nodes
-        .iter()
-        .filter_map(|node| {
-            let until = view
-                .manager
-                .spec
-                .valid
-                .format_time(node.watched_until.as_ref()?.0, TIME_FORMAT);
-            Some(format!("{} until {until}", node.id))
-        })
-        .collect();
-    (view.has_controller && !watches.is_empty()).then(|| {
-        format!(
-            "Watched after the last update: {}.",
-            config::shorten_list(&watches, MAX_WATCHES, ", ")
-        )
-    })
+    if nodes.iter().any(|node| node.missing_fixes.is_some()) {
+        sentences.push("To list the missing fixes, run `smartup updates report`.".to_owned());
+    }
+    (!sentences.is_empty()).then(|| sentences.join(" "))
+}
+
+/// Returns true for the reasons that every rollout passes through.
+fn is_routine(reason: &Reason) -> bool {
+    matches!(
+        reason,
+        Reason::WindowClosed
+            | Reason::WaitingForStageDelay
+            | Reason::WaitingForCanary
+            | Reason::Queued
+            | Reason::Updating
+    )
 }
 
 /// Returns the status of the packages, or else of the live patches, unless both are up to date.
@@ -165,12 +171,19 @@ fn nodes_table(nodes: &[NodeStatus], findings: &[Finding], view: StatusView<'_>)
                 .to_string(),
         };
 
-        let next = node.next_update.as_ref().filter(|_| view.has_controller);
+        let time = |at: Option<&Time>| {
+            if !view.has_controller {
+                return None;
+            }
+            Some(view.manager.spec.valid.format_time(at?.0, TIME_FORMAT))
+        };
         let count = |count: Option<u32>| count.map(|count| count.to_string());
         let cells = [
             count(node.missing_fixes),
             count(node.rpm_packages.number_of_packages_to_update),
-            next.map(|at| view.manager.spec.valid.format_time(at.0, TIME_FORMAT)),
+            time(node.next_update.as_ref()),
+            time(node.watched_until.as_ref()),
+            node.group.as_ref().map(ToString::to_string),
         ];
         let cells = cells.map(|cell| cell.unwrap_or_else(|| "-".into()));
         [node.id.clone(), status].into_iter().chain(cells).collect()
@@ -182,19 +195,19 @@ fn nodes_table(nodes: &[NodeStatus], findings: &[Finding], view: StatusView<'_>)
         "missing fixes",
         "all updates",
         "next update",
+        "watched until",
+        "group",
     ];
     (!nodes.is_empty()).then(|| compact_table(&head, nodes.iter().map(row).collect()))
 }
 
-/// Explains each reason in the table that no finding explains.
+/// Explains each unusual reason in the table that no finding explains.
 fn describe_waits(nodes: &[NodeStatus], findings: &[Finding]) -> Vec<String> {
     let mut explained: BTreeSet<_> = findings.iter().filter_map(|f| f.reason.as_ref()).collect();
-    explained.insert(&Reason::Updating);
 
     let waits = nodes.iter().filter_map(|node| {
         let reason = shown_reason(node, findings)?;
-        explained
-            .insert(reason)
+        (!is_routine(reason) && explained.insert(reason))
             .then(|| format!("{reason}: {}. {}", reason.clause(), reason.remedy(&node.id)))
     });
     waits.collect()
@@ -334,8 +347,8 @@ fn describe_recovery(
     trial.into_iter().chain(rollback)
 }
 
-/// Describes the host problems that updates do not resolve, such as outdated services. Each problem
-/// is one line that lists all affected nodes.
+/// Describes the unreadable reports and the blocked reboots. Each problem is one line that lists all
+/// affected nodes.
 fn describe_host_needs(reports: &Reports) -> Vec<String> {
     let mut needs = BTreeMap::<String, Vec<&str>>::new();
     for (node, update) in reports {
@@ -344,41 +357,7 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
         }
     }
 
-    for (node, (spec, report)) in all_reported(reports) {
-        if let Some(checks) = spec.skipped_checks(report) {
-            let need = format!("these checks did not verify the latest update: {checks}");
-            needs
-                .entry(need.replace(char::is_control, " "))
-                .or_default()
-                .push(node);
-        }
-
-        let services = report.reboot.outdated_services.iter();
-        let services: Vec<_> = services.map(ToString::to_string).collect();
-        // An update in progress restarts the services or reboots the host by itself.
-        if !services.is_empty()
-            && spec.transaction.is_none()
-            && report.reboot.needed != Tristate::Yes
-        {
-            let need = format!(
-                "restart the services that still use outdated files, or reboot: {}",
-                services.join(", ")
-            );
-            needs.entry(need).or_default().push(node);
-        }
-
-        if let Some(reason) = &report.reboot.message
-            && report.reboot.needed == Tristate::Unknown
-        {
-            let need = format!("cannot determine whether a reboot is required: {reason}");
-            needs.entry(need).or_default().push(node);
-        }
-
-        if report.reboot_only {
-            let need = "reboot only: an image-based host installs updates with its own tool";
-            needs.entry(need.into()).or_default().push(node);
-        }
-
+    for (node, (_, report)) in all_reported(reports) {
         // A finding describes a blocker that holds up a reboot.
         if let Some(blocker) = &report.reboot.blocked_by
             && report.reboot.needed != Tristate::Yes
@@ -420,7 +399,6 @@ pub(super) fn current_obstacle(
 fn unmet_condition(condition: &Condition) -> Option<String> {
     let summary = match (condition.type_.as_str(), condition.status.as_str()) {
         (_, "True") => return None,
-        (updates_api::api::BUDGETS_RESPECTED, _) => "Drains can violate PodDisruptionBudgets",
         (NODES_AVAILABLE, _) => "Effect on other nodes",
         (updates_api::api::ALL_NODES_LISTED, _) => "The node list is incomplete",
         (updates_api::api::NOTIFICATIONS_DELIVERED, _) => {

@@ -146,13 +146,8 @@ fn window_rows(
         .collect()
 }
 
-/// Describes the blackouts and the faulty windows, with one line each. If `with_state` is true, the
-/// first line states when the cluster's windows open or close.
-pub(super) fn describe_windows(
-    stored: &StoredSpec,
-    with_state: bool,
-    now: Timestamp,
-) -> Vec<String> {
+/// States when the cluster's windows open or close. Returns `None` if all windows are invalid.
+pub(super) fn describe_window_state(stored: &StoredSpec, now: Timestamp) -> Option<String> {
     let (spec, invalid) = (&stored.valid, stored.invalid_windows());
     let time = |at| spec.format_time(at, TIME_FORMAT);
     let state = match window_gate(&spec.maintenance_windows, &spec.blackouts, now) {
@@ -168,15 +163,7 @@ pub(super) fn describe_windows(
 
     // A spec with only invalid windows must not be shown as allowing updates at any time.
     let is_known = invalid.is_empty() || !spec.maintenance_windows.is_empty();
-    let mut lines = Vec::from_iter((with_state && is_known).then_some(state));
-    lines.extend(
-        invalid
-            .iter()
-            .map(|w| format!("Invalid maintenance window: {w}")),
-    );
-    lines.extend(describe_blackouts(&spec.blackouts, now));
-    lines.extend(spec.maintenance_windows.iter().filter_map(schedule_warning));
-    lines
+    is_known.then_some(state)
 }
 
 #[cfg(test)]
@@ -232,10 +219,17 @@ mod tests {
                 { "from": "2026-12-20", "to": "2027-01-15" },
             ],
         }));
-        let now = "2026-12-28T12:00:00Z".parse().unwrap();
-        insta::assert_snapshot!(describe_windows(&spec, true, now).join("\n"), @"
-        The next maintenance window opens on Sun 2027-02-14 01:00 CET.
-        Blackout: no update starts from 2026-12-20 through 2027-01-15 (UTC).
-        ");
+        let now: Timestamp = "2026-12-28T12:00:00Z".parse().unwrap();
+        insta::assert_snapshot!(describe_window_state(&spec, now).unwrap(), @"The next maintenance window opens on Sun 2027-02-14 01:00 CET.");
+
+        let listed = format_windows(&spec, &now.to_zoned(jiff::tz::TimeZone::UTC));
+        let blackouts: Vec<_> = listed
+            .lines()
+            .filter(|l| l.starts_with("Blackout"))
+            .collect();
+        assert_eq!(
+            blackouts,
+            ["Blackout: no update starts from 2026-12-20 through 2027-01-15 (UTC)."]
+        );
     }
 }

@@ -74,7 +74,7 @@ fn an_invalid_manager_is_shown_without_a_controller() {
 }
 
 #[test]
-fn describes_rollbacks_trials_and_image_hosts() {
+fn describes_rollbacks_and_trials() {
     let at = now().timestamp();
     let history = json!([{
         "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at, "packages": 1, "patches": 0,
@@ -103,7 +103,6 @@ fn describes_rollbacks_trials_and_image_hosts() {
             "n2",
             json!({ "status": { "history": history, "boot": boot } }),
         ),
-        ("n3", json!({ "status": { "rebootOnly": true } })),
     ]);
 
     let lines = [describe_progress(&reports), describe_host_needs(&reports)];
@@ -111,22 +110,51 @@ fn describes_rollbacks_trials_and_image_hosts() {
     On n1: the rollback did not help: network/dns
     On n2: kernel 6.2 failed to boot, so the previous kernel is running
     On n2: an update was rolled back
-    On n3: reboot only: an image-based host installs updates with its own tool
     ");
 }
 
 #[test]
-fn names_skipped_checks_after_the_update() {
-    let (id, at) = ("0123456789abcdef", now().timestamp());
-    let run = json!({
-        "transaction": id, "startedAt": at, "finishedAt": at, "packages": 1, "patches": 0, "rebooted": true,
-        "skippedChecks": "network/dns: refused",
+fn a_healthy_cluster_has_one_table_and_one_more_line() {
+    let at = now().timestamp();
+    let pending = |id: &str, reason: &str| {
+        let packages = json!({ "status": "Pending", "reason": reason });
+        merged(
+            node(id, &json!({ "status": "UpToDate" }), &packages),
+            &json!({ "missingFixes": 1, "nextUpdate": at, "watchedUntil": at, "group": "dev" }),
+        )
+    };
+    let newer_k3s = json!({ "message": "k3s is available", "remedy": "Upgrade.", "since": at });
+    let manager = json!({
+        "spec": { "groups": [{ "name": "dev" }], "blackouts": [{ "from": "2026-12-20", "to": "2027-01-15" }] },
+        "status": {
+            "overview": { "cluster": "demo", "verdict": "demo: The verdict.", "findings": [newer_k3s] },
+            "nodes": [pending("n1", "WindowClosed"), pending("n2", "WaitingForStageDelay")],
+            "notices": [{ "kind": "K3sPatchUnknown", "subject": "1.36", "nodes": ["n1"], "nodeCount": 1 }],
+            "conditions": [condition("DisruptionBudgetsRespected", "forced")],
+        },
     });
-    let update = json!({ "status": { "history": [run] } });
+    let reboot = json!({ "needed": "unknown", "message": "no kernel", "outdatedServices": ["cron.service"] });
+    let reports = reports_of([(
+        "n1",
+        json!({ "status": { "reboot": reboot, "rebootOnly": true } }),
+    )]);
 
-    let shown = show(json!({}), &reports_of([("n1", update)]));
-    let line = "On n1: these checks did not verify the latest update: network/dns: refused";
-    assert!(shown.contains(line), "{shown}");
+    insta::assert_snapshot!(show(manager.clone(), &reports), @"
+    demo: The verdict.
+
+    NODE   STATUS                 MISSING FIXES   NEXT UPDATE                WATCHED UNTIL              GROUP
+    n1     WindowClosed           1               Sat 2026-11-21 13:00 UTC   Sat 2026-11-21 13:00 UTC   dev
+    n2     WaitingForStageDelay   1               Sat 2026-11-21 13:00 UTC   Sat 2026-11-21 13:00 UTC   dev
+
+    To update now, run `smartup updates run --all`. To list the missing fixes, run `smartup updates report`.
+    ");
+
+    let group = json!({ "name": "dev", "nodes": 2, "unhealthyReason": "n1 is down", "reboots": { "needed": false, "since": at } });
+    let shown = show(
+        merged(manager, &json!({ "status": { "groups": [group] } })),
+        &reports,
+    );
+    assert!(shown.contains("unhealthy: n1 is down"), "{shown}");
 }
 
 #[test]
@@ -171,24 +199,6 @@ fn describes_the_obstacle_to_a_requested_update() {
         obstacle(json!({ "suspend": true }), "due"),
         "updates are suspended for the cluster"
     );
-}
-
-#[test]
-fn groups_hosts_with_the_same_problem() {
-    let reboot = |reboot: Value| json!({ "status": { "reboot": reboot } });
-    let outdated =
-        json!({ "needed": "no", "outdatedServices": ["auditd.service", "cron.service"] });
-    let unknown = json!({ "needed": "unknown", "message": "the host has no kernel of its own" });
-    let reports = reports_of([
-        ("a", reboot(outdated.clone())),
-        ("b", reboot(unknown)),
-        ("c", reboot(outdated)),
-        ("d", json!({})),
-    ]);
-    insta::assert_snapshot!(describe_host_needs(&reports).join("\n"), @"
-    On b: cannot determine whether a reboot is required: the host has no kernel of its own
-    On a, c: restart the services that still use outdated files, or reboot: auditd.service, cron.service
-    ");
 }
 
 #[test]
@@ -300,12 +310,11 @@ fn starts_with_the_verdict_and_explains_each_reason_once() {
     newer                  WaitsForItsTurn        -               -             -
 
     PodDisruptionBudget on blocked: shop/db.
-    WaitingForStageDelay: the update is still within its delay. To install a package now, run `smartup updates run --all --package NAME`.
     WaitsForItsTurn: WaitsForItsTurn. For details, run `smartup updates history newer`.
     Banned: ssl=2.
     Notifications are failing (after a fix, run `smartup updates test-notification`): HTTP 403
     On newer: cannot parse the NodeUpdate: Invalid type string "perhaps". Expected a boolean
-    To list the missing fixes, run `smartup updates report`.
+    To install a package now, run `smartup updates run --all --package NAME`. To list the missing fixes, run `smartup updates report`.
     "#);
 }
 
@@ -351,7 +360,7 @@ fn omits_empty_columns_and_shows_the_window() {
 fn lists_watched_nodes_only_while_a_controller_runs() {
     let items = json!({ "status": "UpToDate" });
     let window = json!({ "schedule": "0 1 * * *", "duration": "1h", "timeZone": "Europe/Berlin" });
-    let line = |until: Option<&str>, has_controller: bool| {
+    let shown = |until: Option<&str>, has_controller: bool| {
         let watched = merged(
             node("n1", &items, &items),
             &json!({ "watchedUntil": until }),
@@ -360,18 +369,13 @@ fn lists_watched_nodes_only_while_a_controller_runs() {
             "spec": { "maintenanceWindows": [window] },
             "status": { "nodes": [watched, node("n2", &items, &items)] },
         });
-        let shown = show_with(manager, &Reports::new(), has_controller);
-        shown
-            .lines()
-            .find(|line| line.starts_with("Watched"))
-            .map(str::to_owned)
+        show_with(manager, &Reports::new(), has_controller)
     };
 
     let until = Some("2026-11-22T00:30:00Z");
-    assert_eq!(
-        line(until, true).as_deref(),
-        Some("Watched after the last update: n1 until Sun 2026-11-22 01:30 CET.")
+    assert!(
+        shown(until, true).contains("WATCHED UNTIL\nn1     UpToDate   Sun 2026-11-22 01:30 CET")
     );
-    assert_eq!(line(until, false), None);
-    assert_eq!(line(None, true), None);
+    assert!(!shown(until, false).contains("WATCHED"));
+    assert!(!shown(None, true).contains("WATCHED"));
 }
