@@ -34,7 +34,7 @@ use crate::output::{self, OutputArgs, ProgressDisplay, Terminal};
 /// The smartup operator drains, patches and reboots the nodes. The operator disables the hosts' own
 /// automatic updates, such as unattended-upgrades, and keeps their allowed origins and excluded
 /// packages. With a cluster config, smartup first installs the operator's image on every host. The
-/// command finishes when the operator reports a status for every node.
+/// command then waits up to a minute for the first check for updates, and prints the verdict.
 ///
 /// By default, the command proposes a maintenance window from 01:00 to 05:00 every night, in this
 /// machine's time zone. To choose another time, pass --window, --any-time or --update-manager, or
@@ -321,6 +321,7 @@ impl EnableUpdatesCommand {
             timeout: self.timeout,
             resumed: false,
             awaits_cni: false,
+awaits_verdict: true,
         })
     }
 }

@@ -46,7 +46,13 @@ pub fn install_question(preview: &EnablePreview) -> String {
     if !preview.changes.is_empty() {
         lines.push("Planned changes:\n".to_owned());
     }
-    for change in &preview.changes {
+    if preview.manifest_changes > 0 {
+        let objects = config::pluralize(preview.manifest_changes, "object");
+        lines.push(format!(
+            "  apply {objects} of the operator, which a dry run lists\n"
+        ));
+    }
+    for change in preview.changes.iter().skip(preview.manifest_changes) {
         lines.push(format!("  {}\n", change.description));
         let diff = change.diff.iter().flat_map(|diff| diff.lines());
         lines.extend(diff.map(|line| format!("    {line}\n")));
@@ -206,6 +212,7 @@ pub async fn enable_from_config(
                 // Hosts that this run has restarted get time to become healthy.
                 resumed: orchestrator.has_started(),
                 awaits_cni,
+                awaits_verdict: false,
             };
             let mut remote = remote.clone();
             remote.stop = remote.console.stop_token()?;

@@ -59,33 +59,21 @@ pub(super) fn warnings(request: &EnableRequest, preview: &EnablePreview) -> Vec<
     warnings
 }
 
-/// Describes the result of installing the operator. The applied objects are listed only if
-/// `verbose` is true.
+/// Describes the result of installing the operator, and ends with the verdict. The objects are listed
+/// only if `verbose` is true.
 pub fn summary(done: &EnableResult, verbose: bool) -> String {
-    let nodes = match done.nodes.len() {
-        1 => "1 node reports an update status".to_owned(),
-        n => format!("All {n} nodes report an update status"),
-    };
+    let mut lines = Vec::new();
+    if verbose {
+        lines.extend(done.changed.iter().map(|name| format!("applied: {name}")));
+        lines.extend(done.deleted.iter().map(|name| format!("deleted: {name}")));
+    }
 
-    let mut lines: Vec<String> = done
-        .changed
-        .iter()
-        .filter(|_| verbose)
-        .map(|c| format!("applied: {c}"))
-        .collect();
-    lines.extend(done.deleted.iter().map(|g| format!("deleted: {g}")));
-    lines.push(match done.changed.len() {
-        0 => format!(
-            "Smart updates are already enabled: {} unchanged.\n{nodes}.",
-            config::pluralize(done.unchanged, "object")
-        ),
-        n => format!(
-            "Smart updates are enabled: {} applied, {} unchanged.\nJob {} is complete. {nodes}.",
-            config::pluralize(n, "object"),
-            done.unchanged,
-            done.job
-        ),
+    lines.push(if done.changed.is_empty() && done.deleted.is_empty() {
+        "Smart updates are already enabled.".to_owned()
+    } else {
+        "Smart updates are enabled.".to_owned()
     });
+    lines.extend(done.verdict.clone());
     lines.join("\n")
 }
 
@@ -94,32 +82,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn summary_lists_applied_objects_only_if_verbose() {
-        let nodes = |n: usize| (1..=n).map(|n| format!("h{n}")).collect();
-        let result_with = |n| EnableResult {
-            job: "job-v2".into(),
-            nodes: nodes(n),
-            ..EnableResult::default()
-        };
-        let some = EnableResult {
+    fn summary_ends_with_the_verdict_and_lists_objects_only_if_verbose() {
+        let done = EnableResult {
             changed: vec!["DaemonSet smartup-agent".into()],
             deleted: vec!["Job job-v1".into()],
-            unchanged: 2,
-            ..result_with(4)
+            verdict: Some("demo: The verdict.".into()),
+            ..EnableResult::default()
         };
-        let none = EnableResult {
-            unchanged: 3,
-            ..result_with(1)
-        };
-        assert!(!summary(&some, false).contains("DaemonSet"));
-        insta::assert_snapshot!([some, none].map(|done| summary(&done, true)).join("\n\n"), @"
+
+        assert_eq!(
+            summary(&done, false),
+            "Smart updates are enabled.\ndemo: The verdict."
+        );
+        insta::assert_snapshot!(summary(&done, true), @"
         applied: DaemonSet smartup-agent
         deleted: Job job-v1
-        Smart updates are enabled: 1 object applied, 2 unchanged.
-        Job job-v2 is complete. All 4 nodes report an update status.
-
-        Smart updates are already enabled: 3 objects unchanged.
-        1 node reports an update status.
+        Smart updates are enabled.
+        demo: The verdict.
         ");
+        assert_eq!(
+            summary(&EnableResult::default(), false),
+            "Smart updates are already enabled."
+        );
     }
 }

@@ -72,7 +72,7 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
     let mut params = ListParams::default().limit(PAGE_SIZE);
 
     let mut skipped = BTreeMap::<String, Vec<String>>::new();
-    let mut noted = BTreeMap::<String, Vec<String>>::new();
+    let mut hosts_by_note = BTreeMap::<String, Vec<String>>::new();
     loop {
         let page = match api.list(&params).await {
             Ok(page) => page,
@@ -94,7 +94,10 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
             }
             for note in host_notes(&update) {
                 let note = note.replace(char::is_control, " ");
-                noted.entry(note).or_default().push(update.name_any());
+                hosts_by_note
+                    .entry(note)
+                    .or_default()
+                    .push(update.name_any());
             }
         }
 
@@ -121,7 +124,7 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
         ));
     }
 
-    for (note, nodes) in noted {
+    for (note, nodes) in hosts_by_note {
         let nodes = config::shorten_list(&nodes, MAX_LISTED_NODES, ", ");
         found.push(DoctorFinding::note(
             CHECK,

@@ -80,6 +80,8 @@ pub struct EnableUpdates {
     /// True if nodes still wait for a CNI plugin. The job then applies the objects, but does not
     /// wait for the operator's pods.
     pub awaits_cni: bool,
+    /// True if the job also waits a limited time for the operator's verdict.
+    pub awaits_verdict: bool,
 }
 
 impl Job for EnableUpdates {
@@ -89,7 +91,7 @@ impl Job for EnableUpdates {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
         let client = admin_client(&context.k3s, None).await?;
-        operator_install::enable_updates(
+        let mut enabled = operator_install::enable_updates(
             client,
             Some(&context.k3s),
             &host.waiter(),
@@ -97,7 +99,12 @@ impl Job for EnableUpdates {
             self.resumed,
             self.awaits_cni,
         )
-        .await
+        .await?;
+
+        if self.awaits_verdict && !host.dry_run.is_active() {
+            enabled.verdict = Box::pin(operator_install::await_verdict(&context.k3s, &host)).await;
+        }
+        Ok(enabled)
     }
 }
 

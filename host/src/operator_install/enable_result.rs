@@ -20,6 +20,9 @@ pub struct EnableResult {
     /// The names of the nodes, all of which have reported their update status. Empty if the nodes
     /// still wait for a CNI plugin.
     pub nodes: Vec<String>,
+    /// The operator's verdict, or the reason why it is unknown. `None` for a vendor's operator, and if
+    /// the job did not wait for the verdict.
+    pub verdict: Option<String>,
 }
 
 impl EnableResult {

@@ -65,6 +65,8 @@ impl EnableRequest {
 pub struct EnablePreview {
     /// The changes that installing the operator would make to the cluster.
     pub changes: Vec<StateChange>,
+    /// The number of leading `changes` that apply an object of the operator's manifest.
+    pub manifest_changes: usize,
     /// The spec of the `UpdateManager` after the installation.
     pub spec: Value,
     /// True if `spec` has the nightly default window, because nothing specifies another schedule.
@@ -96,6 +98,7 @@ impl EnablePreview {
 
         Self {
             changes,
+            manifest_changes: 0,
             spec,
             proposes_window: false,
             updates_crd: false,
@@ -308,10 +311,12 @@ pub(super) async fn compare_with_cluster(
     request: &EnableRequest,
 ) -> Result<EnablePreview> {
     let mut changes = Vec::new();
+    let mut manifest_changes = 0;
     let mut crds_change = false;
     let mut updates_crd = false;
     let applied = installation.manifest.in_order();
-    for object in applied.iter().copied().chain(&installation.notify_secret) {
+    let with_secret = applied.iter().copied().chain(&installation.notify_secret);
+    for (index, object) in with_secret.enumerate() {
         let verb = match objects.dry_run(object).await? {
             DryRun::Unchanged => continue,
             DryRun::Create => "create",
@@ -321,6 +326,7 @@ pub(super) async fn compare_with_cluster(
             }
         };
         crds_change |= object.is_crd();
+        manifest_changes += usize::from(index < applied.len());
         changes.push(StateChange::new(format!("{verb} {object}")));
     }
 
@@ -402,6 +408,7 @@ pub(super) async fn compare_with_cluster(
     Ok(EnablePreview {
         warnings,
         changes,
+        manifest_changes,
         spec,
         proposes_window: request.windows.is_none() && installation.windows.is_some(),
         updates_crd,

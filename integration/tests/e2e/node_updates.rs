@@ -92,10 +92,11 @@ fn reports_failures_hangs_and_crashes() -> Result<()> {
     control.apply_ok(&[])?;
     wait_for_healthy_cluster(&[h1], &[h3])?;
     h3.sh(REPOSITORY)?;
+    // The closed window keeps the controller from installing the updates that the first check finds.
     control
         .run(
             "enable-updates",
-            &["--yes", "--any-time", "--timeout", "5m"],
+            &["--yes", "--window", "0 0 1 1 *", "1h", "--timeout", "5m"],
         )?
         .checked()?;
     stop_controller(h1)?;

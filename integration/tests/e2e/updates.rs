@@ -206,6 +206,7 @@ fn enables_and_disables_operators_cleanly() -> Result<()> {
         has_entry(&report["changed"], &["Job"]) && report["nodes"] == json!(["h1", "h2"]),
         "{report:#}"
     );
+    ensure!(report["verdict"].is_string(), "{report:#}");
     updater.wait_until_blocked()?;
     check_node_admission_policy(h2)?;
     check_running(h1, &updater).context("running operator")?;

@@ -185,6 +185,7 @@ impl Jobs {
                 timeout: TIMEOUT,
                 resumed: false,
                 awaits_cni: false,
+                awaits_verdict: true,
             },
             "create UpdateManager",
         );

@@ -27,6 +27,8 @@ fn enabling_without_flags_proposes_a_window_and_warns_about_the_target() {
 
     assert_contains(&question, "'0 1 * * *' for 4h00m (UTC)");
     assert_contains(&question, "--window");
+    assert_contains(&question, "objects of the operator");
+    assert!(!question.contains("ClusterRole"), "{question}");
     assert_contains(&world.output(), "--notify FILE");
 }
 
