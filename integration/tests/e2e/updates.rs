@@ -354,10 +354,7 @@ fn check_salt_guide(lab: &Lab, control: &Control<'_>, h1: &Host) -> Result<()> {
         .context("the page has no section about groups")?;
     kubectl(h1, "label node h2 orch_seq=1")?;
     control.install_kubectl()?;
-    let replacements = [
-        ("dev.yaml", "cluster.yaml"),
-        ("4       1 …\n2       1 …\n", ""),
-    ];
+    let replacements = [("dev.yaml", "cluster.yaml")];
     follow(lab, control.host, page, &replacements)?;
 
     until("the upstream cluster is healthy", WAIT_TIMEOUT, || {
