@@ -11,12 +11,11 @@ use updates_api::api::NodeUpdate;
 use updates_api::names;
 
 use super::finding::DoctorFinding;
-use super::update_notes::{cluster_notes, host_notes};
+use super::update_notes::{CHECK, cluster_notes, host_notes};
 use crate::operator_install::overview::{read_manager, read_overview};
 use crate::operator_install::pilot::pilot_of;
 
 const PATCHING: &str = "patching";
-pub(super) const CHECK: &str = "update-checks";
 /// The number of `NodeUpdates` per response. Each object lists all available packages.
 const PAGE_SIZE: u32 = 50;
 /// The maximum number of nodes that a finding names.

@@ -6,8 +6,9 @@ use system::Result;
 use updates_api::api::{BUDGETS_RESPECTED, NodeUpdate, Tristate};
 
 use super::finding::DoctorFinding;
-use super::update_checks::CHECK;
 use crate::operator_install::overview::own_status;
+
+pub(super) const CHECK: &str = "update-checks";
 
 /// Describes the conditions of a host that updates do not resolve.
 pub(super) fn host_notes(update: &NodeUpdate) -> Vec<String> {
