@@ -2,6 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 
+use crate::api::Reason;
 use crate::names::UPDATE_CORDON_REASON;
 
 /// Owner of a node's cordon.
@@ -80,6 +81,9 @@ pub enum PodBlocker {
     /// A `PodDisruptionBudget` that allows no eviction, or a workload or resource that has not
     /// recovered from an earlier drain. The message also names the pod.
     Budget(String),
+    /// A `PodDisruptionBudget` that allows no eviction even if all its pods are ready, and that belongs
+    /// to no operator.
+    FixedBudget(String),
     /// A pod that must not be disrupted, and therefore blocks the update of its node.
     Pod(String),
     /// A pod that cannot be evicted with the drain options in the spec, or whose replacement the API
@@ -99,14 +103,40 @@ impl PodBlocker {
         match self {
             Self::Pod(_) => true,
             Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
-            Self::Budget(_) | Self::Transient(_) => false,
+            Self::Budget(_) | Self::FixedBudget(_) | Self::Transient(_) => false,
         }
+    }
+
+    /// Returns true if the obstacle is expected to prevent every drain until a person acts.
+    pub fn is_lasting(&self, force_reboot: bool) -> bool {
+        match self {
+            Self::FixedBudget(_) | Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
+            Self::Budget(_) | Self::Pod(_) | Self::Transient(_) => false,
+        }
+    }
+
+    /// Returns the reason of the first obstacle, and a message that names up to three. Returns `None` if
+    /// there is no obstacle.
+    pub fn summarize<'a>(blockers: impl Iterator<Item = &'a Self>) -> Option<(Reason, String)> {
+        const MAX_LISTED: usize = 3;
+
+        let all: Vec<_> = blockers.collect();
+        let reason = match all.first()? {
+            Self::Budget(_) | Self::FixedBudget(_) | Self::Irreplaceable(_) => {
+                Reason::PodDisruptionBudget
+            }
+            Self::Pod(_) => Reason::Deferred,
+            Self::Unevictable(_) | Self::Transient(_) => Reason::DrainFailed,
+        };
+        let texts: Vec<_> = all.into_iter().map(Self::as_str).collect();
+        Some((reason, config::shorten_list(&texts, MAX_LISTED, "; ")))
     }
 
     /// Returns the message that identifies the pod or `PodDisruptionBudget` that blocks the update.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Budget(message)
+            | Self::FixedBudget(message)
             | Self::Pod(message)
             | Self::Unevictable(message)
             | Self::Irreplaceable(message)

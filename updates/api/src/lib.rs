@@ -47,7 +47,7 @@ pub use merge_patch::diff_patch;
 pub use node_group::{NodeGroup, NodeGroups, UpstreamCluster};
 pub use node_request::NodeRequest;
 pub use notice::{Distribution, NodeReleases, Notice, NoticeKind};
-pub use patch_status::{AGENT_REPORT_TIMEOUT, FIX_OVERDUE_AGE, FixReport, MissingFix, PatchStatus};
+pub use patch_status::{AGENT_REPORT_TIMEOUT, FixReport, MissingFix, PatchStatus};
 pub use policy::{NodePolicy, UpdateStage};
 pub use slot::{SlotLease, UpdateSlot};
 pub use stage_assignment::{StageRequest, assign_stages};

@@ -14,10 +14,6 @@ use crate::time_format::in_utc;
 /// updates every 24 hours (Virtuozzo's manual, section 7.4), and the check may take one hour.
 pub const AGENT_REPORT_TIMEOUT: SignedDuration = SignedDuration::from_hours(25);
 
-/// Age after which a missing security fix is overdue: the default security delay of one day, plus
-/// a week until the next maintenance window. `SmartupSecurityFixesMissing` uses the same age.
-pub const FIX_OVERDUE_AGE: SignedDuration = SignedDuration::from_hours(8 * 24);
-
 /// Status of a node or of one update. The variants are ordered from the best to the worst.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PatchStatus {

@@ -373,6 +373,7 @@ pub async fn observe_pods(
             .into_iter()
             .map(PodBlocker::Irreplaceable),
     );
+    blockers.extend(found.forbidden.into_iter().map(PodBlocker::FixedBudget));
     blockers.extend(found.rejected.into_iter().map(PodBlocker::Budget));
     if drain.is_some_and(|drain| !drain.disable_eviction) {
         let check = RecoveryCheck {

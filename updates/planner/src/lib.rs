@@ -32,6 +32,7 @@ pub use self::input::{
 };
 pub use self::plan::{NextStep, PlanAction, UpdatePlan, WatchStep};
 pub use self::report::assessment::assess_nodes;
+pub use self::report::overdue::track_exposures;
 pub use self::report::{overview, simulation};
 pub use self::start::estimate::estimate_duration;
 use self::start::scheduler;
@@ -69,6 +70,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     UpdatePlan {
         holds: report::cluster_holds(&ctx, &queue.nodes),
         outages: ctx.outages.describe(),
+        is_calm: report::is_calm(&ctx, &queue.nodes),
         nodes: input
             .nodes
             .iter()

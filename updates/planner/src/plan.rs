@@ -24,6 +24,9 @@ pub struct UpdatePlan<'a> {
     /// Message that names the nodes that are `Broken`, or not ready outside an update, with their
     /// effect on other nodes. `None` if there are no such nodes.
     pub outages: Option<String>,
+    /// True if no node is in maintenance, or has just gone down. Only then do the pods show what would
+    /// block a later drain.
+    pub is_calm: bool,
     /// Reason and message for each waiting node that the state of the cluster would also hold up in an
     /// open window. Empty while an update is in progress, because its reboot is no fault.
     pub holds: BTreeMap<&'a str, (Reason, String)>,

@@ -27,6 +27,26 @@ pub struct RolloutStatuses {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "GroupStatus")]
     pub cluster: Option<GroupStatus>,
+    /// Up to 512 installed versions that lack a security fix, or have recently lacked one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exposures: Vec<Exposure>,
+}
+
+/// Period in which a version on any node has lacked a security fix, by the controller's clock.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Exposure {
+    /// Name of the source package.
+    pub source: String,
+    /// Opaque identifier of the version that lacks the fix.
+    pub version: String,
+    /// Time when a node first reported the fix.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub since: Time,
+    /// Time since which no node reports the fix. A rollback continues the period.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub until: Option<Time>,
 }
 
 /// Rollout status of a node group or a cluster.

@@ -33,7 +33,7 @@ pub use condition::{
 };
 pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
 pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
-pub use group_status::{GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};
+pub use group_status::{Exposure, GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};
 pub use listing::{
     AvailableUpdate, BlockCause, BlockedUpdate, SecurityFix, Severity, UpdateListing,
 };

@@ -102,6 +102,11 @@ pub struct NodeUpdateSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "UpdateBackoff")]
     pub retry: Option<UpdateBackoff>,
+    /// Obstacle that the pending drain of the node would meet, and that is not expected to go away by
+    /// itself. The controller looks for obstacles before the maintenance window.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "UpdateFailure")]
+    pub drain_blocker: Option<UpdateFailure>,
     /// Backoffs for upgrade Plans that failed on the node. These backoffs do not delay other
     /// updates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -140,6 +145,7 @@ impl NodeUpdateSpec {
             watch: None,
             finished_at: None,
             retry: None,
+            drain_blocker: None,
             plan_backoffs: Vec::new(),
             disrupted: Disrupted::default(),
         }

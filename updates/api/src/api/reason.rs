@@ -119,6 +119,8 @@ words! {
         Banned,
         /// The update failed on a node, and is withheld until it is released or banned.
         Suspect,
+        /// A security fix is overdue.
+        Overdue,
         /// The operator does not manage the update.
         HostManaged,
         /// The update agent has not reported a recent check for updates.
@@ -139,7 +141,7 @@ words! {
         Deferred,
         /// A pod cannot be evicted without harm to its workload.
         PodDisruptionBudget,
-        /// The node could not be drained.
+        /// The node cannot be drained.
         DrainFailed,
         /// The download of the updates failed.
         DownloadFailed,
@@ -195,6 +197,7 @@ impl Reason {
             }
             Self::Banned => "Newer versions of a banned package are installed as usual.".into(),
             Self::Suspect => "Trials find the bad package, and release the other packages.".into(),
+            Self::Overdue => "Run `smartup updates report` to see why each fix is missing.".into(),
             Self::HostManaged => "Install the update with the host's package manager.".into(),
             Self::NotReported => format!(
                 "Check the update agent on {node} with `kubectl -n {NAMESPACE} get pods -o wide`."

@@ -416,7 +416,7 @@ pub struct UpdateBackoff {
     /// Earliest time of the next attempt.
     #[schemars(schema_with = "schema::time_schema")]
     pub not_before: Time,
-    /// Number of consecutive failures of the same kind.
+    /// Number of consecutive failures of the same kind. Zero after their cause has gone.
     pub failure_count: u32,
     /// Digest of the updates that the backoff delays. The backoff does not apply if a different set
     /// of updates is due. If unset, the backoff delays every update of the node.

@@ -261,7 +261,7 @@ impl LeadingController {
         nodes.follow_watch(
             "nodes",
             watcher::watcher(api, config.clone()).default_backoff(),
-            NodeView::of,
+            observed::node_views(clients.clock.clone()),
             &changed,
         );
 
@@ -475,8 +475,14 @@ impl LeadingController {
         };
 
         let recovering = executor.recoveries.take_due(&cluster, now);
+        let draining = executor.blockers.take_due(&cluster, &decided, now);
         let rebooting = executor::ready_rebooting_nodes(&cluster);
-        if plan.is_empty() && decided.is_idle() && recovering.is_empty() && rebooting.is_empty() {
+        if plan.is_empty()
+            && decided.is_idle()
+            && recovering.is_empty()
+            && draining.is_empty()
+            && rebooting.is_empty()
+        {
             return Ok(pace(false));
         }
 
@@ -486,6 +492,9 @@ impl LeadingController {
             .await;
         executor
             .check_recoveries(&cluster, recovering, &mut executed)
+            .await;
+        executor
+            .check_blockers(&cluster, draining, &mut executed)
             .await;
 
         let written = self

@@ -173,6 +173,25 @@ impl NodeView {
     }
 }
 
+/// Returns a function that converts a Node. A node writes the times of its own conditions, so the
+/// maintenance by another tool also expires by the controller's clock.
+pub(super) fn node_views(clock: Clock) -> impl FnMut(&PartialNode) -> NodeView {
+    let mut first_seen = BTreeMap::new();
+    move |node| {
+        let mut view = NodeView::of(node);
+        if let Some(other) = &mut view.other_maintenance {
+            let since = *first_seen
+                .entry(node.name_any())
+                .or_insert_with(|| clock.now());
+            let limit = OtherMaintenance::new(&other.tool, Some(since), None).until;
+            other.until = other.until.into_iter().chain(limit).min();
+        } else {
+            first_seen.remove(&node.name_any());
+        }
+        view
+    }
+}
+
 /// A `NodeUpdate` as the controller reads it. Each node writes its own status, and one invalid status
 /// must not fail the list of all objects.
 #[derive(Debug, Clone, Deserialize, kube::Resource)]
@@ -210,7 +229,7 @@ pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpd
         let mut status = object.status.clone();
         if let Some(status) = &mut status {
             let node = name.as_deref().unwrap_or_default();
-            let created_at = creation_timestamp.map(|t| t.0);
+            let created_at = creation_timestamp.as_ref().map(|t| t.0);
             builds.settle_dates(node, status, created_at, clock.now());
             for run in &mut status.history {
                 run.changes = Vec::new();
@@ -229,6 +248,7 @@ pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpd
             metadata: ObjectMeta {
                 name,
                 owner_references,
+                creation_timestamp,
                 ..ObjectMeta::default()
             },
             spec,
@@ -505,5 +525,20 @@ mod tests {
             "the error names the invalid value"
         );
         assert_eq!(view.status, UpdateManagerStatus::default());
+    }
+
+    #[test]
+    fn a_node_cannot_claim_a_maintenance_without_an_end() {
+        for time in [None, Some("2999-01-01T00:00:00Z")] {
+            let condition = serde_json::json!({ "type": "DrainInProgress", "status": "True", "lastTransitionTime": time });
+            let node = serde_json::json!({ "metadata": { "name": "h1" }, "spec": {}, "status": { "conditions": [condition] } });
+
+            let clock = Clock::default();
+            let other = node_views(clock.clone())(&serde_json::from_value(node).unwrap())
+                .other_maintenance
+                .unwrap();
+            assert!(other.is_active(clock.now()));
+            assert!(!other.is_active(clock.now() + jiff::SignedDuration::from_hours(24)));
+        }
     }
 }

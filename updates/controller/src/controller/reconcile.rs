@@ -144,6 +144,21 @@ pub(super) fn plan_writes(
         }
     }
 
+    for (name, spec) in &mut desired {
+        let has_drained = spec
+            .transaction
+            .as_ref()
+            .is_some_and(|t| t.remaining_pods.as_ref().is_some_and(Vec::is_empty));
+        if has_drained
+            || decided
+                .assessments
+                .get(*name)
+                .is_some_and(|node| !node.has_pending_drain)
+        {
+            spec.drain_blocker = None;
+        }
+    }
+
     // An invalid spec must not release a kernel.
     if let Some((spec, manager)) = spec.zip(manager) {
         let withheld = withheld_kernels(spec, &manager.status.standings.canary);

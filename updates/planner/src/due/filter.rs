@@ -287,6 +287,22 @@ impl<'a> UpdateFilter<'a> {
         earlier.fold(later(item.since.0, delay), Timestamp::min)
     }
 
+    /// Returns the time for which the settings delay a security fix on a node.
+    pub(crate) fn fix_delay(
+        &self,
+        node: NodeScope<'_>,
+        fix: &updates_api::api::SecurityFix,
+    ) -> SignedDuration {
+        let delays = if fix.keeps_stage_delay {
+            &self.spec.stage_delays
+        } else {
+            &self.security_delays
+        };
+        delays
+            .delay_of(node.stage)
+            .saturating_add(node.group.total_soak_time())
+    }
+
     fn too_new<T>(&self, node: NodeScope<'_>, item: &AvailableUpdate<T>) -> Option<Permission> {
         let due = self.due_at(node, item, item.fix_since());
         (due > self.now).then_some(Permission::TooNew(due))

@@ -144,6 +144,7 @@ pub fn desired_specs<'a>(
                 evidence: before.map(|b| b.evidence.clone()).unwrap_or_default(),
                 retry,
                 plan_backoffs,
+                drain_blocker: before.and_then(|b| b.drain_blocker.clone()),
                 disrupted: before.map(|b| b.disrupted.clone()).unwrap_or_default(),
             },
         ))
@@ -332,6 +333,10 @@ pub struct NodeAssessment {
     pub due_fixes: BTreeSet<String>,
     /// Time from which the next update runs. `None` if that is now, or if the time is unknown.
     pub next_update: Option<Timestamp>,
+    /// True if an update or a reboot that is not withheld will drain the node.
+    pub has_pending_drain: bool,
+    /// Time until which a `Broken` host can still undo its update by itself. `None` after that time.
+    pub recovers_by: Option<Timestamp>,
     /// Everything that holds up the updates of the node, except for routine waits.
     pub causes: Vec<Cause>,
 }

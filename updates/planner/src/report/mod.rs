@@ -1,6 +1,7 @@
 //! Derives what the user is told: the status of each node, the verdict and the forecast.
 
 pub(crate) mod assessment;
+pub(crate) mod overdue;
 pub mod overview;
 pub mod simulation;
 mod suspects;
@@ -11,6 +12,7 @@ use updates_api::api::Reason;
 
 pub(crate) use self::suspects::canary_status;
 use crate::context::PlanContext;
+use crate::input::outage::is_set_aside;
 use crate::plan::{NextStep, PlanAction};
 
 /// Returns the value of [`crate::UpdatePlan::holds`]. `steps` has the next step of each node.
@@ -46,4 +48,13 @@ pub(crate) fn cluster_holds<'a>(
             ))
         })
         .collect()
+}
+
+/// Returns the value of [`crate::UpdatePlan::is_calm`].
+pub(crate) fn is_calm(ctx: &PlanContext<'_, '_>, steps: &[NextStep]) -> bool {
+    ctx.input.nodes.iter().zip(steps).all(|(node, next)| {
+        let is_idle = node.transaction().is_none()
+            && !matches!(next, NextStep::Act(PlanAction::Start { .. }));
+        is_idle && node.is_available(ctx.now) || is_set_aside(node, ctx.now)
+    })
 }

@@ -60,6 +60,7 @@ pub(crate) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
     let all: Vec<_> = observed.iter().collect();
     RolloutStatuses {
         canary: updates_api::api::CanaryStatus::default(),
+        exposures: Vec::new(),
         groups: if has_order {
             observed
                 .iter()

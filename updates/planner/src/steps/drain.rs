@@ -4,7 +4,7 @@ use jiff::SignedDuration;
 use updates_api::api::{DrainMode, Outcome, Reason, Step, UpdateTransaction};
 use updates_api::{Fault, NodeCordon, PodBlocker, Verdict};
 
-use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, blocked_by, truncate_message, wait_until};
+use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, truncate_message, wait_until};
 use crate::input::JobState;
 use crate::plan::{NextStep, PlanAction};
 
@@ -157,7 +157,8 @@ impl ActiveUpdate<'_, '_> {
             .into_iter()
             .flat_map(|o| &o.blockers);
         let permanent = blockers.filter(|b| matches!(b, PodBlocker::Unevictable(_)));
-        if let Some((reason, message)) = blocked_by(permanent).filter(|_| !force_reboot) {
+        if let Some((reason, message)) = PodBlocker::summarize(permanent).filter(|_| !force_reboot)
+        {
             return self.abort_update(reason, &message);
         }
 
@@ -263,7 +264,7 @@ impl ActiveUpdate<'_, '_> {
         match self.drain_observation() {
             Some(observation) if observation.left == 0 => None,
             observation => Some(
-                match observation.and_then(|o| blocked_by(o.blockers.iter())) {
+                match observation.and_then(|o| PodBlocker::summarize(o.blockers.iter())) {
                     Some((_, message)) => self.report_wait(&message, evict),
                     None => evict,
                 },
@@ -277,7 +278,8 @@ impl ActiveUpdate<'_, '_> {
             .drain_observation()
             .map(|observation| observation.blockers.as_slice())
             .unwrap_or_default();
-        blocked_by(blockers.iter()).unwrap_or((Reason::DrainFailed, "the drain timed out".into()))
+        PodBlocker::summarize(blockers.iter())
+            .unwrap_or((Reason::DrainFailed, "the drain timed out".into()))
     }
 
     /// Ends the drain. `remaining` describes the pods that are still on the node.

@@ -25,9 +25,7 @@ use updates_api::api::{
     AgentProgress, Change, NodeUpdateStatus, Outcome, Period, PlannedReboot, Reason, Step,
     TrialState, Tristate, UpdateFailure, UpdateTransaction, Work,
 };
-use updates_api::{
-    BootId, CronJobName, DrainObservation, NodeCordon, PodBlocker, SlotLease, WaitReason,
-};
+use updates_api::{BootId, CronJobName, DrainObservation, NodeCordon, SlotLease, WaitReason};
 
 pub(crate) use self::route::TransactionBuilder;
 pub(crate) use self::timing::start_clock;
@@ -37,9 +35,6 @@ use crate::plan::{NextStep, PlanAction};
 
 /// Time in which a service or a pod must return from a restart. systemd gives a service 90 s.
 const RESTART_TIME: SignedDuration = SignedDuration::from_mins(2);
-
-/// Maximum number of blocking pods that a message lists.
-const MAX_LISTED_PODS: usize = 3;
 
 /// Failure message for an update in which the host skipped all packages, if the update agent
 /// reports no reason.
@@ -318,17 +313,4 @@ fn wait_until(until: Timestamp) -> NextStep {
 /// Truncates a failure message to 1024 characters, the maximum length in a `NodeUpdate`.
 pub(crate) fn truncate_message(message: &str) -> String {
     message.chars().take(MAX_MESSAGE_CHARS).collect()
-}
-
-/// Returns the reason and message for the pods that block an update, or `None` if no pod blocks the
-/// update.
-fn blocked_by<'b>(blockers: impl Iterator<Item = &'b PodBlocker>) -> Option<(Reason, String)> {
-    let all: Vec<_> = blockers.collect();
-    let reason = match all.first()? {
-        PodBlocker::Budget(_) | PodBlocker::Irreplaceable(_) => Reason::PodDisruptionBudget,
-        PodBlocker::Pod(_) => Reason::Deferred,
-        PodBlocker::Unevictable(_) | PodBlocker::Transient(_) => Reason::DrainFailed,
-    };
-    let texts: Vec<_> = all.into_iter().map(PodBlocker::as_str).collect();
-    Some((reason, config::shorten_list(&texts, MAX_LISTED_PODS, "; ")))
 }

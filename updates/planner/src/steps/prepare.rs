@@ -1,12 +1,13 @@
 //! The steps that leave the node unchanged: `Checking` and `Downloading`.
 
+use updates_api::PodBlocker;
 use updates_api::UpdateImpact;
 use updates_api::api::{
     Change, DrainMode, Outcome, Period, PeriodResult, Phase, Probe, Reason, Reboots, Step,
     Tristate, UpdateTransaction, Work,
 };
 
-use super::{ActiveUpdate, SKIPPED_MESSAGE, blocked_by, route};
+use super::{ActiveUpdate, SKIPPED_MESSAGE, route};
 use crate::due::undo;
 use crate::input::activation;
 use crate::input::{JobState, versions};
@@ -91,7 +92,8 @@ impl ActiveUpdate<'_, '_> {
 
         let force_reboot = self.ctx.spec.drain.force_reboot;
         let blockers = observation.blockers.iter();
-        let (reason, message) = blocked_by(blockers.filter(|b| b.prevents_start(force_reboot)))?;
+        let (reason, message) =
+            PodBlocker::summarize(blockers.filter(|b| b.prevents_start(force_reboot)))?;
 
         // A recovery holds the reboot of installed packages by itself. The backoff of a blocked drain
         // would outlast both a slow start and the window.

@@ -7,6 +7,7 @@
 mod alerts;
 pub(super) mod announcements;
 mod api_writes;
+mod blockers;
 mod etcd;
 mod events;
 mod health_checks;
@@ -101,6 +102,7 @@ pub(super) struct Executor {
     alerts: Option<(Instant, AlertState)>,
     operations: OperationWatch,
     pub(super) recoveries: Recoveries,
+    pub(super) blockers: blockers::BlockerChecks,
     pub(super) notifier: Notifier,
 }
 
@@ -118,6 +120,7 @@ pub(super) struct NodeDecisions {
     pub(super) outages: Option<String>,
     /// The notices about k3s releases and the end of support. The reconcile pass adds the notices.
     pub(super) notices: Vec<updates_api::Notice>,
+    is_calm: bool,
     unlock: Vec<u32>,
     watches: BTreeMap<String, WatchStep>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
@@ -140,13 +143,15 @@ impl NodeDecisions {
         let UpdatePlan {
             nodes,
             unlock,
-            standings,
+            mut standings,
             outages,
+            is_calm,
             awaiting_drain,
             avoided,
             watches,
             holds: _,
         } = decision;
+        standings.exposures = updates_planner::track_exposures(input, now);
 
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
             // Between two trials, the node stays in maintenance.
@@ -176,6 +181,7 @@ impl NodeDecisions {
             webhook,
             outages,
             notices: Vec::new(),
+            is_calm,
             watches: watches
                 .into_iter()
                 .map(|(name, step)| (name.to_owned(), step))
@@ -337,6 +343,17 @@ fn input_nodes<'c>(
     cluster.nodes.iter().map(node).collect()
 }
 
+async fn within_pod_check_timeout<T>(
+    check: impl Future<Output = kube::Result<T>>,
+) -> kube::Result<T> {
+    let checked = tokio::time::timeout(POD_CHECK_TIMEOUT, check).await;
+    checked.unwrap_or_else(|_| {
+        Err(kube::Error::Service(
+            "timed out; check the admission webhooks".into(),
+        ))
+    })
+}
+
 fn spec_of(cluster: &ObservedCluster) -> Option<&UpdateManagerSpec> {
     cluster.manager.as_ref()?.spec.as_ref().ok()
 }
@@ -395,6 +412,7 @@ impl Executor {
             alerts: None,
             operations: OperationWatch::default(),
             recoveries: Recoveries::default(),
+            blockers: blockers::BlockerChecks::default(),
             notifier: Notifier::new(clients.request_client.clone(), sender),
         }
     }
@@ -768,6 +786,21 @@ impl Executor {
         }
     }
 
+    /// Looks for the obstacles to the pending drains of `nodes`.
+    pub(super) async fn check_blockers(
+        &self,
+        cluster: &ObservedCluster,
+        nodes: Vec<&str>,
+        executed: &mut ExecutionResult,
+    ) {
+        let checks = nodes
+            .into_iter()
+            .map(|node| blockers::check(&self.clients, cluster, node));
+        for result in futures::future::join_all(checks).await {
+            executed.keep_failure(result);
+        }
+    }
+
     /// Acquires the required update slots in ascending order, provided that no slot has changed
     /// since the planner's decision. The order ensures that two controllers conflict on the first
     /// slot. Returns the nodes that acquired a slot.
@@ -1071,10 +1104,7 @@ impl NodeTransition<'_> {
                     &earlier,
                     self.clock,
                 );
-                let timed_out =
-                    || kube::Error::Service("timed out; check the admission webhooks".into());
-                let checked = tokio::time::timeout(POD_CHECK_TIMEOUT, check).await;
-                match checked.unwrap_or_else(|_| Err(timed_out())) {
+                match within_pod_check_timeout(check).await {
                     Ok(found) => {
                         observation = Some(found);
                         Ok(None)

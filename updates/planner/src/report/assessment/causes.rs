@@ -1,12 +1,12 @@
 //! Finds what holds up the updates of a node, and decides whether an administrator must act.
 
 use jiff::SignedDuration;
+use updates_api::PatchStatus;
 use updates_api::api::{
     BlockCause, Change, Outcome, PeriodResult, Reason, Tristate, UpdateFailure, UpdateListing,
 };
 use updates_api::names::POLICY_LABEL;
 use updates_api::time_format::TIME_FORMAT;
-use updates_api::{FIX_OVERDUE_AGE, PatchStatus};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::permission::Permission;
@@ -41,6 +41,7 @@ impl Assessor<'_> {
         assessment: &NodeAssessment,
     ) -> Vec<Cause> {
         let mut causes = Vec::from_iter(self.hold_cause(assessment));
+        causes.extend(self.overdue.cloned());
         causes.extend(self.overdue_recovery());
         causes.extend(self.unconfirmed_ban(packages));
 
@@ -68,9 +69,8 @@ impl Assessor<'_> {
                 } else {
                     ""
                 };
-                causes.push(
-                    Cause::new(Reason::Broken, &format!("{message}{note}")).needs_action(true),
-                );
+                let cause = Cause::new(Reason::Broken, &format!("{message}{note}"));
+                causes.push(self.await_recovery(cause, assessment.recovers_by));
                 return causes;
             }
             // The administrator knows about a suspended node that is down.
@@ -107,15 +107,38 @@ impl Assessor<'_> {
             Some(_) => {}
         }
 
+        let blocker = self.drain_blocker(assessment);
+        if let Some(blocker) = blocker {
+            // Any other reason means that the controller could not check the pods.
+            let is_known = blocker.reason.blocks_only_drains();
+            causes.push(Cause {
+                grace_period: Some(if is_known {
+                    SignedDuration::ZERO
+                } else {
+                    GRACE_PERIOD
+                }),
+                ..Cause::new(blocker.reason.clone(), &blocker.message)
+            });
+        }
+
         if let Some(StandingFailure {
             failure,
             is_persistent,
         }) = self.standing_failure(assessment)
+            && !(failure.reason.blocks_only_drains()
+                && blocker.is_some_and(|blocker| blocker.reason.blocks_only_drains()))
         {
             let cause = Cause::new(failure.reason.clone(), &failure.message);
             causes.push(cause.needs_action(is_persistent));
         }
         causes
+    }
+
+    pub(super) fn drain_blocker(&self, assessment: &NodeAssessment) -> Option<&UpdateFailure> {
+        if !assessment.has_pending_drain {
+            return None;
+        }
+        self.node.spec()?.drain_blocker.as_ref()
     }
 
     /// Returns the failure of the last attempt if the node still lacks the updates of that attempt.
@@ -148,6 +171,7 @@ impl Assessor<'_> {
 
         let has_downloaded = report.download.iter().any(|d| d.outcome == Outcome::Done);
         let attempts = match &failure.reason {
+            _ if retry.failure_count == 0 => return None,
             Reason::DownloadFailed if has_downloaded => return None,
             reason
                 if reason.blocks_only_drains()
@@ -206,8 +230,11 @@ impl Assessor<'_> {
         let end = self.suspension.as_ref().and_then(PatchStatus::until);
         let until =
             end.map(|at| format!(" until {}", self.rules.spec.format_time(at, TIME_FORMAT)));
-        let holds_fix =
-            end.is_none() && (!assessment.due_fixes.is_empty() || assessment.has_unclassified);
+        let has_due_fix = assessment
+            .due_fixes
+            .iter()
+            .any(|source| assessment.fixes.get(source) != Some(&Outlook::Banned));
+        let holds_fix = end.is_none() && (has_due_fix || assessment.has_unclassified);
         let cause = Cause {
             remedy,
             is_of_cluster: hold == Hold::ClusterSuspended,
@@ -249,6 +276,9 @@ impl Assessor<'_> {
         let overdue: Vec<_> = waits
             .filter(|wait| wait.is_overdue(self.rules.now))
             .collect();
+        let has_failed = self.plan.is_calm
+            && self.input.standings.canary.suspects.is_empty()
+            && overdue.iter().any(|wait| !wait.failing.is_empty());
         let connection = overdue
             .iter()
             .find_map(|wait| self.connection(wait))
@@ -265,8 +295,12 @@ impl Assessor<'_> {
                 "{connection}Repair the workload, which `kubectl get pods -A` shows. To stop waiting, add its \
                  name to `healthChecks.excluded`."
             )),
-            // An application can also just be slow.
-            grace_period: Some(GRACE_PERIOD),
+            // An application can also just be slow, or wait for the rollback of a node.
+            grace_period: Some(if has_failed {
+                SignedDuration::ZERO
+            } else {
+                GRACE_PERIOD
+            }),
             ..Cause::new(Reason::PodDisruptionBudget, &message)
         })
     }
@@ -368,7 +402,7 @@ impl Assessor<'_> {
             {
                 (
                     Cause::new(reason.clone(), "an earlier group or cluster is unhealthy"),
-                    Some(FIX_OVERDUE_AGE),
+                    None,
                 )
             }
             None if assessment.fixes.values().any(|fix| *fix == Outlook::Later) => {
@@ -377,7 +411,7 @@ impl Assessor<'_> {
                     "an earlier group or cluster still lacks a fix",
                 );
                 let remedy = Some("Run `smartup updates status` for that group or cluster.".into());
-                (Cause { remedy, ..cause }, Some(FIX_OVERDUE_AGE))
+                (Cause { remedy, ..cause }, None)
             }
             None => return None,
         };
@@ -395,7 +429,13 @@ impl Assessor<'_> {
         });
         let mut blocked: Vec<_> = blocked.collect();
         blocked.sort_by_key(|blocked| blocked.update.security.is_none());
-        let has_fix = blocked.first()?.update.security.is_some();
+        if blocked.is_empty() {
+            return None;
+        }
+        // A phased rollout reaches the host by itself.
+        let has_fix = blocked
+            .iter()
+            .any(|b| b.update.security.is_some() && b.cause != BlockCause::Phased);
 
         let describe = blocked
             .iter()
@@ -404,11 +444,8 @@ impl Assessor<'_> {
 
         // The update agent restarts outdated services by itself, and reports the result later.
         let may_end = blocked.iter().all(|b| b.cause == BlockCause::NotRunning);
-        let mut fixes = blocked.iter().filter(|b| b.update.security.is_some());
         let grace_period = if may_end {
             GRACE_PERIOD
-        } else if fixes.all(|b| b.cause == BlockCause::Phased) {
-            FIX_OVERDUE_AGE
         } else {
             SignedDuration::ZERO
         };

@@ -14,13 +14,14 @@ use updates_api::api::{
 use updates_api::{FixReport, MissingFix, PackageName, PatchStatus};
 
 use self::outlook::Openings;
+use super::overdue;
 use crate::diagnosis::diagnose;
 use crate::due::eligibility::wants_reboot;
 use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::Permission;
 use crate::due::selection;
 use crate::input::{NodeInput, PlanInput};
-use crate::node_status::{Hold, NodeAssessment, hold_end, hold_reasons, is_agent_silent};
+use crate::node_status::{Cause, Hold, NodeAssessment, hold_end, hold_reasons, is_agent_silent};
 use crate::plan::{NextStep, PlanAction, UpdatePlan};
 
 /// Assesses each node, in the order of the input. `plan` is the planner's result for `input`.
@@ -55,6 +56,7 @@ fn map_nodes<T>(
         .iter()
         .any(|experiment| experiment.node.is_none());
 
+    let overdue = overdue::find(input, &rules);
     let openings = Openings::default();
     let mut all = input.nodes.iter();
     let is_rolling = all.any(|node| node.transaction().is_some() && !node.is_broken());
@@ -69,6 +71,10 @@ fn map_nodes<T>(
                 rules: &rules,
                 plan,
                 openings: &openings,
+                overdue: overdue
+                    .as_ref()
+                    .filter(|(_, nodes)| nodes.contains(node.name()))
+                    .map(|(cause, _)| cause),
                 hold,
                 is_rolling,
                 scope: rules.node_scope(node),
@@ -136,6 +142,7 @@ struct Assessor<'a> {
     rules: &'a UpdateFilter<'a>,
     plan: &'a UpdatePlan<'a>,
     openings: &'a Openings,
+    overdue: Option<&'a Cause>,
     hold: Option<Hold>,
     /// True while any node runs an update.
     is_rolling: bool,
@@ -186,11 +193,35 @@ impl Assessor<'_> {
             fixes: BTreeMap::new(),
             due_fixes: BTreeSet::new(),
             next_update: None,
+            has_pending_drain: self.has_pending_drain(&builds),
+            recovers_by: self.recovery_time(),
             causes: Vec::new(),
         };
         self.add_outlook(&builds, &mut assessment);
         assessment.causes = self.causes(&builds, &assessment);
         assessment
+    }
+
+    fn has_pending_drain(&self, packages: &[PackageBuilds<'_>]) -> bool {
+        if matches!(self.suspension, Some(PatchStatus::Blocked(_))) {
+            return false;
+        }
+
+        let reboots = self.scope.reboot_hold != Some(Permission::Banned)
+            && self
+                .node
+                .status()
+                .is_some_and(|report| wants_reboot(report, self.scope));
+        reboots
+            || packages.iter().any(|package| {
+                !matches!(
+                    package.any,
+                    Some(Permission::Banned | Permission::HostManaged)
+                ) && package
+                    .builds
+                    .iter()
+                    .any(|build| self.scope.drains_for(build))
+            })
     }
 
     fn fix_report(&self) -> FixReport {
@@ -394,7 +425,7 @@ impl Assessor<'_> {
     }
 
     fn block_status(&self, blocked: &BlockedUpdate<PackageName>) -> PatchStatus {
-        if blocked.cause != BlockCause::NotRunning {
+        if blocked.cause != BlockCause::NotRunning && !self.rules.is_banned(&blocked.update.name) {
             return blocked.cause.into();
         }
         if !self.scope.is_managed {

@@ -10,9 +10,7 @@ use updates_api::{PackageName, PatchStatus, WindowGate, window_gate};
 use super::{Assessor, PackageBuilds};
 use crate::due::permission::Permission;
 use crate::node_status::{NodeAssessment, Outlook};
-
-/// The name under which the live patches of a node count as one fix.
-const LIVE_PATCH: &str = "live patch";
+use crate::report::overdue::LIVE_PATCH;
 
 /// The state of the maintenance windows, by group and time. Most nodes wait for the same times.
 #[derive(Default)]
@@ -32,8 +30,11 @@ impl Assessor<'_> {
         let failure = self
             .standing_failure(assessment)
             .filter(|failure| failure.is_persistent);
+        let is_blocked = self.drain_blocker(assessment).is_some();
         let is_stuck = |needs_drain: bool| {
-            failure.is_some_and(|stuck| needs_drain || !stuck.failure.reason.blocks_only_drains())
+            needs_drain && is_blocked
+                || failure
+                    .is_some_and(|stuck| needs_drain || !stuck.failure.reason.blocks_only_drains())
         };
 
         let mut fixes = BTreeMap::<&str, (Outlook, bool)>::new();

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use jiff::{SignedDuration, Timestamp};
 use updates_api::RecoveryWait;
-use updates_api::api::{PeriodResult, Reason, Version, WatchSubject, describe_versions};
+use updates_api::api::{PeriodResult, Reason, Rollbacks, Version, WatchSubject, describe_versions};
 use updates_api::time_format::TIME_FORMAT;
 
 use super::{Assessor, PackageBuilds};
@@ -53,7 +54,7 @@ impl Assessor<'_> {
                 grace_period: Some(if starts_soon {
                     super::causes::GRACE_PERIOD
                 } else {
-                    jiff::SignedDuration::ZERO
+                    SignedDuration::ZERO
                 }),
                 ..Cause::new(Reason::HealthCheckFailed, &message)
             });
@@ -80,6 +81,62 @@ impl Assessor<'_> {
                 &format!("A check does not pass on {name}, which got {update} ({checks})"),
             )
         })
+    }
+
+    /// Returns the future time by which the timer of a trial boot and the host guard have undone the
+    /// update of a host that is `Broken`.
+    pub(super) fn recovery_time(&self) -> Option<Timestamp> {
+        let (spec, t) = (self.node.spec()?, self.node.transaction()?);
+        if !self.node.may_reboot_by_itself() {
+            return None;
+        }
+
+        let limits = t.limits?;
+        let boot = SignedDuration::from_secs(limits.trial_seconds.into());
+        let rollback = boot + SignedDuration::from_secs(limits.guard_seconds.into());
+        let has_fallback = self
+            .node
+            .status()?
+            .boot
+            .as_ref()
+            .is_none_or(|boot| boot.no_fallback.is_none());
+
+        // The host tries the previous kernel, the previous packages, and then those before its earlier updates.
+        let mut time = SignedDuration::ZERO;
+        if t.kernel.is_some() && has_fallback {
+            time += boot;
+        }
+        if self.node.rollback_policy(self.input.spec) == Rollbacks::Automatic
+            && t.last_rollback().is_none()
+        {
+            if t.packages
+                .iter()
+                .any(|package| !package.is_kernel() && !package.is_k3s_update())
+            {
+                time += rollback;
+            }
+            if !spec.earlier_candidates(t).is_empty() {
+                time += rollback;
+            }
+        }
+
+        let end = spec.broken_since.as_ref()?.0.checked_add(time).ok()?;
+        (self.rules.now < end).then_some(end)
+    }
+
+    /// Makes `cause` need an administrator, but only after the time by which the host `recovers`.
+    pub(super) fn await_recovery(&self, cause: Cause, recovers: Option<Timestamp>) -> Cause {
+        let Some(end) = recovers else {
+            return cause.needs_action(true);
+        };
+
+        let time = self.rules.spec.format_time(end, TIME_FORMAT);
+        Cause {
+            remedy: Some(format!(
+                "The host should undo the update by itself, and return by {time}."
+            )),
+            ..cause
+        }
     }
 
     /// Returns the versions and the time of an update.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::FIX_OVERDUE_AGE;
+
 use updates_api::api::{Ban, CanaryStatus, Finding, Overview, Reason, UpdateManagerSpec, Version};
 
 use crate::node_status::{Cause, NodeAssessment, Outlook, whole_seconds};
@@ -61,13 +61,17 @@ pub fn overview(input: &OverviewInput<'_>, now: Timestamp) -> Overview {
     let mut all: Vec<_> = all.collect();
     all.sort_by_key(|(finding, _)| (!finding.needs_action, rank(finding)));
 
-    // A banned or suspect version always appears.
-    let is_withheld = |f: &Finding| matches!(f.reason, Some(Reason::Banned | Reason::Suspect));
+    // A banned, suspect or overdue version always appears.
+    let is_withheld = |f: &Finding| {
+        matches!(
+            f.reason,
+            Some(Reason::Banned | Reason::Suspect | Reason::Overdue)
+        )
+    };
     let mut fixes = input.nodes.values().flat_map(|node| node.fixes.values());
     let is_pending = fixes.any(|fix| *fix == Outlook::HeldUp)
-        || all
-            .iter()
-            .any(|(_, cause)| cause.grace_period.is_some_and(|g| g < FIX_OVERDUE_AGE));
+        || all.iter().any(|(_, cause)| cause.grace_period.is_some())
+        || input.nodes.values().any(|node| node.recovers_by.is_some());
     let findings = all.into_iter().map(|(finding, _)| finding).enumerate();
     let findings =
         findings.filter(|(index, finding)| *index < MAX_FINDINGS || is_withheld(finding));
@@ -90,8 +94,9 @@ fn rank(finding: &Finding) -> u8 {
         Some(Reason::NodeNotReady) => 2,
         Some(Reason::ClusterUnhealthy) => 4,
         Some(Reason::ManuallySuspended | Reason::Banned) => 5,
+        Some(Reason::Overdue) => 6,
         Some(_) => 3,
-        None => 6,
+        None => 7,
     }
 }
 
@@ -129,10 +134,19 @@ fn cluster_causes<'a>(input: &OverviewInput<'a>) -> Vec<(Cause, Vec<&'a str>)> {
         .suspects
         .iter()
         .take(MAX_FINDINGS)
-        .map(|suspect| Cause {
-            remedy: Some(format!("{}.", suspect.next_step)),
-            ..Cause::new(Reason::Suspect, &suspect.describe_failure())
-                .needs_action(suspect.needs_person())
+        .map(|suspect| {
+            let cause = Cause::new(Reason::Suspect, &suspect.describe_failure());
+            if input
+                .nodes
+                .get(&suspect.node)
+                .is_some_and(|node| node.recovers_by.is_some())
+            {
+                return cause;
+            }
+            Cause {
+                remedy: Some(format!("{}.", suspect.next_step)),
+                ..cause.needs_action(suspect.needs_person())
+            }
         });
 
     let causes = invalid

@@ -57,10 +57,26 @@ fn lacking(name: &str, fixes: &[Value]) -> SimulatedNode {
 
 /// Returns the overview of a cluster with a window on Sundays, and with the further settings `spec`.
 fn overview_with(
+    spec: Value,
+    nodes: &[SimulatedNode],
+    before: &[Finding],
+    minutes: i64,
+) -> Overview {
+    pass(
+        spec,
+        nodes,
+        before,
+        minutes,
+        &mut RolloutStatuses::default(),
+    )
+}
+
+fn pass(
     mut spec: Value,
     nodes: &[SimulatedNode],
     before: &[Finding],
     minutes: i64,
+    standings: &mut RolloutStatuses,
 ) -> Overview {
     let now = NOW.parse::<Timestamp>().unwrap() + SignedDuration::from_mins(minutes);
     let window = json!({ "schedule": "0 1 * * 0", "duration": "4h", "timeZone": "Europe/Berlin" });
@@ -72,7 +88,7 @@ fn overview_with(
 
     let input = PlanInput {
         spec: Some(&spec),
-        standings: &RolloutStatuses::default(),
+        standings,
         cluster_reports: &[],
         nodes: &nodes.iter().map(NodeInput::from).collect::<Vec<_>>(),
         locks: &[],
@@ -81,6 +97,7 @@ fn overview_with(
         alerts: &AlertState::Quiet,
     };
     let assessments = assess_nodes(&input, &plan_updates(&input, now), now);
+    standings.exposures = crate::track_exposures(&input, now);
     let names = nodes.iter().map(|node| node.name.clone());
 
     let input = OverviewInput {
@@ -314,17 +331,94 @@ fn the_source_packages_of_a_kernel_count_as_one_fix() {
     assert_eq!(overview.due_fixes, 1);
 }
 
+/// Returns the first day on which a fix is overdue at noon, and the finding. `state` returns the settings
+/// and the listing of each day.
+fn first_overdue(state: impl Fn(i64) -> (Value, Value)) -> Option<(i64, String)> {
+    let mut standings = RolloutStatuses::default();
+    (0..80).find_map(|day| {
+        let (spec, listing) = state(day);
+        let overview = pass(
+            spec,
+            &[node("h1", &listing, None)],
+            &[],
+            day * 24 * 60,
+            &mut standings,
+        );
+        let finding = overview
+            .findings
+            .iter()
+            .find(|f| f.reason == Some(Reason::Overdue) && f.needs_action)?;
+        Some((day, finding.describe_cause()))
+    })
+}
+
+#[test]
+fn a_fix_is_overdue_after_two_windows_and_a_week_by_the_clock_of_the_controller() {
+    let windows =
+        |schedule| json!({ "maintenanceWindows": [{ "schedule": schedule, "duration": "4h" }] });
+
+    for date_on_host in ["2020-01-01T00:00:00Z", "2040-01-01T00:00:00Z"] {
+        let mut update = fix("libssl3", "openssl", date_on_host);
+        update["security"] = json!({ "names": ["CVE-2026-1000"] });
+
+        for (spec, day) in [
+            (json!({}), Some(11)),
+            (json!({ "host": { "installer": "host" } }), Some(11)),
+            (windows("0 1 * * *"), Some(8)),
+            (windows("0 1 1 * *"), Some(44)),
+            (json!({ "maintenanceWindows": [] }), Some(8)),
+            (json!({ "bannedPackages": ["libssl3=2"] }), None),
+            (json!({ "excludedPackages": ["libssl*"] }), None),
+        ] {
+            let expected = day.map(|day| (day, format!("Overdue on h1: the fix of openssl (CVE-2026-1000) has been missing for {day} days.")));
+            assert_eq!(
+                first_overdue(|_| (spec.clone(), json!({ "available": [update] }))),
+                expected,
+                "{spec}"
+            );
+        }
+    }
+}
+
+#[test]
+fn only_an_installation_or_an_acknowledgement_restarts_the_age() {
+    let listing = |installed: i64, offered: i64| {
+        let mut update = fix("sudo", "sudo", NOW);
+        update["installed"] = format!("sudo={installed}").into();
+        update["name"] = format!("sudo={offered}").into();
+        json!({ "available": [update] })
+    };
+    let day_of = |found: Option<(i64, String)>| found.map(|(day, _)| day);
+
+    assert_eq!(
+        day_of(first_overdue(|day| (json!({}), listing(1, 2 + day)))),
+        Some(11)
+    );
+    assert_eq!(
+        day_of(first_overdue(|day| (
+            json!({}),
+            listing(1 + day / 7, 2 + day)
+        ))),
+        None
+    );
+
+    let ban = json!({ "bannedPackages": ["sudo=2"] });
+    assert_eq!(
+        day_of(first_overdue(|day| (ban.clone(), listing(1, 2 + day / 21)))),
+        Some(32)
+    );
+}
+
 #[test]
 fn a_phased_fix_needs_action_only_when_it_is_overdue() {
     let update = fix("openssl", "openssl", NOW);
     let listing =
         json!({ "blocked": [{ "update": update, "cause": "Phased", "message": "wait" }] });
-    let nodes = [node("h1", &listing, None)];
 
-    let mut first = overview_with(json!({}), &nodes, &[], 0);
-    assert!(!first.headline().contains("Action is needed"));
-
-    first.findings[0].since.0 -= FIX_OVERDUE_AGE;
-    let later = overview_with(json!({}), &nodes, &first.findings, 0);
-    assert!(later.headline().contains("Action is needed"));
+    let first = overview_with(json!({}), &[node("h1", &listing, None)], &[], 0);
+    assert_eq!(first.next_action(), None);
+    assert_eq!(
+        first_overdue(|_| (json!({}), listing.clone())).unwrap().0,
+        11
+    );
 }

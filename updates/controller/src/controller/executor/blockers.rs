@@ -1,0 +1,214 @@
+//! Looks for the obstacles to each pending drain, so that the verdict names them before the window.
+//!
+//! An obstacle never prevents an attempt, because only a drain shows whether a tool reacts to the cordon.
+
+use std::collections::BTreeMap;
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use system::Result;
+use updates_api::PodBlocker;
+use updates_api::api::{NodeUpdateSpec, Reason, UpdateFailure};
+use updates_health::drain_check;
+use updates_health::recovery::EarlierDrains;
+use updates_runtime::ClusterClients;
+
+use super::api_writes::{self, DecidedNode};
+use super::{MAX_CONCURRENT_NODES, NodeDecisions, spec_of, within_pod_check_timeout};
+use crate::controller::observed::ObservedCluster;
+
+/// The interval between two checks of a node grows by this time with each other node that is checked. A
+/// check sends two dry runs per pod.
+const INTERVAL_PER_NODE: SignedDuration = SignedDuration::from_secs(50);
+
+/// The time of the last check, by node name.
+#[derive(Default)]
+pub(in super::super) struct BlockerChecks(BTreeMap<String, Timestamp>);
+
+impl BlockerChecks {
+    /// Returns the nodes whose check is due, and records `now` as the time of those checks.
+    pub(in super::super) fn take_due<'d>(
+        &mut self,
+        cluster: &ObservedCluster,
+        decided: &'d NodeDecisions,
+        now: Timestamp,
+    ) -> Vec<&'d str> {
+        if !decided.is_calm {
+            return Vec::new();
+        }
+
+        let (mut blocked, mut others) = (Vec::new(), Vec::new());
+        let mut before = std::mem::take(&mut self.0);
+        for (name, assessment) in &decided.assessments {
+            let Some(spec) = cluster.updates.get(name).map(|update| &update.spec) else {
+                continue;
+            };
+            if !assessment.has_pending_drain || spec.transaction.is_some() {
+                continue;
+            }
+
+            self.0.extend(before.remove_entry(name));
+            if spec.drain_blocker.is_some() || has_failed_drain(spec) {
+                blocked.push(name.as_str());
+            } else {
+                others.push(name.as_str());
+            }
+        }
+
+        // The few blocked nodes of a large cluster are checked more often, because a person is waiting.
+        let mut due = Vec::new();
+        for nodes in [blocked, others] {
+            let interval =
+                INTERVAL_PER_NODE.saturating_mul(i32::try_from(nodes.len()).unwrap_or(i32::MAX));
+            due.extend(nodes.into_iter().filter(|name| {
+                self.0
+                    .get(*name)
+                    .is_none_or(|at| now.duration_since(*at).abs() >= interval)
+            }));
+        }
+
+        due.truncate(MAX_CONCURRENT_NODES);
+        self.0
+            .extend(due.iter().map(|name| ((*name).to_owned(), now)));
+        due
+    }
+}
+
+fn has_failed_drain(spec: &NodeUpdateSpec) -> bool {
+    spec.retry
+        .as_ref()
+        .is_some_and(|retry| retry.failure.reason.blocks_only_drains() && retry.failure_count > 0)
+}
+
+/// Checks the pods of a node, and stores the result in `spec.drainBlocker`.
+pub(super) async fn check(
+    clients: &ClusterClients,
+    cluster: &ObservedCluster,
+    name: &str,
+) -> Result<()> {
+    let (Some(node), Some(spec)) = (DecidedNode::of(cluster, name), spec_of(cluster)) else {
+        return Ok(());
+    };
+
+    // Until it has stopped a drain, a workload that has not recovered is reported with its own node.
+    let mut drained = Vec::new();
+    if has_failed_drain(node.spec) {
+        drained.extend(cluster.updates.values().map(|update| &update.spec));
+    }
+    let earlier = EarlierDrains::of(drained.into_iter(), None);
+
+    let pods = drain_check::observe_pods(
+        &clients.watch_client,
+        name,
+        spec,
+        Some(&spec.drain),
+        &earlier,
+        &clients.clock,
+    );
+    let found = match within_pod_check_timeout(Box::pin(pods)).await {
+        Ok(observation) => Ok(observation.blockers),
+        Err(error) => Err(k3s::describe_api_error(&error)),
+    };
+
+    let after = with_result(
+        node.spec,
+        found,
+        spec.drain.force_reboot,
+        clients.clock.now(),
+    );
+    if after != *node.spec {
+        api_writes::write_spec(&clients.request_client, node, &after).await?;
+    }
+    Ok(())
+}
+
+/// Returns the spec of a node after a check of its pods.
+fn with_result(
+    before: &NodeUpdateSpec,
+    found: Result<Vec<PodBlocker>, String>,
+    force_reboot: bool,
+    now: Timestamp,
+) -> NodeUpdateSpec {
+    let mut after = before.clone();
+    let known = before.drain_blocker.as_ref();
+
+    // A budget that has already outlasted a drain is not expected to relax for the next one.
+    let counts = |blocker: &&PodBlocker| {
+        blocker.is_lasting(force_reboot)
+            || matches!(blocker, PodBlocker::Budget(_)) && has_failed_drain(before) && !force_reboot
+    };
+    let summary = match found {
+        Ok(blockers) => PodBlocker::summarize(blockers.iter().filter(counts)),
+        Err(_) if known.is_some() => return after,
+        Err(error) => Some((
+            Reason::Deferred,
+            format!("cannot check whether the node can be drained: {error}"),
+        )),
+    };
+
+    after.drain_blocker = summary.map(|(reason, message)| UpdateFailure {
+        reason,
+        message: format!("{message:.1024}"),
+        at: known.map_or(Time(now), |known| known.at.clone()),
+    });
+
+    if after.drain_blocker.is_none()
+        && known.is_some_and(|known| known.reason.blocks_only_drains())
+        && has_failed_drain(before)
+        && let Some(retry) = &mut after.retry
+    {
+        retry.failure_count = 0;
+    }
+    after
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+
+    fn idle() -> NodeUpdateSpec {
+        from_value(json!({ "stage": "fast", "requestedStage": "auto", "check": "a" })).unwrap()
+    }
+
+    #[test]
+    fn an_obstacle_that_may_go_away_counts_only_after_it_has_stopped_a_drain() {
+        let found = || {
+            Ok(vec![
+                PodBlocker::Transient("job".into()),
+                PodBlocker::Pod("backup".into()),
+                PodBlocker::Budget("db".into()),
+            ])
+        };
+        assert_eq!(with_result(&idle(), found(), false, NOW), idle());
+
+        let failure = json!({ "reason": "PodDisruptionBudget", "message": "m", "at": NOW });
+        let retry =
+            from_value(json!({ "failure": failure, "notBefore": NOW, "failureCount": 1 })).unwrap();
+        let blocked = with_result(&NodeUpdateSpec { retry, ..idle() }, found(), false, NOW);
+        assert_eq!(blocked.drain_blocker.as_ref().unwrap().message, "db");
+
+        let repaired = with_result(&blocked, Ok(Vec::new()), false, NOW);
+        assert!(repaired.drain_blocker.is_none() && !has_failed_drain(&repaired));
+    }
+
+    #[test]
+    fn a_failed_check_clears_nothing() {
+        let blocked = with_result(
+            &idle(),
+            Ok(vec![PodBlocker::FixedBudget("db".into())]),
+            false,
+            NOW,
+        );
+        assert_eq!(
+            with_result(&blocked, Err("timed out".into()), false, NOW),
+            blocked
+        );
+
+        let unknown = with_result(&idle(), Err("timed out".into()), false, NOW);
+        assert_eq!(unknown.drain_blocker.unwrap().reason, Reason::Deferred);
+    }
+}

@@ -1,0 +1,297 @@
+//! Finds the security fixes that have missed two maintenance windows and a week, whatever the cause.
+//!
+//! The age belongs to the installed version, so a newer fix never restarts it. No time comes from a host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use config::{pluralize, shorten_list};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::api::{
+    AvailableUpdate, BlockCause, Exposure, Reason, SecurityFix, UpdateManagerSpec, Version,
+};
+use updates_api::{
+    BannedPackages, Blackout, MaintenanceWindow, PackageName, WindowGate, window_gate,
+};
+
+use crate::due::filter::UpdateFilter;
+use crate::due::group_rules::later;
+use crate::input::{NodeInput, PlanInput};
+use crate::node_status::{Cause, whole_seconds};
+
+/// The name under which the live patches of a node count as one fix.
+pub(super) const LIVE_PATCH: &str = "live patch";
+const MISSED_WINDOWS: usize = 2;
+const MIN_AGE: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// The time for which a rollback continues an exposure that has ended.
+const RETENTION: SignedDuration = SignedDuration::from_hours(14 * 24);
+/// Limits the size of the status, because a node can report any number of fixes.
+const MAX_EXPOSURES: usize = 512;
+/// The maximum number of fixes, and of the IDs of each fix, in the message.
+const MAX_LISTED: usize = 3;
+
+/// A security fix that one node lacks.
+struct Lack<'a> {
+    source: &'a str,
+    /// See [`Exposure::version`].
+    version: String,
+    /// The newest build with the fix.
+    build: Version,
+    fix: &'a SecurityFix,
+    /// True if the fix only waits for a reboot or a restart.
+    is_installed: bool,
+    /// True if the administrator has banned or excluded the fix.
+    is_acknowledged: bool,
+}
+
+/// Lists the fixes that `node` lacks. `refused` has only the administrator's own bans.
+fn lacks<'a>(
+    node: &NodeInput<'a>,
+    spec: &UpdateManagerSpec,
+    refused: &BannedPackages<'_>,
+) -> Vec<Lack<'a>> {
+    let Some(status) = node.status() else {
+        return Vec::new();
+    };
+
+    let mut builds: Vec<(&AvailableUpdate<PackageName>, bool)> = Vec::new();
+    if let Some(listing) = &status.packages {
+        builds.extend(
+            listing
+                .builds_by_package()
+                .filter_map(|all| Some((all.last()?, false))),
+        );
+        builds.extend(
+            listing
+                .blocked
+                .iter()
+                .map(|blocked| (&blocked.update, blocked.cause == BlockCause::NotRunning)),
+        );
+    }
+
+    // One ban covers the other packages of its source, but that of the headers does not cover the kernel.
+    let banned: Vec<_> = builds
+        .iter()
+        .map(|(build, _)| *build)
+        .filter(|build| refused.includes(&build.name))
+        .collect();
+    let is_acknowledged = |build: &AvailableUpdate<PackageName>| {
+        banned.iter().any(|other| {
+            build.requires.contains(&other.name)
+                || other.name == build.name
+                || other.fix_source() == build.fix_source()
+                    && other.name.cmp_version(&build.name).is_ge()
+                    && (other.name.is_kernel() || !build.name.is_kernel())
+        })
+    };
+    let is_dependency = |build: &AvailableUpdate<PackageName>| {
+        node.listed_packages().iter().any(|other| {
+            other.installed.is_some()
+                && other.security.is_some()
+                && other.requires.contains(&build.name)
+        })
+    };
+
+    let mut found = Vec::new();
+    for (build, is_installed) in builds {
+        let Some(fix) = &build.security else {
+            continue;
+        };
+        let version = match &build.installed {
+            Some(installed) if !is_installed => installed.version(),
+            None if !is_installed && is_dependency(build) => continue,
+            _ if build.name.is_kernel() => format!("running {:.64}", status.kernel),
+            _ => format!("before {}", build.name.version()),
+        };
+        found.push(Lack {
+            source: build.fix_source(),
+            version,
+            build: Version::Package(build.name.clone()),
+            fix,
+            is_installed,
+            is_acknowledged: is_acknowledged(build),
+        });
+    }
+
+    for patch in status.patches.iter().flat_map(|listing| &listing.available) {
+        if let Some(fix) = &patch.security {
+            found.push(Lack {
+                source: LIVE_PATCH,
+                version: format!("before {}", patch.name),
+                build: Version::Patch(patch.name),
+                fix,
+                is_installed: false,
+                is_acknowledged: spec.banned_patches.contains(&patch.name),
+            });
+        }
+    }
+    found
+}
+
+/// Returns the new value of `status.exposures`.
+pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
+    let before = &input.standings.exposures;
+    let (Some(spec), Some(stamp)) = (input.spec, whole_seconds(now)) else {
+        return before.clone();
+    };
+    let refused = spec.blocked_packages(&[]);
+
+    let (mut current, mut acknowledged) = (BTreeMap::new(), BTreeSet::new());
+    for lack in input
+        .nodes
+        .iter()
+        .flat_map(|node| lacks(node, spec, &refused))
+    {
+        if lack.is_acknowledged {
+            acknowledged.insert((lack.source, lack.version));
+        } else {
+            current.insert((lack.source, lack.version), lack.is_installed);
+        }
+    }
+
+    // The next fix after an acknowledged one gets the full time.
+    let mut all = Vec::new();
+    for old in before {
+        let key = (old.source.as_str(), old.version.clone());
+        let until = old.until.as_ref().unwrap_or(&stamp);
+        if current.remove(&key).is_some() {
+            all.push(Exposure {
+                until: None,
+                ..old.clone()
+            });
+        } else if !acknowledged.contains(&key) && now < later(until.0, RETENTION) {
+            all.push(Exposure {
+                until: Some(until.clone()),
+                ..old.clone()
+            });
+        }
+    }
+
+    for ((source, version), is_installed) in current {
+        // An installation without its reboot does not restart the age.
+        let continued = before
+            .iter()
+            .rfind(|old| is_installed && old.source == source && old.until.is_none());
+        all.push(Exposure {
+            source: source.to_owned(),
+            version,
+            since: continued.map_or(&stamp, |old| &old.since).clone(),
+            until: None,
+        });
+    }
+
+    all.sort_by_key(|exposure| (exposure.until.is_some(), exposure.since.0));
+    all.truncate(MAX_EXPOSURES);
+    all
+}
+
+/// Returns the time from which a fix that has been due since `due` is overdue.
+fn deadline(windows: &[MaintenanceWindow], blackouts: &[Blackout], due: Timestamp) -> Timestamp {
+    let closing = |at| match window_gate(windows, blackouts, at) {
+        WindowGate::Open(closes) => closes,
+        WindowGate::Closed(_) | WindowGate::Always => at,
+    };
+
+    // The rest of a window that is already open does not count.
+    let mut at = closing(due);
+    for _ in 0..MISSED_WINDOWS {
+        if let WindowGate::Closed(Some(opens)) = window_gate(windows, blackouts, at) {
+            at = closing(opens);
+        }
+    }
+    at.max(later(due, MIN_AGE))
+}
+
+/// Returns one cause for all overdue fixes, and the names of the nodes that lack them.
+pub(super) fn find<'a>(
+    input: &PlanInput<'a>,
+    rules: &UpdateFilter<'_>,
+) -> Option<(Cause, BTreeSet<&'a str>)> {
+    let (spec, now) = (input.spec?, rules.now);
+    let old: BTreeMap<_, _> = input
+        .standings
+        .exposures
+        .iter()
+        .filter(|exposure| exposure.until.is_none() && later(exposure.since.0, MIN_AGE) <= now)
+        .map(|exposure| {
+            (
+                (exposure.source.as_str(), exposure.version.as_str()),
+                exposure.since.0,
+            )
+        })
+        .collect();
+    if old.is_empty() {
+        return None;
+    }
+
+    let refused = spec.blocked_packages(&[]);
+    let mut deadlines = BTreeMap::new();
+    let (mut fixes, mut nodes) = (BTreeMap::new(), BTreeSet::new());
+    for node in input.nodes {
+        // A search removes good fixes for some minutes.
+        if node.transaction().is_some() && !node.is_broken() {
+            continue;
+        }
+
+        let scope = rules.node_scope(node);
+        let group = spec.groups.position_of(node.node.labels);
+        let joined = node
+            .node
+            .update
+            .and_then(|update| update.metadata.creation_timestamp.as_ref());
+
+        for lack in lacks(node, spec, &refused) {
+            let Some(&since) = old.get(&(lack.source, lack.version.as_str())) else {
+                continue;
+            };
+            let since = joined.map_or(since, |Time(joined)| since.max(*joined));
+            let due = later(since, rules.fix_delay(scope, lack.fix));
+            let end = deadlines
+                .entry((group, due))
+                .or_insert_with(|| deadline(scope.group.windows, &spec.blackouts, due));
+
+            if *end <= now && !lack.is_acknowledged {
+                nodes.insert(node.name());
+                fixes.entry((since, lack.source)).or_insert(lack);
+            }
+        }
+    }
+
+    let oldest = &fixes.first_key_value()?.1.build;
+    let mut named = BTreeSet::new();
+    let texts: Vec<_> = fixes
+        .iter()
+        .filter(|(_, lack)| named.insert(lack.source))
+        .map(|((since, _), lack)| describe(lack, now.duration_since(*since)))
+        .collect();
+    let cause = Cause {
+        remedy: Some(format!(
+            "{} To accept the risk, run `smartup updates ban {oldest}`.",
+            Reason::Overdue.remedy(nodes.first()?)
+        )),
+        ..Cause::new(Reason::Overdue, &shorten_list(&texts, MAX_LISTED, "; ")).needs_action(true)
+    };
+    Some((cause, nodes))
+}
+
+fn describe(lack: &Lack<'_>, age: SignedDuration) -> String {
+    let newest: Vec<_> = lack
+        .fix
+        .names
+        .iter()
+        .rev()
+        .take(MAX_LISTED)
+        .map(String::as_str)
+        .collect();
+    let ids = match lack.fix.names.len() {
+        0 => String::new(),
+        1..=MAX_LISTED => format!(" ({})", newest.join(", ")),
+        _ => format!(" ({} and others)", newest.join(", ")),
+    };
+
+    let days = pluralize(age.as_hours().unsigned_abs() / 24, "day");
+    format!(
+        "the fix of {}{ids} has been missing for {days}",
+        lack.source
+    )
+}
