@@ -136,7 +136,9 @@ impl Catalog {
             .iter()
             .filter(|b| b.is_security_fix)
             .map(|b| &b.id);
-        let mut fixes = marked.chain(known_fixes.iter().map(|(fix, _)| fix));
+        let mut fixes = marked
+            .chain(&build.changelog_fixes)
+            .chain(known_fixes.iter().map(|(fix, _)| fix));
         let includes_fix = fixes.any(|fix| {
             fix.name() == id.name()
                 && fix.cmp_version(id).is_le()

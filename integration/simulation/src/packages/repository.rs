@@ -30,6 +30,8 @@ pub struct Build {
     pub depends: Vec<PackageName>,
     /// True if the repository marks the build as a security fix.
     pub is_security_fix: bool,
+    /// The earlier builds whose entry in the changelog of this build names a CVE.
+    pub changelog_fixes: Vec<PackageName>,
     /// The publication time that the repository reports. apt reports no time.
     pub published: Option<Timestamp>,
     /// The installation script.
@@ -49,6 +51,7 @@ impl Build {
             id,
             depends: Vec::new(),
             is_security_fix: false,
+            changelog_fixes: Vec::new(),
             published: None,
             script: Script::Succeeds,
             requests_reboot: false,
@@ -108,6 +111,16 @@ impl Repository {
         history
             .builds
             .insert(build.id.clone(), (Arc::new(build), offered));
+    }
+
+    /// Returns all security fixes of a package that the repository has ever offered.
+    pub fn fixes_of(&self, name: &str) -> Vec<PackageName> {
+        self.history()
+            .builds
+            .iter()
+            .filter(|(id, (build, _))| id.name() == name && build.is_security_fix)
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     /// Stops offering a build. Hosts keep their downloaded files.

@@ -14,6 +14,7 @@ pub(super) enum Concern {
     Host,
     Workload,
     Version,
+    OverdueFix,
     /// The end of the support for a release.
     Support,
     Other,
@@ -87,6 +88,7 @@ fn parse_alarm(text: &str) -> Advice {
         (Reason::DrainFailed, Concern::Workload),
         (Reason::Suspect, Concern::Version),
         (Reason::Banned, Concern::Version),
+        (Reason::Overdue, Concern::OverdueFix),
     ];
     let concern = concerns
         .iter()

@@ -43,7 +43,8 @@ impl Packages {
     }
 
     pub fn publish(&self, build: &Build) {
-        for package in packages_of(build) {
+        for mut package in packages_of(build) {
+            package.changelog_fixes = self.repository.fixes_of(package.id.name());
             self.repository.publish(package);
         }
     }

@@ -181,6 +181,7 @@ scenarios! {
         good_update_on_a_single_node,
         good_update_with_nightly_windows,
         host_keeps_crashing,
+        host_updater_installs_nothing,
         hours_of_outage_on_one_node,
         isolation_keeps_a_rejected_pod,
         kernel_after_a_long_search,

@@ -71,7 +71,8 @@ impl Model {
         if !claim.has_every_fix {
             self.judge.notified = state.now;
         }
-        if matches!(claim.advice, Advice::Action(..)) {
+        // Invariant 8 requires the alarm for an overdue fix, even if a later version will end it.
+        if matches!(claim.advice, Advice::Action(concern, _) if concern != Concern::OverdueFix) {
             self.judge.claims.alarm.get_or_insert(state.now);
         }
         self.judge_claim(state, &claim);
@@ -193,6 +194,7 @@ impl Model {
             Concern::Host => {
                 !hosts.is_empty() && hosts.iter().all(|id| self.needs_repair(now, *id))
             }
+            Concern::OverdueFix => has_overdue_fix,
             Concern::Workload => self.has_blocking_workload(),
             Concern::Version => has_undecided_build || self.has_unconfirmed_ban(),
             Concern::Support | Concern::Other => {
@@ -207,6 +209,7 @@ impl Model {
         if !has_cause && self.judge.claims.last_command + RECOVERY_DELAY < now {
             let (class, subject) = match concern {
                 Concern::Host => ("host", "a host that works"),
+                Concern::OverdueFix => ("overdue", "a fix that is not overdue"),
                 Concern::Workload => ("workload", "workloads that can be drained"),
                 Concern::Version => ("version", "a version that needs no decision"),
                 Concern::Support | Concern::Other => ("other", "a cluster that works"),

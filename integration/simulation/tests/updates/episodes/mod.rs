@@ -35,6 +35,7 @@ struct Report {
     /// The invariant and the class of each violation.
     failures: BTreeSet<String>,
     harmful_builds: usize,
+    timeline: String,
     duration: Duration,
 }
 
@@ -44,16 +45,17 @@ fn run(script: &str, stop_at: Option<&str>) -> Report {
     script.stop_at = stop_at.map(str::to_owned);
 
     let started = Instant::now();
-    let (failures, harmful_builds) = match catch_unwind(|| script.run()) {
+    let (failures, harmful_builds, timeline) = match catch_unwind(|| script.run()) {
         Ok(outcome) => {
             let failures = outcome.violations.iter().map(Violation::kind);
-            (failures.collect(), outcome.harmful_builds)
+            (failures.collect(), outcome.harmful_builds, outcome.timeline)
         }
-        Err(_) => (["panic".to_owned()].into(), 0),
+        Err(_) => (["panic".to_owned()].into(), 0, String::new()),
     };
     Report {
         failures,
         harmful_builds,
+        timeline,
         duration: started.elapsed(),
     }
 }
@@ -97,6 +99,10 @@ fn search() {
     let count = setting("SIM_EPISODES").unwrap_or(100);
     let selected = std::env::var("SIM_SHRINK").unwrap_or_default();
 
+    let directory = concat!(env!("CARGO_TARGET_TMPDIR"), "/episodes");
+    std::fs::create_dir_all(directory).unwrap();
+    println!("the script and the timeline of each failure are stored in {directory}");
+
     let reports = Mutex::new(BTreeMap::new());
     on_all_cores(first..first + count, |seed| {
         let script = episode(seed).current();
@@ -109,6 +115,10 @@ fn search() {
             "seed {seed} took {:.1?}: {:?}",
             report.duration, report.failures
         );
+        if !report.failures.is_empty() {
+            std::fs::write(format!("{directory}/{seed}.script"), &script).unwrap();
+            std::fs::write(format!("{directory}/{seed}.timeline"), &report.timeline).unwrap();
+        }
         reports.lock().unwrap().insert(seed, report);
     });
     let reports = reports.into_inner().unwrap();
