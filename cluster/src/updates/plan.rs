@@ -479,17 +479,19 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
     text.join("\n")
 }
 
+/// Returns the texts for the drain and for the reboot of an update.
+fn disruption_cells(planned: &PlannedUpdate) -> [&'static str; 2] {
+    match (planned.drain_first, planned.reboot) {
+        (_, PlannedReboot::Yes) => ["yes", "yes"],
+        (true, PlannedReboot::IfNeeded) => ["yes", "if needed"],
+        (true, PlannedReboot::No) => ["yes", "no"],
+        (false, PlannedReboot::IfNeeded) => ["for reboot", "if needed"],
+        (false, PlannedReboot::No) => ["no", "no"],
+    }
+}
+
 fn plan_row(planned: &PlannedUpdate, now: &Zoned) -> Vec<String> {
-    let drain = match (planned.drain_first, planned.reboot) {
-        (true, _) | (_, PlannedReboot::Yes) => "yes",
-        (false, PlannedReboot::IfNeeded) => "for reboot",
-        (false, PlannedReboot::No) => "no",
-    };
-    let reboot = match planned.reboot {
-        PlannedReboot::No => "no",
-        PlannedReboot::IfNeeded => "if needed",
-        PlannedReboot::Yes => "yes",
-    };
+    let [drain, reboot] = disruption_cells(planned);
     let starts = if planned.start_time <= now.timestamp() {
         "now".into()
     } else {

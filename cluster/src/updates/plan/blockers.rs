@@ -43,11 +43,13 @@ pub(crate) struct Blocker {
     pub message: String,
     /// True if the operator refuses to start. False if the operator cordons the node and waits.
     pub prevents_start: bool,
+    /// True if the obstacle is not expected to go away by itself.
+    pub is_lasting: bool,
 }
 
 impl std::fmt::Display for Blocker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let effect = if self.prevents_start {
+        let effect = if self.prevents_start || self.is_lasting {
             "blocked"
         } else {
             "the drain waits"
@@ -102,22 +104,39 @@ fn blockers_of(
     pods: &[PodBlocker],
     rebooted: Option<&NodeUpdateStatus>,
 ) -> Vec<Blocker> {
-    let of_host = rebooted
-        .into_iter()
-        .flat_map(|s| s.reboot_inhibitor.iter().chain(&s.reboot.blocked_by))
-        .map(|message| (message.as_str(), true));
-    let of_pods = pods
-        .iter()
-        .map(|pod| (pod.as_str(), pod.prevents_start(spec.drain.force_reboot)));
+    let blocker = |message: &str, prevents_start, is_lasting| Blocker {
+        node: node.into(),
+        message: message.into(),
+        prevents_start,
+        is_lasting,
+    };
 
-    of_host
-        .chain(of_pods)
-        .map(|(message, prevents_start)| Blocker {
-            node: node.into(),
-            message: message.into(),
-            prevents_start,
-        })
-        .collect()
+    let mut found = Vec::new();
+    if let Some(status) = rebooted {
+        found.extend(
+            status
+                .reboot_inhibitor
+                .iter()
+                .map(|lock| blocker(lock, true, false)),
+        );
+        found.extend(
+            status
+                .reboot
+                .blocked_by
+                .iter()
+                .map(|problem| blocker(problem, true, true)),
+        );
+    }
+
+    let force_reboot = spec.drain.force_reboot;
+    found.extend(pods.iter().map(|pod| {
+        blocker(
+            pod.as_str(),
+            pod.prevents_start(force_reboot),
+            pod.is_lasting(force_reboot),
+        )
+    }));
+    found
 }
 
 #[cfg(test)]

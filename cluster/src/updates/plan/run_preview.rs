@@ -2,20 +2,20 @@
 
 use host::format_table;
 use system::Result;
-use updates_api::PackageName;
-use updates_api::api::{AvailableUpdate, FixRequest, PlannedReboot, Tristate, UpdateManagerSpec};
+use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUpdate, Reason};
+use updates_api::{PackageName, WaitReason};
 use updates_planner::REQUEST_TTL;
-use updates_planner::simulation::{PlannedUpdate, SimulatedNode};
+use updates_planner::simulation::{PlannedUpdate, UpdateForecast, simulate_updates};
 
-use super::blockers::{Disruption, find_blockers};
-use super::{PlanSources, ShownPlan};
+use super::blockers::find_blockers;
+use super::{PlanSources, disruption_cells, disruptions};
 use crate::updates::client::UpdateObjects;
 
 /// The number of updates that a row names, so that the table fits in a terminal.
 const MAX_NAMED_UPDATES: usize = 2;
 
-/// Returns a table of the expected drains and reboots on `nodes`. `fix` is the request for specific
-/// fixes, or `None` for all due updates. In a dry run, the current blockers follow the table.
+/// Returns a table of what the planner would do on `nodes`, followed by the current blockers. `fix` is
+/// the request for specific fixes, or `None` for all due updates.
 ///
 /// # Errors
 /// Fails if the `UpdateManager` spec is invalid, or if an API request fails.
@@ -24,133 +24,154 @@ pub async fn preview_run(
     nodes: &[String],
     fix: Option<&FixRequest>,
 ) -> Result<String> {
-    let mut sources = PlanSources::read(objects).await?;
-    let planned = match fix {
-        Some(_) => Vec::new(),
-        None => forecast_request(&mut sources, nodes),
-    };
+    let sources = PlanSources::read(objects).await?;
+    let forecast = forecast_request(&sources, nodes, fix);
 
-    let selected = sources.nodes.iter().filter(|n| nodes.contains(&n.name));
-    let effects: Vec<_> = selected
-        .map(|node| match planned.iter().find(|p| p.node == node.name) {
-            Some(update) => NodeEffect::of_forecast(update),
-            None => NodeEffect::of_policy(&sources.spec, node, fix),
-        })
-        .collect();
-    let mut lines = vec![format_effects(&effects)];
-
-    if objects.dry_run {
-        let disrupted = effects.iter().map(|effect| {
-            let disruption = Disruption::of(effect.drains, effect.reboot != PlannedReboot::No);
-            (effect.node, disruption)
-        });
-        let blockers = find_blockers(objects, &sources.spec, disrupted.collect()).await?;
-        lines.extend(blockers.iter().map(ToString::to_string));
+    let mut lines = vec![format_forecast(&forecast, nodes)];
+    // The operator checks again, so a user who may not evict pods can still request an update.
+    match find_blockers(objects, &sources.spec, disruptions(&forecast.planned)).await {
+        Ok(blockers) => lines.extend(blockers.iter().map(ToString::to_string)),
+        Err(error) if objects.dry_run => return Err(error),
+        Err(error) => lines.push(format!("The blockers are unknown: {}", error.chain())),
     }
     Ok(lines.join("\n"))
 }
 
-/// Returns the updates that would start while a request for `nodes` is valid. A later update in the
-/// forecast belongs to a maintenance window.
-fn forecast_request(sources: &mut PlanSources, nodes: &[String]) -> Vec<PlannedUpdate> {
+/// Returns the updates of `nodes` that would start while the request is valid.
+fn forecast_request(
+    sources: &PlanSources,
+    nodes: &[String],
+    fix: Option<&FixRequest>,
+) -> UpdateForecast {
     let now = sources.now;
-    for node in sources.nodes.iter_mut().filter(|n| nodes.contains(&n.name)) {
-        node.run_requested = Some(now);
-    }
-
-    let mut updates = ShownPlan::of(sources).updates;
-    updates.retain(|planned| planned.start_time.duration_since(now) <= REQUEST_TTL);
-    updates
-}
-
-/// The expected effect of the request on one node.
-struct NodeEffect<'a> {
-    node: &'a str,
-    /// The builds and live patches that the node is known to lack.
-    updates: Vec<String>,
-    /// True if an update is known to require a drain. The download can reveal another such update.
-    drains: bool,
-    reboot: PlannedReboot,
-}
-
-impl<'a> NodeEffect<'a> {
-    fn of_forecast(update: &'a PlannedUpdate) -> Self {
-        let packages = update.packages.iter().map(ToString::to_string);
-        let patches = update.patches.iter().map(ToString::to_string);
-        Self {
-            node: &update.node,
-            updates: packages.chain(patches).collect(),
-            drains: update.drain_first,
-            reboot: update.reboot,
-        }
-    }
-
-    /// Returns the effect of an installation without a forecast. A node looks up the builds of a fix
-    /// only after the request, so the last check may not name them.
-    fn of_policy(
-        spec: &UpdateManagerSpec,
-        node: &'a SimulatedNode,
-        fix: Option<&FixRequest>,
-    ) -> Self {
-        let status = node.update.as_ref().and_then(|u| u.status.as_ref());
-        let listing = status.and_then(|status| status.packages.as_ref());
-        let known: Vec<_> = (listing.into_iter().flat_map(|listing| &listing.available))
-            .filter(|update| fix.is_some_and(|fix| is_named(fix, update)))
-            .collect();
-
-        let group = spec.groups.group_of(&node.labels);
-        let is_required = status.is_some_and(|status| status.reboot.needed == Tristate::Yes);
-        let policy = group.and_then(|group| group.reboot).unwrap_or(spec.reboot);
-        let reboot = PlannedReboot::of(policy, true, is_required);
-
-        Self {
-            node: &node.name,
-            updates: known.iter().map(|update| update.name.to_string()).collect(),
-            drains: updates_api::api::needs_drain(known, reboot),
-            reboot,
-        }
-    }
-}
-
-/// Returns true if `fix` names the package of `update`, or a vulnerability that `update` lists.
-fn is_named(fix: &FixRequest, update: &AvailableUpdate<PackageName>) -> bool {
-    let mut ids = update.security.iter().flat_map(|security| &security.names);
-    fix.packages.iter().any(|p| p.matches(update.name.name()))
-        || ids.any(|id| fix.cves.iter().any(|cve| cve.as_str() == id.as_str()))
-}
-
-fn format_effects(effects: &[NodeEffect<'_>]) -> String {
-    let row = |effect: &NodeEffect<'_>| {
-        let drain = if effect.drains || effect.reboot == PlannedReboot::Yes {
-            "yes"
+    let mut all = sources.nodes.clone();
+    let mut requested = Vec::new();
+    for node in all.iter_mut().filter(|node| nodes.contains(&node.name)) {
+        let has_work = if let Some(fix) = fix {
+            node.update
+                .as_mut()
+                .is_some_and(|update| request_fix(update, fix))
         } else {
-            "if needed"
+            node.run_requested = Some(now);
+            true
         };
-        let reboot = match effect.reboot {
-            PlannedReboot::No => "no",
-            PlannedReboot::IfNeeded => "if needed",
-            PlannedReboot::Yes => "yes",
+        if has_work {
+            requested.push(node.name.clone());
+        }
+    }
+
+    let mut forecast = simulate_updates(
+        &sources.spec,
+        sources.status.clone(),
+        all,
+        sources.locks.clone(),
+        now,
+    );
+    let lifetime = fix.map_or(REQUEST_TTL, |fix| {
+        installing(fix).expires_at().duration_since(now)
+    });
+    forecast.planned.retain(|planned| {
+        requested.contains(&planned.node) && planned.start_time.duration_since(now) <= lifetime
+    });
+    forecast
+        .waiting
+        .retain(|(node, _)| requested.contains(node));
+    forecast
+}
+
+fn installing(fix: &FixRequest) -> FixRequest {
+    FixRequest {
+        install: true,
+        ..fix.clone()
+    }
+}
+
+/// Adds a request for `fix`, and the answer that follows from the node's last check. Returns false if that
+/// check has found no such fix.
+fn request_fix(update: &mut NodeUpdate, fix: &FixRequest) -> bool {
+    let Some(status) = &mut update.status else {
+        return false;
+    };
+    let missing: Vec<_> = status
+        .packages
+        .iter()
+        .flat_map(|listing| &listing.available)
+        .filter(|build| is_named(fix, build))
+        .map(|build| build.name.clone())
+        .collect();
+    let is_missing = !missing.is_empty();
+
+    update.spec.fix = Some(installing(fix));
+    status.fix = Some(FixLookup {
+        request: fix.at.clone(),
+        targets: vec![FixBuilds {
+            missing,
+            ..FixBuilds::new("")
+        }],
+    });
+    is_missing
+}
+
+/// Returns true if `fix` names the package of `update`, its source, or a vulnerability that `update` lists.
+fn is_named(fix: &FixRequest, update: &AvailableUpdate<PackageName>) -> bool {
+    fix.packages
+        .iter()
+        .any(|name| name.matches(update.name.name()) || name.matches(update.fix_source()))
+        || update
+            .security
+            .iter()
+            .flat_map(|security| &security.names)
+            .any(|id| fix.cves.iter().any(|cve| cve.as_str() == id.as_str()))
+}
+
+fn format_forecast(forecast: &UpdateForecast, nodes: &[String]) -> String {
+    let row = |node: &String| {
+        let planned = forecast
+            .planned
+            .iter()
+            .find(|planned| planned.node == *node);
+        let wait = forecast.waiting.iter().find(|(name, _)| name == node);
+
+        let ([drain, reboot], updates) = match (planned, wait) {
+            (Some(planned), _) => (disruption_cells(planned), describe_updates(planned)),
+            (None, Some((_, WaitReason { reason, .. })))
+                if !matches!(
+                    reason,
+                    Reason::Queued | Reason::Updating | Reason::WaitingForCanary
+                ) =>
+            {
+                (["no", "no"], format!("none: {}", reason.clause()))
+            }
+            // A node checks its repositories again before it installs a fix.
+            (None, _) => (["if needed", "if needed"], "-".to_owned()),
         };
-        let updates = match effect.updates.as_slice() {
-            [] => "-".to_owned(),
-            names => config::shorten_list(names, MAX_NAMED_UPDATES, ", "),
-        };
-        vec![
-            effect.node.to_owned(),
-            drain.to_owned(),
-            reboot.to_owned(),
-            updates,
-        ]
+        vec![node.clone(), drain.to_owned(), reboot.to_owned(), updates]
     };
 
-    let header = ["node", "drain", "reboot", "known updates"];
-    format_table(&header, effects.iter().map(row).collect())
+    format_table(
+        &["node", "drain", "reboot", "known updates"],
+        nodes.iter().map(row).collect(),
+    )
+}
+
+fn describe_updates(planned: &PlannedUpdate) -> String {
+    let packages = planned.packages.iter().map(ToString::to_string);
+    let names: Vec<_> = packages
+        .chain(planned.patches.iter().map(ToString::to_string))
+        .collect();
+    if names.is_empty() {
+        return "-".to_owned();
+    }
+    config::shorten_list(&names, MAX_NAMED_UPDATES, ", ")
 }
 
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::Node;
     use serde_json::json;
+
+    use updates_api::api::{UpdateManagerSpec, UpdateManagerStatus};
+    use updates_planner::simulation::SimulatedNode;
 
     use super::super::simulated_node;
     use super::*;
@@ -167,11 +188,14 @@ mod tests {
             "metadata": {},
             "spec": { "stage": "fast", "requestedStage": "fast", "check": "a" },
             "status": { "agentVersion": "1", "reportedAt": AT, "kernel": "6", "check": "a",
-                        "packages": { "available": available }, "reboot": { "needed": needs_reboot } },
+                        "bootId": "00000000-0000-0000-0000-000000000001",
+                        "packages": { "checkedAt": AT, "available": available }, "reboot": { "needed": needs_reboot } },
         });
 
         SimulatedNode {
             name: name.into(),
+            uid: name.into(),
+            ready: true,
             labels: [("group".to_owned(), group.to_owned())].into(),
             update: Some(serde_json::from_value(update).unwrap()),
             ..simulated_node(&Node::default(), None)
@@ -182,11 +206,20 @@ mod tests {
     fn a_fix_follows_the_reboot_policy_and_a_pending_reboot() {
         let group = json!({ "name": "db", "nodeSelector": { "group": "db" }, "reboot": "never" });
         let spec: UpdateManagerSpec = serde_json::from_value(json!({ "groups": [group] })).unwrap();
-        let nodes = [
+        let nodes = vec![
             node("h1", "web", "no"),
             node("h2", "web", "yes"),
             node("h3", "db", "yes"),
         ];
+
+        let names: Vec<_> = nodes.iter().map(|node| node.name.clone()).collect();
+        let sources = PlanSources {
+            spec,
+            status: UpdateManagerStatus::default(),
+            nodes,
+            locks: Vec::new(),
+            now: AT.parse().unwrap(),
+        };
 
         let tables = [
             json!({ "at": AT, "packages": ["openssl"] }),
@@ -194,10 +227,7 @@ mod tests {
         ]
         .map(|fix| {
             let fix: FixRequest = serde_json::from_value(fix).unwrap();
-            let effects = nodes
-                .iter()
-                .map(|n| NodeEffect::of_policy(&spec, n, Some(&fix)));
-            format_effects(&effects.collect::<Vec<_>>())
+            format_forecast(&forecast_request(&sources, &names, Some(&fix)), &names)
         });
         insta::assert_snapshot!(tables.join("\n\n"), @"
         NODE   DRAIN       REBOOT      KNOWN UPDATES

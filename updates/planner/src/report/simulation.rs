@@ -488,7 +488,7 @@ fn planned_update(
     let reboot = PlannedReboot::of(
         transaction.reboot,
         !transaction.packages.is_empty(),
-        is_reboot_only || needed,
+        needed || transaction.has_step(Phase::Rebooting),
     );
     let listed =
         crate::input::listed_updates(update.status.as_ref().and_then(|s| s.packages.as_ref()));
