@@ -44,7 +44,9 @@ impl Packages {
 
     pub fn publish(&self, build: &Build) {
         for mut package in packages_of(build) {
-            package.changelog_fixes = self.repository.fixes_of(package.id.name());
+            if !build.lacks_changelog {
+                package.changelog_fixes = self.repository.fixes_of(package.id.name());
+            }
             self.repository.publish(package);
         }
     }

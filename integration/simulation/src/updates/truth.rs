@@ -110,6 +110,10 @@ impl Fault {
 
 /// A version of a package.
 #[derive(Debug, Clone, Default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each flag is an independent option of a script"
+)]
 pub(super) struct Build {
     pub name: String,
     pub version: u32,
@@ -117,6 +121,8 @@ pub(super) struct Build {
     pub is_security_fix: bool,
     /// True if the package creates `/run/reboot-required`.
     pub requests_reboot: bool,
+    /// True if the package has no changelog that shows the fixes of its earlier versions.
+    pub lacks_changelog: bool,
     /// The package and its lowest version that this build depends on.
     pub needs: Option<(String, u32)>,
     /// `None` for a good build.

@@ -1,5 +1,4 @@
-//! Shows that the invariants can fail. In these scripts, an administrator causes the violation. The
-//! known failures of the scenarios cover the other invariants.
+//! Shows that the invariants can fail. In these scripts, an administrator or a repository causes the violation.
 
 use integration_simulation::updates::{Invariant, Script};
 
@@ -43,7 +42,7 @@ fn detects_a_fix_that_is_late_and_unreported() {
         "cluster servers=1 agents=1
          run 10m
          publish security openssl
-         publish openssl
+         publish openssl no-changelog
          publish security sudo
          drop-old-builds
          run until=window
@@ -99,4 +98,26 @@ fn detects_an_update_outside_the_window_of_the_cluster() {
            publish security openssl
            run 2d"#,
     );
+}
+
+#[test]
+fn detects_an_overdue_fix_without_an_alarm() {
+    let script = "cluster servers=1
+                  run 10m
+                  publish security openssl
+                  publish openssl no-changelog
+                  drop-old-builds
+                  run 11d";
+    let outcome = script.parse::<Script>().unwrap().run();
+    assert!(crate::violated(&outcome).contains(&Invariant::OverdueFixesNeedAction));
+}
+
+#[test]
+fn detects_an_alarm_in_a_cluster_that_works() {
+    let script = "cluster servers=1
+                  set reboot=never
+                  publish security kernel
+                  run 4d";
+    let outcome = script.parse::<Script>().unwrap().run();
+    assert!(crate::violated(&outcome).contains(&Invariant::AlarmsHaveACause));
 }

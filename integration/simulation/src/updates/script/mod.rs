@@ -276,6 +276,7 @@ impl Script {
             version: *version,
             is_security_fix,
             requests_reboot: words.flag("reboot"),
+            lacks_changelog: words.flag("no-changelog"),
             needs,
             boot_time: words.duration("boot")?,
             ..Build::default()

@@ -187,6 +187,7 @@ fn the_generator_uses_the_whole_language() {
         "faults",
         "known-failure",
         "measure-state",
+        "publish no-changelog",
         "run until",
         "unban",
     ];
