@@ -92,7 +92,7 @@ impl DisruptionBudget {
 
     /// Returns true if the PDB may allow an eviction later without a person: its operator can react
     /// to the cordon, or more pods can become ready than the PDB requires.
-    pub(super) fn may_relax(&self) -> bool {
+    fn may_relax(&self) -> bool {
         self.has_operator || self.expected > self.needed
     }
 
@@ -137,6 +137,15 @@ pub(super) fn blocking_budgets<'a>(
     match covering[..] {
         [one] if one.allowed > 0 => Vec::new(),
         _ => covering,
+    }
+}
+
+/// Returns true if the [`blocking_budgets`] of `pod` will not allow its eviction without a person.
+pub(super) fn is_lasting(pod: &Pod, blocking: &[&DisruptionBudget]) -> bool {
+    match blocking {
+        [] => false,
+        [one] => !one.may_relax() && !may_serve_other_pods(pod),
+        _ => true,
     }
 }
 

@@ -9,11 +9,11 @@ use kube::{Client, ResourceExt as _};
 use serde::Serialize;
 
 use super::admission::check_replacements;
-use super::budget::{DisruptionBudget, blocking_budgets, list_budgets};
+use super::budget::{DisruptionBudget, blocking_budgets, is_lasting, list_budgets};
 use super::placement::pinned_pods;
 use super::pod_filter::{
-    DrainPlan, DrainRules, PodName, SkipReason, controller_of, may_serve_other_pods,
-    pod_reports_ready, termination_reason,
+    DrainPlan, DrainRules, PodName, SkipReason, controller_of, pod_reports_ready,
+    termination_reason,
 };
 use super::surge::{Surge, deployment_of, exclusive_claim};
 use super::{DrainSession, PodSource, describe_blocking_budgets, describe_jobs};
@@ -155,10 +155,10 @@ async fn forecast_blockers(
         }
 
         let message = describe_blocking_budgets(pod, &budgets);
-        if matches!(blocking[..], [one] if one.may_relax() || may_serve_other_pods(pod)) {
-            temporary.extend(message);
-        } else {
+        if is_lasting(pod, &blocking) {
             lasting.extend(message);
+        } else {
+            temporary.extend(message);
         }
     }
 
@@ -241,14 +241,14 @@ mod tests {
     async fn finds_blockers_and_outages_without_the_permission_to_write() {
         let api = read_only_api(&["bare", "backup", "db-1", "dns-1", "web-1", "web-2"]);
         api.change(&path("bare"), |p| {
-            p["metadata"]["ownerReferences"] = json!([])
+            p["metadata"]["ownerReferences"] = json!([]);
         });
         api.change(&path("backup"), |p| {
             p["metadata"]["ownerReferences"][0]["kind"] = json!("Job");
             p["status"]["containerStatuses"] = json!([{ "state": { "running": {} } }]);
         });
         api.change(&path("db-1"), |p| {
-            p["spec"]["nodeSelector"] = json!({ "disk": "ssd" })
+            p["spec"]["nodeSelector"] = json!({ "disk": "ssd" });
         });
         api.change(&path("web-2"), |p| p["spec"]["nodeName"] = json!("h2"));
 
@@ -275,7 +275,7 @@ mod tests {
         ] {
             let api = read_only_api(&["db-1"]);
             api.change(&path("db-1"), |p| {
-                p["status"]["conditions"][0]["status"] = json!(ready)
+                p["status"]["conditions"][0]["status"] = json!(ready);
             });
             protect(&api, replicas, &owners);
 

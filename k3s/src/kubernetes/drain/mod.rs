@@ -270,6 +270,9 @@ pub struct DrainObstacles {
     /// One message for each pod whose `PodDisruptionBudget` requires a replacement that no other
     /// node can run, or that causes [`DrainRules::recent_failure`]. These pods prevent the drain.
     pub irreplaceable: Vec<String>,
+    /// One message for each eviction that a `PodDisruptionBudget` is not expected to allow without a
+    /// person. The drain still waits, because an unknown tool can react to the cordon.
+    pub forbidden: Vec<String>,
     /// One message for each other eviction that the API currently rejects. The drain waits, because
     /// some operators relax a `PodDisruptionBudget` only after the cordon.
     pub rejected: Vec<String>,
@@ -286,7 +289,10 @@ pub struct DrainObstacles {
 impl DrainObstacles {
     /// Returns the messages for the obstacles that the drain waits for after the cordon.
     pub fn waits(&self) -> impl Iterator<Item = &String> {
-        self.rejected.iter().chain(&self.jobs)
+        self.forbidden
+            .iter()
+            .chain(&self.rejected)
+            .chain(&self.jobs)
     }
 }
 
@@ -553,9 +559,12 @@ impl DrainSession {
             let is_resolved_by_surge = self.is_resolved_by_surge(pod, &blocking).await?;
             if !irreplaceable.contains_key(&name) && !is_resolved_by_surge {
                 let message = describe_blocking_budgets(pod, &budgets);
-                found
-                    .rejected
-                    .push(message.unwrap_or_else(|| format!("{name}: {reason}")));
+                let list = if budget::is_lasting(pod, &blocking) {
+                    &mut found.forbidden
+                } else {
+                    &mut found.rejected
+                };
+                list.push(message.unwrap_or_else(|| format!("{name}: {reason}")));
             }
         }
 

@@ -203,7 +203,7 @@ impl Assessor<'_> {
     }
 
     fn has_pending_drain(&self, packages: &[PackageBuilds<'_>]) -> bool {
-        if matches!(self.suspension, Some(PatchStatus::Blocked(_))) {
+        if !self.scope.is_managed || matches!(self.suspension, Some(PatchStatus::Blocked(_))) {
             return false;
         }
 
