@@ -321,7 +321,7 @@ impl EnableUpdatesCommand {
             timeout: self.timeout,
             resumed: false,
             awaits_cni: false,
-awaits_verdict: true,
+            awaits_verdict: true,
         })
     }
 }

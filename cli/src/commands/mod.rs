@@ -138,7 +138,7 @@ enum Command {
     Remove(remove::RemoveCommand),
     Reset(reset::ResetCommand),
     Snapshot(snapshot::SnapshotCommand),
-    EnableUpdates(enable_updates::EnableUpdatesCommand),
+    EnableUpdates(Box<enable_updates::EnableUpdatesCommand>),
     Disable(disable::DisableCommand),
     Config(config::ConfigCommand),
     Image(image::ImageCommand),

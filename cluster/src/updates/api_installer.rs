@@ -6,8 +6,8 @@ use std::time::Duration;
 use host::job::operator::{DisableUpdates, EnableUpdates};
 use host::operator_image::operator_image;
 use host::operator_install::{
-    DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, disable_updates,
-    enable_updates, installed_build, preview_updates,
+    DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, await_verdict,
+    disable_updates, enable_updates, installed_build, preview_updates,
 };
 use kube::Client;
 use system::{Error, EventReporter, Machine, Result, Waiter};
@@ -87,7 +87,7 @@ impl<'a> ApiInstaller<'a> {
         reporter: EventReporter,
     ) -> Result<EnableResult> {
         let waiter = self.waiter(reporter, self.console.stop_token()?, job.timeout);
-        Box::pin(enable_updates(
+        let mut enabled = Box::pin(enable_updates(
             self.client.clone(),
             None,
             &waiter,
@@ -95,7 +95,12 @@ impl<'a> ApiInstaller<'a> {
             job.resumed,
             job.awaits_cni,
         ))
-        .await
+        .await?;
+
+        if job.awaits_verdict && !waiter.dry_run.is_active() {
+            enabled.verdict = Box::pin(await_verdict(&self.client, &waiter)).await;
+        }
+        Ok(enabled)
     }
 
     /// Uninstalls the operator. See [`disable_updates`].

@@ -636,6 +636,7 @@ mod tests {
         ");
         let mut blocked = shown(&json!([]), false);
         blocked.blockers = vec![Blocker {
+            is_lasting: false,
             node: "h2".into(),
             message: "n/db".into(),
             prevents_start: true,

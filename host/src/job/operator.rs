@@ -92,7 +92,7 @@ impl Job for EnableUpdates {
         let host = context.open_host(self.timeout).await?;
         let client = admin_client(&context.k3s, None).await?;
         let mut enabled = operator_install::enable_updates(
-            client,
+            client.clone(),
             Some(&context.k3s),
             &host.waiter(),
             &self.request,
@@ -102,7 +102,8 @@ impl Job for EnableUpdates {
         .await?;
 
         if self.awaits_verdict && !host.dry_run.is_active() {
-            enabled.verdict = Box::pin(operator_install::await_verdict(&context.k3s, &host)).await;
+            enabled.verdict =
+                Box::pin(operator_install::await_verdict(&client, &host.waiter())).await;
         }
         Ok(enabled)
     }

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k3s::K3sHost;
+
 use kube::{Api, Client};
-use system::{Host, Result};
+use system::{Result, Waiter};
 use tokio::time::Instant;
 use updates_api::api::{Overview, Reason};
 use updates_api::names::NAMESPACE;
 
 use super::overview::{current_overview, own_status, read_manager};
-use crate::disruption;
 
 /// The maximum wait for the first check for updates on all nodes.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,8 +30,8 @@ enum Reading {
 
 /// Returns the verdict, or the reason why it is unknown, or `None` for a vendor's operator. Never fails,
 /// because the operator is already installed. The caller must not hold the cluster Lease.
-pub async fn await_verdict(k3s: &K3sHost, host: &Host) -> Option<String> {
-    Some(match poll(k3s, host).await {
+pub async fn await_verdict(client: &Client, waiter: &Waiter) -> Option<String> {
+    Some(match poll(client, waiter).await {
         Ok(Reading::OtherOperator) => return None,
         Ok(Reading::Settled(verdict)) => verdict,
         Ok(Reading::Preliminary(verdict)) => {
@@ -44,15 +43,14 @@ pub async fn await_verdict(k3s: &K3sHost, host: &Host) -> Option<String> {
 }
 
 /// Returns the first final reading, or the last reading before the timeout.
-async fn poll(k3s: &K3sHost, host: &Host) -> Result<Reading> {
-    let client = disruption::admin_client(k3s, None).await?;
-    let deadline = host.deadline.min(Instant::now() + VERDICT_TIMEOUT);
-    host.report_waiting("status", "the first check for updates");
+async fn poll(client: &Client, waiter: &Waiter) -> Result<Reading> {
+    let deadline = waiter.deadline.min(Instant::now() + VERDICT_TIMEOUT);
+    waiter.report_waiting("status", "the first check for updates");
 
     loop {
-        let reading = read(&client, k3s.now()).await;
+        let reading = read(client, waiter.now()).await;
         let is_final = matches!(reading, Ok(Reading::OtherOperator | Reading::Settled(_)));
-        if is_final || host.stop.is_cancelled() || Instant::now() >= deadline {
+        if is_final || waiter.stop.is_cancelled() || Instant::now() >= deadline {
             return reading;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

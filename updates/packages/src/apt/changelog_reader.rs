@@ -13,10 +13,13 @@ use updates_api::{FoundUpdate, PackageName};
 
 use super::WITH_CACHE;
 use super::control::Build;
-use crate::SourcePackages;
+
 use crate::download_space::check_cache_space;
 use crate::output::command_error;
 use crate::reboot::kernel::changed_at;
+
+/// The source package of each installed build, as `name=version`.
+pub(super) type SourcePackages = BTreeMap<PackageName, PackageName>;
 
 /// Runs `apt-get download` with the arguments after `$1`, for at most `$1` seconds. For each file, prints
 /// `@NAME=VERSION`, and then the headings, CVE IDs and trailers of the changelog on separate lines, or
@@ -183,7 +186,11 @@ impl<'a> Source<'a> {
 
 /// Reads the changelog of each source package, starting with the smallest downloads. The results are
 /// cached. A changelog that is damaged, or exceeds [`READ_TIMEOUT`] or [`MAX_VERSIONS`], becomes an error.
-pub(super) async fn read_changelogs(host: &Machine, sources: &mut [Source<'_>], installed: &SourcePackages) {
+pub(super) async fn read_changelogs(
+    host: &Machine,
+    sources: &mut [Source<'_>],
+    installed: &SourcePackages,
+) {
     let download = async |builds: Vec<String>, bytes: u64, time: Duration| {
         check_cache_space(host, bytes)?;
 

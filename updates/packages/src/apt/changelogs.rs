@@ -6,13 +6,10 @@ use system::{Error, Machine, Result};
 use updates_api::api::{FixBuilds, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact, advisory_name};
 
-use super::changelog_reader::{Entry, Source, cached_fixes, read_changelogs};
+use super::changelog_reader::{Entry, Source, SourcePackages, cached_fixes, read_changelogs};
 use super::control::Build;
 use super::{WITH_CACHE, native_architecture, query};
 use crate::output::check_output;
-
-/// The source package of each installed build, as `name=version`.
-type SourcePackages = BTreeMap<PackageName, PackageName>;
 
 /// Prints the name of each installed package whose changelog contains the word `$1`.
 const SEARCH_INSTALLED: &str = r#"
@@ -135,7 +132,7 @@ pub(super) async fn look_up(
     let installed = installed_sources(host).await?;
     let mut results: Vec<_> = cves.iter().map(|id| FixBuilds::new(id.as_str())).collect();
     let mut sources = pending_sources(host, listed).await?;
-    read_changelogs(host, &mut sources, installed).await;
+    read_changelogs(host, &mut sources, &installed).await;
     for source in &sources {
         for result in &mut results {
             add_builds(result, source, listed, &installed);
@@ -155,7 +152,7 @@ pub(super) async fn look_up(
         let fixed = &mut result.installed;
         let matching = installed.keys().filter(|b| names.contains(b.name()));
         fixed.extend(matching.cloned());
-        fixed.extend(cached_fixes(host, &result.target, installed));
+        fixed.extend(cached_fixes(host, &result.target, &installed));
         fixed.retain(|build| missing.iter().all(|other| other.name() != build.name()));
         fixed.sort();
         fixed.dedup();

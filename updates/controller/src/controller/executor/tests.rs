@@ -117,6 +117,7 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
         .map(|(name, action)| (name, NextStep::Act(action)))
         .collect();
     NodeDecisions {
+        is_calm: false,
         watches: BTreeMap::new(),
         assessments: BTreeMap::new(),
         webhook: WebhookStatus::default(),
