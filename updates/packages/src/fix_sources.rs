@@ -45,7 +45,7 @@ impl KernelPackages {
         installed: &BTreeSet<PackageName>,
     ) -> Result<Self> {
         let running = host.kernel_release();
-        let releases: BTreeSet<_> = installed_kernels(host)
+        let releases: BTreeSet<_> = installed_kernels(host)?
             .into_iter()
             .map(|(release, _)| release)
             .filter(|release| *release == running || supersedes(release, &running))
@@ -99,7 +99,7 @@ impl KernelPackages {
 /// Returns true for a container, or for a root directory that has not booted and has no kernel.
 /// systemd's container interface and `sd_booted(3)` define the paths.
 fn shares_kernel(host: &Machine) -> Result<bool> {
-    let is_chroot = !host.fs.exists("/run/systemd/system")? && installed_kernels(host).is_empty();
+    let is_chroot = !host.fs.exists("/run/systemd/system")? && installed_kernels(host)?.is_empty();
     Ok(is_chroot || host.fs.exists("/run/systemd/container")?)
 }
 

@@ -70,7 +70,7 @@ fn module_releases(host: &Machine) -> Result<BTreeSet<String>> {
 /// release of the running flavor. That release either boots next or is the fallback.
 fn kept_releases(host: &Machine) -> Result<BTreeSet<String>> {
     let running = host.kernel_release();
-    let newest_other = installed_kernels(host)
+    let newest_other = installed_kernels(host)?
         .into_iter()
         .map(|(release, _)| release)
         .filter(|release| *release != running && flavor(release) == flavor(&running))

@@ -46,7 +46,7 @@ pub async fn reboot_blocker(
         )));
     }
 
-    if let Some(release) = newest_since_boot(host, &RunningKernel::detect(host)?)
+    if let Some(release) = newest_since_boot(host, &RunningKernel::detect(host)?)?
         && lacks_initrd(host, &release)?
     {
         return Ok(Some(format!(

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use jiff::Timestamp;
-use system::{Context as _, Machine, Result};
+use system::{Context as _, Machine, Result, if_found};
 use uapi_version::strverscmp;
 use updates_api::api::WithheldKernels;
 use updates_api::{BannedPackages, PackageName};
@@ -67,21 +67,21 @@ pub(crate) enum KernelStatus {
 /// Only kernels that were installed since the boot count. The boot loader already preferred the
 /// running kernel to all other kernels, and would do so again after a reboot. See
 /// [`boot_candidates`] for the exceptions.
-pub(crate) fn kernel_status(host: &Machine, running: &RunningKernel) -> KernelStatus {
-    let installed = installed_kernels(host);
+pub(crate) fn kernel_status(host: &Machine, running: &RunningKernel) -> Result<KernelStatus> {
+    let installed = installed_kernels(host)?;
     if installed.is_empty() {
-        return KernelStatus::NoKernels;
+        return Ok(KernelStatus::NoKernels);
     }
     if !installed.iter().any(|(name, _)| *name == running.release) {
-        return KernelStatus::Missing;
+        return Ok(KernelStatus::Missing);
     }
-    let newer = newest_since_boot(host, running)
+    let newer = newest_since_boot(host, running)?
         .filter(|release| strverscmp(release, &running.release) == Ordering::Greater);
-    match newer {
+    Ok(match newer {
         Some(release) => KernelStatus::Newer(release),
         None if is_rebuilt(host, running) => KernelStatus::Rebuilt,
         None => KernelStatus::Current,
-    }
+    })
 }
 
 /// Returns the release of the new kernel that the next boot should start. Returns `None` if no
@@ -115,7 +115,7 @@ fn successor(
 ) -> Result<Option<String>> {
     let was_replaced =
         manager.is_some_and(PackageManager::replaces_running_kernel) || has_replaced_modules(host)?;
-    match kernel_status(host, running) {
+    match kernel_status(host, running)? {
         KernelStatus::Newer(_) => {}
         KernelStatus::Missing if was_replaced => {}
         _ => return Ok(None),
@@ -123,7 +123,7 @@ fn successor(
 
     // If a host has several flavors, such as `amd64` and `cloud-amd64`, the boot loader has already
     // preferred the running flavor.
-    Ok(boot_candidates(host, running)
+    Ok(boot_candidates(host, running)?
         .filter(|release| strverscmp(release, &running.release) == Ordering::Greater)
         .filter(|release| flavor(release) == flavor(&running.release))
         .max_by(|a, b| strverscmp(a, b)))
@@ -135,24 +135,27 @@ fn successor(
 pub(super) fn unused_kernel(
     host: &Machine,
     running: &RunningKernel,
-) -> Option<(String, Timestamp)> {
-    installed_kernels(host)
+) -> Result<Option<(String, Timestamp)>> {
+    Ok(installed_kernels(host)?
         .into_iter()
         .filter(|(release, _)| flavor(release) == flavor(&running.release))
         .max_by(|(a, _), (b, _)| strverscmp(a, b))
         .filter(|(release, _)| {
             strverscmp(release, &running.release).is_gt() || is_rebuilt(host, running)
-        })
+        }))
 }
 
 /// Returns the highest release among the [`boot_candidates`].
-pub(crate) fn newest_since_boot(host: &Machine, running: &RunningKernel) -> Option<String> {
-    boot_candidates(host, running).max_by(|a, b| strverscmp(a, b))
+pub(crate) fn newest_since_boot(host: &Machine, running: &RunningKernel) -> Result<Option<String>> {
+    Ok(boot_candidates(host, running)?.max_by(|a, b| strverscmp(a, b)))
 }
 
 /// Returns the kernels that a reboot by smartup could start: those that were installed since the
 /// boot or still wait for their trial, unless they are withheld or another kernel is pinned.
-fn boot_candidates(host: &Machine, running: &RunningKernel) -> impl Iterator<Item = String> {
+fn boot_candidates(
+    host: &Machine,
+    running: &RunningKernel,
+) -> Result<impl Iterator<Item = String>> {
     // An unreadable boot configuration must not hide a new kernel.
     let Kernels {
         confirmed,
@@ -170,12 +173,12 @@ fn boot_candidates(host: &Machine, running: &RunningKernel) -> impl Iterator<Ite
 
     // An installation time in the future comes from a clock that was wrong.
     let since_boot = running.booted..=host.now();
-    installed_kernels(host)
+    Ok(installed_kernels(host)?
         .into_iter()
         .filter(move |(release, at)| since_boot.contains(at) || awaits_trial(release))
         .map(|(release, _)| release)
         .filter(move |release| !withheld.contains(release))
-        .filter(move |release| pinned.as_ref().is_none_or(|pin| pin == release))
+        .filter(move |release| pinned.as_ref().is_none_or(|pin| pin == release)))
 }
 
 /// Returns the installed releases that `withheld` names, and that supersede the running kernel.
@@ -188,7 +191,7 @@ pub async fn withheld_releases(
     withheld: &WithheldKernels,
 ) -> Result<BTreeSet<String>> {
     let running = host.kernel_release();
-    let installed = installed_kernels(host)
+    let installed = installed_kernels(host)?
         .into_iter()
         .map(|(release, _)| release);
     let newer: Vec<_> = installed
@@ -222,13 +225,22 @@ fn select_withheld(
 
 /// Returns the release and the installation time of each installed kernel. Skips module directories
 /// without a `kernel` subdirectory, which are leftovers of removed kernels.
-pub(crate) fn installed_kernels(host: &Machine) -> Vec<(String, Timestamp)> {
-    let directories = MODULES.iter().filter_map(|path| host.fs.entries(path).ok());
-    let kernels = directories.flatten().filter_map(|entry| {
-        let at = changed_at(host, entry.join("kernel"))?;
-        Some((entry.file_name()?.to_str()?.to_owned(), at))
-    });
-    kernels.collect()
+pub(crate) fn installed_kernels(host: &Machine) -> Result<Vec<(String, Timestamp)>> {
+    let mut kernels = Vec::new();
+    for directory in MODULES {
+        for entry in host.fs.entries(directory)? {
+            let modules = entry.join("kernel");
+            let metadata = if_found(host.fs.metadata(&modules))
+                .context(format!("cannot access {}", modules.display()))?;
+
+            if let Some(at) = metadata.and_then(|metadata| host.changed_at(&metadata))
+                && let Some(release) = entry.file_name()
+            {
+                kernels.push((release.to_string_lossy().into_owned(), at));
+            }
+        }
+    }
+    Ok(kernels)
 }
 
 /// Returns the ctime of a file, which approximates the installation time. The mtime is unsuitable
@@ -314,20 +326,26 @@ mod tests {
             running(now - SignedDuration::from_hours(1)),
             running(now + SignedDuration::from_hours(1)),
         );
-        assert_eq!(kernel_status(&host, &before), KernelStatus::NoKernels);
+        assert_eq!(
+            kernel_status(&host, &before).unwrap(),
+            KernelStatus::NoKernels
+        );
         install(&host, "6.1.0-18-amd64");
         host.fs
             .create_dir_all("/usr/lib/modules/7.0/updates")
             .unwrap();
-        assert_eq!(kernel_status(&host, &before), KernelStatus::Missing);
+        assert_eq!(
+            kernel_status(&host, &before).unwrap(),
+            KernelStatus::Missing
+        );
         install(&host, "6.1.0-9-amd64");
         install(&host, "6.1.0-8-amd64");
         assert_eq!(
-            kernel_status(&host, &before),
+            kernel_status(&host, &before).unwrap(),
             KernelStatus::Newer("6.1.0-18-amd64".into())
         );
         assert_eq!(
-            kernel_status(&host, &after),
+            kernel_status(&host, &after).unwrap(),
             KernelStatus::Current,
             "kernels that were installed before the boot do not count"
         );
@@ -384,12 +402,15 @@ mod tests {
         );
 
         write("/boot/grub2/grub.cfg", "set default=6.1.0-9-amd64\nblscfg");
-        assert_eq!(kernel_status(&host, &kernel), KernelStatus::Current);
+        assert_eq!(
+            kernel_status(&host, &kernel).unwrap(),
+            KernelStatus::Current
+        );
         assert_eq!(
             updates_boot::kept_kernels(&Machine::at(root.path())).unwrap(),
             ["6.1.0-9-amd64"]
         );
-        assert!(unused_kernel(&host, &kernel).is_some());
+        assert!(unused_kernel(&host, &kernel).unwrap().is_some());
     }
 
     #[test]
@@ -444,11 +465,11 @@ mod tests {
             (b"MZ, of another machine".to_vec(), KernelStatus::Current),
         ] {
             fs::write(&path, content).unwrap();
-            assert_eq!(kernel_status(&host, &kernel), status);
+            assert_eq!(kernel_status(&host, &kernel).unwrap(), status);
         }
         fs::write(&path, image("6.1.0-9-amd64 #2")).unwrap();
         let later = running(now + SignedDuration::from_hours(1));
-        assert_eq!(kernel_status(&host, &later), KernelStatus::Current);
+        assert_eq!(kernel_status(&host, &later).unwrap(), KernelStatus::Current);
     }
 
     #[test]

@@ -137,7 +137,7 @@ pub fn request_reboot_after_recovery(
     interrupted: &PackageTransaction,
 ) -> Result<()> {
     let is_kernel_gone =
-        kernel_status(host, &RunningKernel::detect(host)?) == KernelStatus::Missing;
+        kernel_status(host, &RunningKernel::detect(host)?)? == KernelStatus::Missing;
 
     for old in interrupted
         .changes

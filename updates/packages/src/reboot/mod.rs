@@ -11,7 +11,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use system::{CommandOutput, Context as _, ImageTool, Machine, Result};
+use system::{CommandOutput, Context as _, ImageTool, Machine, Result, if_found};
 
 use crate::reboot::kernel::{KernelStatus, RunningKernel, kernel_status};
 use crate::{PackageManager, RebootStatus};
@@ -68,17 +68,13 @@ const OFFLINE_UPDATE_LINKS: [&str; 2] = ["/system-update", "/etc/system-update"]
 /// has staged.
 ///
 /// # Errors
-/// Fails if commands cannot be run on the host.
+/// Fails if files cannot be read or commands cannot be run on the host.
 pub async fn needs_reboot(
     host: &Machine,
     manager: Option<&dyn PackageManager>,
     sentinel: Option<&RebootSentinel>,
 ) -> Result<RebootStatus> {
-    if OFFLINE_UPDATE_LINKS.iter().any(|path| {
-        host.fs
-            .symlink_metadata(path)
-            .is_ok_and(|file| file.is_symlink())
-    }) {
+    if has_offline_updates(host)? {
         return Ok(RebootStatus::Unknown(
             "another tool has staged offline updates, which a reboot would install; reboot the \
              host manually, or cancel the updates with `dnf offline clean` or `pkcon \
@@ -87,7 +83,7 @@ pub async fn needs_reboot(
         ));
     }
 
-    let distribution = match sentinel_file_reason(host) {
+    let distribution = match sentinel_file_reason(host)? {
         Some(reason) => RebootStatus::Yes(reason),
         None => by_distribution(host, manager, &RunningKernel::detect(host)?).await?,
     };
@@ -105,6 +101,17 @@ pub async fn needs_reboot(
     Ok(combine_statuses(distribution, sentinel))
 }
 
+fn has_offline_updates(host: &Machine) -> Result<bool> {
+    for path in OFFLINE_UPDATE_LINKS {
+        let file =
+            if_found(host.fs.symlink_metadata(path)).context(format!("cannot access {path}"))?;
+        if file.is_some_and(|file| file.is_symlink()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Determines the reboot status from the installed kernels and the distribution's tool. If the
 /// kernels require no reboot, the tool decides, because the tool also covers other components that
 /// need a reboot. If no tool is available, the result of the kernel check applies.
@@ -113,7 +120,7 @@ async fn by_distribution(
     manager: Option<&dyn PackageManager>,
     running: &RunningKernel,
 ) -> Result<RebootStatus> {
-    let by_kernel = by_kernel(manager, running, kernel_status(host, running));
+    let by_kernel = by_kernel(manager, running, kernel_status(host, running)?);
     if matches!(by_kernel, RebootStatus::Yes(_)) {
         return Ok(by_kernel);
     }
@@ -181,11 +188,15 @@ fn combine_statuses(distribution: RebootStatus, sentinel: RebootStatus) -> Reboo
     }
 }
 
-fn sentinel_file_reason(host: &Machine) -> Option<String> {
-    let mut present = REBOOT_SENTINELS
-        .into_iter()
-        .filter(|path| host.fs.metadata(path).is_ok());
-    present.find_map(|path| describe_sentinel(host, path))
+fn sentinel_file_reason(host: &Machine) -> Result<Option<String>> {
+    for path in REBOOT_SENTINELS {
+        if host.fs.exists(path)?
+            && let Some(reason) = describe_sentinel(host, path)
+        {
+            return Ok(Some(reason));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns `None` if only the packages of withheld kernels have requested the reboot.
@@ -316,15 +327,15 @@ mod tests {
             });
             write("/var/lib/smartup/boot/state.json", &record.to_string());
 
-            assert_eq!(sentinel_file_reason(&host).is_some(), is_required);
+            assert_eq!(sentinel_file_reason(&host).unwrap().is_some(), is_required);
             assert_eq!(
-                kernel_status(&host, &running) != KernelStatus::Current,
+                kernel_status(&host, &running).unwrap() != KernelStatus::Current,
                 is_required
             );
         }
 
         request_reboot(&host, "dbus").unwrap();
-        assert!(sentinel_file_reason(&host).is_some());
+        assert!(sentinel_file_reason(&host).unwrap().is_some());
     }
 
     #[tokio::test]
@@ -413,6 +424,7 @@ mod tests {
         assert!(
             sentinel_file_reason(&host)
                 .unwrap()
+                .unwrap()
                 .contains("firewalld, nftables")
         );
     }
@@ -495,5 +507,18 @@ mod tests {
             ),
         ]
         "#);
+    }
+
+    #[test]
+    fn a_failed_read_hides_no_kernel_and_no_marker_file() {
+        let root = tempfile::tempdir().unwrap();
+        let mut host = Machine::at(root.path());
+        host.fs = host.fs.with_interceptor(std::sync::Arc::new(|_, _| {
+            Err(std::io::Error::other("EIO"))
+        }));
+
+        assert!(kernel::installed_kernels(&host).is_err());
+        assert!(sentinel_file_reason(&host).is_err());
+        assert!(has_offline_updates(&host).is_err());
     }
 }

@@ -29,7 +29,7 @@ pub async fn updates_not_running(
     let running = RunningKernel::detect(host)?;
     let is_current = services.is_empty()
         && !host.fs.exists(REBOOT_REQUIRED)?
-        && unused_kernel(host, &running).is_none();
+        && unused_kernel(host, &running)?.is_none();
     if is_current {
         return Ok(Vec::new());
     }
@@ -55,7 +55,7 @@ impl InstalledPackages<'_> {
         services: &ReplacedFiles,
     ) -> Result<Vec<FoundUpdate<PackageName>>> {
         let mut found = Vec::new();
-        if let Some((release, installed_at)) = unused_kernel(self.host, running) {
+        if let Some((release, installed_at)) = unused_kernel(self.host, running)? {
             found.push(self.kernel(&release, installed_at, running).await?);
         }
 
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(found.name.to_string(), "kernel-core-5.14-10.el9.x86_64");
         assert!(found.security.is_some());
         insta::assert_snapshot!(found.blocked.unwrap().1, @"kernel 5.14-10.el9 is installed, but 5.14-9.el9 is running. The last boot did not start the new kernel. Correct the default entry of the boot loader, and reboot the host");
-        assert_eq!(kernel_status(&host, &old), KernelStatus::Current);
+        assert_eq!(kernel_status(&host, &old).unwrap(), KernelStatus::Current);
 
         let new = running("5.14-10.el9");
         assert_eq!(packages.not_running(&new, &none).await.unwrap(), []);

@@ -20,7 +20,7 @@ pub(super) fn irreversible(host: &Machine, upgrades: &[PackageUpgrade]) -> Resul
 
     // A container, or a host with a provider's kernel, never boots these packages.
     let running = host.kernel_release();
-    let boots_own_kernel = installed_kernels(host)
+    let boots_own_kernel = installed_kernels(host)?
         .iter()
         .any(|(release, _)| *release == running);
     if kernels.is_empty() || !boots_own_kernel || updates_boot::can_revert(host)? {
