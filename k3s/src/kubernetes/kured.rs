@@ -13,6 +13,7 @@ pub struct Kured {
     namespace: String,
     name: String,
     has_blocking_selector: bool,
+    locks_while_blocked: bool,
 }
 
 impl Kured {
@@ -21,7 +22,7 @@ impl Kured {
 
     /// Returns true if this kured can interfere with the operator.
     pub fn conflicts(&self, is_pilot: bool) -> bool {
-        !(is_pilot && self.has_blocking_selector)
+        !is_pilot || !self.has_blocking_selector || self.locks_while_blocked
     }
 
     /// Returns a message that describes the risk.
@@ -34,6 +35,11 @@ impl Kured {
 
     /// Returns the remedy.
     pub fn hint(&self, is_pilot: bool) -> String {
+        if is_pilot && self.locks_while_blocked {
+            return "for the pilot, upgrade kured to 1.14 or later, because kured 1.13 would keep \
+                    its lock on a pilot node, and then reboot no other node"
+                .into();
+        }
         if is_pilot {
             return format!(
                 "for the pilot, add `--blocking-pod-selector={}` to the flags of kured",
@@ -67,6 +73,7 @@ pub async fn find_kured(client: &Client) -> Result<Vec<Kured>> {
         namespace: set.namespace().unwrap_or_default(),
         name: set.name_any(),
         has_blocking_selector: has_blocking_selector(set),
+        locks_while_blocked: locks_while_blocked(set),
     });
     Ok(found.collect())
 }
@@ -85,6 +92,15 @@ fn runs_kured(set: &DaemonSet) -> bool {
             let binary = container.command.iter().flatten().next();
             container.name == "kured" || binary.is_some_and(|path| path.ends_with("/kured"))
         })
+}
+
+/// Only kured 1.13 acquires its lock before it looks for blocking pods.
+fn locks_while_blocked(set: &DaemonSet) -> bool {
+    let pod = set.spec.as_ref().and_then(|s| s.template.spec.as_ref());
+    pod.iter()
+        .flat_map(|pod| &pod.containers)
+        .filter_map(|container| container.image.as_ref())
+        .any(|image| image.contains("kured:1.13."))
 }
 
 /// kured reads its flags from the command line and from the environment.
@@ -137,19 +153,33 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_pilot_with_the_blocking_selector_has_no_conflict() {
-        for (flag, conflicts) in [
-            ("--blocking-pod-selector=smartup/blocks-reboot", false),
-            ("--blocking-pod-selector=app=db,smartup/blocks-reboot", true),
+        for (image, flag, conflicts) in [
+            (
+                "kured:1.14.0",
+                "--blocking-pod-selector=smartup/blocks-reboot",
+                false,
+            ),
+            (
+                "kured:1.13.2",
+                "--blocking-pod-selector=smartup/blocks-reboot",
+                true,
+            ),
+            (
+                "kured:1.14.0",
+                "--blocking-pod-selector=app=db,smartup/blocks-reboot",
+                true,
+            ),
         ] {
             let api = FakeApi::default();
-            let pod = json!({ "containers": [{ "name": "kured", "args": [flag] }] });
+            let pod =
+                json!({ "containers": [{ "name": "kured", "image": image, "args": [flag] }] });
             api.put(
                 "/apis/apps/v1/namespaces/ops/daemonsets/kured",
                 json!({ "spec": { "template": { "spec": pod } } }),
             );
 
             let found = find_kured(&api.client()).await.unwrap();
-            assert_eq!(found[0].conflicts(true), conflicts, "{flag}");
+            assert_eq!(found[0].conflicts(true), conflicts, "{image} {flag}");
             assert!(found[0].conflicts(false));
         }
     }
