@@ -162,8 +162,15 @@ pub(super) fn plan_writes(
     // An invalid spec must not release a kernel.
     if let Some((spec, manager)) = spec.zip(manager) {
         let withheld = withheld_kernels(spec, &manager.status.standings.canary);
-        for spec in desired.values_mut() {
-            spec.withheld_kernels.clone_from(&withheld);
+        for (name, node) in &mut desired {
+            let kernels = &mut node.withheld_kernels;
+            if spec.manages(name) {
+                kernels.clone_from(&withheld);
+            } else {
+                // A new entry would change the boot loader of a node outside the pilot.
+                kernels.packages.retain(|p| withheld.packages.contains(p));
+                kernels.releases.retain(|r| withheld.releases.contains(r));
+            }
         }
     }
 
@@ -765,6 +772,17 @@ mod tests {
         let manager = Arc::make_mut(all.manager.as_mut().unwrap());
         manager.spec.as_mut().unwrap().pilot_nodes = vec![node.parse().unwrap()];
         all
+    }
+
+    #[test]
+    fn a_ban_withholds_no_kernel_outside_the_pilot() {
+        let mut all = cluster(&["a", "b"]);
+        let spec = r#"{"pilotNodes":["a"],"bannedPackages":["linux-image-6.1-amd64=1"]}"#;
+        Arc::make_mut(all.manager.as_mut().unwrap()).spec = Ok(serde_json::from_str(spec).unwrap());
+
+        settle(&mut all);
+        assert!(!all.updates["a"].spec.withheld_kernels.is_empty());
+        assert!(all.updates["b"].spec.withheld_kernels.is_empty());
     }
 
     #[test]

@@ -151,6 +151,13 @@ async fn one_pod(
     }
 
     for pod in &workload.pods {
+        if pod
+            .node
+            .as_ref()
+            .is_some_and(|node| !check.spec.manages(node))
+        {
+            continue;
+        }
         if let Some((pod_move, _)) = prepare(check, workload, pod).await? {
             return Ok(MoveObservation::Chosen(vec![pod_move]));
         }

@@ -236,3 +236,24 @@ async fn an_unhealthy_resource_postpones_all_drains_except_on_a_faulty_node() {
     set_health(&cluster.api, json!(true));
     assert_eq!(cluster.waits_after(1).await, []);
 }
+
+#[tokio::test]
+async fn a_trial_takes_no_pod_from_a_node_outside_the_pilot() {
+    use updates_api::{MoveObservation, MoveRequest};
+
+    use crate::moves::{choose_moves, find_load};
+
+    let mut cluster = Drained::new().await;
+    cluster.api.put("/api/v1/nodes/h1", json!({}));
+    put_pod(&cluster.api, "web-3", "h3", true);
+    let web = find_load(cluster.check("h3")).await.unwrap().unwrap();
+    let (request, earlier) = (MoveRequest::Workload(web), EarlierDrains::default());
+
+    cluster.spec.pilot_nodes.push("h1".parse().unwrap());
+    let found = choose_moves(cluster.check("h1"), &request, &earlier).await;
+    assert!(matches!(found.unwrap(), MoveObservation::Postponed(_)));
+
+    cluster.spec.pilot_nodes.push("h3".parse().unwrap());
+    let found = choose_moves(cluster.check("h1"), &request, &earlier).await;
+    assert!(matches!(found.unwrap(), MoveObservation::Chosen(moves) if moves[0].from == "h3"));
+}
