@@ -11,7 +11,9 @@ use serde_json::json;
 use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
 use updates_api::NodeRequest;
-use updates_api::api::{NodeUpdate, Phase, RollbackOutcome, UpdateRun, UpdateTransaction};
+use updates_api::api::{
+    NodeUpdate, Phase, RollbackOutcome, UpdateManagerSpec, UpdateRun, UpdateTransaction,
+};
 use updates_api::names::REQUEST_ANNOTATION;
 
 use super::client::UpdateObjects;
@@ -63,14 +65,23 @@ pub async fn select_nodes(objects: &UpdateObjects, nodes: &[String]) -> Result<V
         .hint("add the node to `pilotNodes`, or to the flag --pilot of `smartup enable-updates`"));
     }
 
-    Ok(if nodes.is_empty() {
-        known
-            .into_keys()
-            .filter(|node| spec.manages(node))
-            .collect()
+    if nodes.is_empty() {
+        managed_nodes(spec, known.into_keys().collect())
     } else {
-        nodes.to_vec()
-    })
+        Ok(nodes.to_vec())
+    }
+}
+
+/// Fails instead of returning no node, because a request for no node would report success.
+fn managed_nodes(spec: &UpdateManagerSpec, mut nodes: Vec<String>) -> Result<Vec<String>> {
+    nodes.retain(|node| spec.manages(node));
+    if nodes.is_empty() {
+        return Err(
+            Error::failed("the cluster has no node that the operator may change")
+                .hint("set `pilotNodes` to names from `kubectl get nodes`"),
+        );
+    }
+    Ok(nodes)
 }
 
 /// Validates `request` with the API server, and describes the actions on each node. `objects` must
@@ -640,5 +651,16 @@ mod tests {
             assert!(progress.open.is_empty());
             assert!(progress.results[0].failure.as_ref().unwrap().contains("h1"));
         }
+    }
+
+    #[test]
+    fn a_request_for_a_pilot_without_nodes_fails() {
+        let spec: UpdateManagerSpec =
+            serde_json::from_value(json!({ "pilotNodes": ["a"] })).unwrap();
+        assert_eq!(
+            managed_nodes(&spec, vec!["a".into(), "b".into()]).unwrap(),
+            ["a"]
+        );
+        assert!(managed_nodes(&spec, vec!["b".into()]).is_err());
     }
 }

@@ -1,6 +1,7 @@
 //! `smartup updates run`: updates nodes now.
 
 use clap::Args;
+use cluster::console::Console as _;
 use cluster::updates::client::UpdateObjects;
 use cluster::updates::fix::{check_outcomes, run_fix};
 use cluster::updates::immediate::request_update;
@@ -22,7 +23,7 @@ pub struct RunUpdateCommand {
     /// Names of the nodes to update
     #[arg(value_name = "NODE", required_unless_present = "all")]
     nodes: Vec<String>,
-    /// Update all nodes
+    /// Update all nodes, or all nodes of the pilot
     #[arg(long, conflicts_with = "nodes")]
     all: bool,
     /// Install only the newest version of this package, regardless of its delay (repeatable)
@@ -78,6 +79,7 @@ impl RunUpdateCommand {
         let nodes = if manager.spec.valid.pilot_nodes.is_empty() {
             nodes
         } else {
+            Terminal.warn("the nodes outside the pilot do not get this fix from smartup");
             selected
         };
 
