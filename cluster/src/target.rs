@@ -43,6 +43,9 @@ pub enum Scope {
     /// Like `Api`, for a command that does more with access to the hosts. A k3s node takes
     /// precedence over its `~/.kube/config` and over the kubeconfig of k3s.
     HostsOrApi,
+    /// Like `HostsOrApi`, for a command that installs or uninstalls the operator. Only a flag can
+    /// decide between `$KUBECONFIG` and `./cluster.yaml`.
+    Operator,
     /// The command can use a cluster config, a kubeconfig or this host, because the command needs
     /// only the Kubernetes API.
     Api,
@@ -82,11 +85,11 @@ impl Scope {
                      to select this host",
                 )
             }
-            Self::Api | Self::HostsOrApi if is_kubectl_plugin => {
+            Self::Api | Self::HostsOrApi | Self::Operator if is_kubectl_plugin => {
                 Error::invalid("no kubeconfig found, and this host is not a k3s node")
                     .hint("pass `--kubeconfig PATH` or `-f FILE`, or set $KUBECONFIG")
             }
-            Self::Api | Self::HostsOrApi => Error::invalid(
+            Self::Api | Self::HostsOrApi | Self::Operator => Error::invalid(
                 "no cluster config or kubeconfig found, and this host is not a k3s node",
             )
             .hint(
@@ -183,13 +186,13 @@ fn choose(flag: Option<Target>, scope: Scope, environment: Environment) -> Optio
             config_variable.or(default_config).or(this_node)
         }
         // A plugin must act on the same cluster as kubectl.
-        Scope::Api | Scope::HostsOrApi if environment.is_kubectl_plugin => {
+        Scope::Api | Scope::HostsOrApi | Scope::Operator if environment.is_kubectl_plugin => {
             kubeconfig_variable.or(default_kubeconfig).or(this_node)
         }
-        Scope::HostsOrApi if environment.is_node && has_own_kubeconfig => {
+        Scope::HostsOrApi | Scope::Operator if environment.is_node && has_own_kubeconfig => {
             config_variable.or(this_node)
         }
-        Scope::HostsOrApi => config_variable
+        Scope::HostsOrApi | Scope::Operator => config_variable
             .or(kubeconfig_variable)
             .or(default_config)
             .or(this_node)
@@ -211,6 +214,17 @@ fn choose(flag: Option<Target>, scope: Scope, environment: Environment) -> Optio
 pub fn resolve(flag: Option<Target>, scope: Scope, environment: Environment) -> Result<Target> {
     let is_implicit = flag.is_none();
     let is_plugin = environment.is_kubectl_plugin;
+    let is_ambiguous = !is_plugin
+        && environment.config_variable.is_none()
+        && environment.kubeconfig_variable.is_some()
+        && environment.default_config.is_some();
+    if is_implicit && scope == Scope::Operator && is_ambiguous {
+        return Err(Error::invalid(
+            "ambiguous target: $KUBECONFIG and ./cluster.yaml can select different clusters",
+        )
+        .hint("pass `-f cluster.yaml`, `--kubeconfig PATH` or `--context NAME`"));
+    }
+
     let target = choose(flag, scope, environment).ok_or_else(|| scope.not_found(is_plugin))?;
     if target == Target::Local {
         require_linux("acting on the local host")?;
@@ -326,5 +340,16 @@ mod tests {
             ..environment("node")
         };
         assert_eq!(choose(None, Scope::HostsOrApi, server), Some(Target::Local));
+    }
+
+    #[test]
+    fn only_a_flag_decides_between_two_clusters_for_the_operator() {
+        let both = "$KUBECONFIG ./cluster.yaml";
+        assert!(resolve(None, Scope::Operator, environment(both)).is_err());
+        assert!(resolve(Some(config("x")), Scope::Operator, environment(both)).is_ok());
+
+        for available in [ALL, "$KUBECONFIG", "./cluster.yaml ~/.kube/config"] {
+            assert!(resolve(None, Scope::Operator, environment(available)).is_ok());
+        }
     }
 }

@@ -167,13 +167,13 @@ impl ApiTargetArgs {
         })
     }
 
-    /// Returns a client if a command with [`Scope::HostsOrApi`] targets a kubeconfig. Otherwise,
+    /// Returns a client if a command with this `scope` targets a kubeconfig. Otherwise,
     /// [`Self::host_args`] selects the hosts.
     ///
     /// # Errors
     /// Fails if there is no target, or if the kubeconfig is invalid.
-    pub async fn kubeconfig_client(&self) -> Result<Option<Client>> {
-        match self.resolve_in(Scope::HostsOrApi)? {
+    pub async fn kubeconfig_client(&self, scope: Scope) -> Result<Option<Client>> {
+        match self.resolve_in(scope)? {
             Target::Kubeconfig(_) => self.open_client(REQUEST_TIMEOUT).await.map(Some),
             Target::Config(_) | Target::Local => Ok(None),
         }

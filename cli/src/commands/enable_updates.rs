@@ -144,7 +144,7 @@ impl EnableUpdatesCommand {
         let dry_run = self.dry_run.enabled;
 
         if self.server.is_none()
-            && let Some(client) = self.target.kubeconfig_client().await?
+            && let Some(client) = self.target.kubeconfig_client(Scope::Operator).await?
         {
             let installer = ApiInstaller::new(client, machine, &Terminal, dry_run);
             let done = self.enable_through_api(&installer, verbose).await;
@@ -163,7 +163,7 @@ impl EnableUpdatesCommand {
                     .host_args()
                     .hosts(
                         machine,
-                        Scope::HostsOrApi,
+                        Scope::Operator,
                         dry_run,
                         self.output.progress(verbose),
                     )

@@ -47,9 +47,10 @@ pub struct StatusCommand {
 
 impl StatusCommand {
     pub async fn run(self, machine: &Machine) -> Result<ExitCode> {
-        if let Some(client) = self.target.kubeconfig_client().await? {
+        if let Some(client) = self.target.kubeconfig_client(Scope::HostsOrApi).await? {
+            let target = self.target.describe_target()?;
             return self
-                .repeat(async || Box::pin(self.show_api(&client)).await)
+                .repeat(async || Box::pin(self.show_api(&client, &target)).await)
                 .await;
         }
 
@@ -62,9 +63,10 @@ impl StatusCommand {
             .await
     }
 
-    async fn show_api(&self, client: &Client) -> Result<ExitCode> {
+    async fn show_api(&self, client: &Client, target: &str) -> Result<ExitCode> {
         let report = ApiReport::read(client, jiff::Timestamp::now()).await;
         self.clear_screen();
+        anstream::eprintln!("Status of {target}:");
         match report {
             Ok(report) => output::print_data(&report, self.format.output, ApiReport::render)?,
             Err(error) if self.watch => Terminal.error(&error),
