@@ -296,6 +296,12 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
     h1.write("/root/manager.yaml", 0o600, manager)?;
     h1.sh("sed -i 's/^  //' /root/manager.yaml; k3s kubectl apply -f /root/manager.yaml")?;
 
+    let pilot = helm(
+        "upgrade smartup-operator /root/operator.tgz --dry-run --set updateManager.create=true \
+         --set 'updateManager.spec.pilotNodes[0]=h1'",
+    )?;
+    ensure!(pilot.contains("Pilot nodes: h1"), "{pilot}");
+
     a_kubeconfig_is_sufficient(h1, &updater)
 }
 
