@@ -74,7 +74,7 @@ pub use kubernetes::delete_node::{
 pub use kubernetes::drain::{
     ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DrainFailure, DrainForecast,
     DrainObstacles, DrainOptions, DrainProgress, DrainResult, DrainRules, DrainSession,
-    EvictionGate, PodName, SkipReason, check_replacements, controller_of, cordon_node,
+    EvictionGate, PodName, Relief, SkipReason, check_replacements, controller_of, cordon_node,
     denied_replacements, drain_node, exclusive_claim, find_kept_pods, find_obstacles, fits_node,
     forecast_drains, has_budget, is_cordoned_for, is_pod_finished, is_probe_pod, loses_data,
     may_move_to, may_run_on, parse_quantity, pod_ready_condition, pod_reports_ready, preview_drain,

@@ -81,6 +81,8 @@ pub enum PodBlocker {
     /// A `PodDisruptionBudget` that allows no eviction, or a workload or resource that has not
     /// recovered from an earlier drain. The message also names the pod.
     Budget(String),
+    /// A `PodDisruptionBudget` without an operator that has too few ready pods.
+    ExhaustedBudget(String),
     /// A `PodDisruptionBudget` that allows no eviction even if all its pods are ready, and that belongs
     /// to no operator.
     FixedBudget(String),
@@ -103,7 +105,10 @@ impl PodBlocker {
         match self {
             Self::Pod(_) => true,
             Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
-            Self::Budget(_) | Self::FixedBudget(_) | Self::Transient(_) => false,
+            Self::Budget(_)
+            | Self::ExhaustedBudget(_)
+            | Self::FixedBudget(_)
+            | Self::Transient(_) => false,
         }
     }
 
@@ -111,7 +116,7 @@ impl PodBlocker {
     pub fn is_lasting(&self, force_reboot: bool) -> bool {
         match self {
             Self::FixedBudget(_) | Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
-            Self::Budget(_) | Self::Pod(_) | Self::Transient(_) => false,
+            Self::Budget(_) | Self::ExhaustedBudget(_) | Self::Pod(_) | Self::Transient(_) => false,
         }
     }
 
@@ -122,9 +127,10 @@ impl PodBlocker {
 
         let all: Vec<_> = blockers.collect();
         let reason = match all.first()? {
-            Self::Budget(_) | Self::FixedBudget(_) | Self::Irreplaceable(_) => {
-                Reason::PodDisruptionBudget
-            }
+            Self::Budget(_)
+            | Self::ExhaustedBudget(_)
+            | Self::FixedBudget(_)
+            | Self::Irreplaceable(_) => Reason::PodDisruptionBudget,
             Self::Pod(_) => Reason::Deferred,
             Self::Unevictable(_) | Self::Transient(_) => Reason::DrainFailed,
         };
@@ -136,6 +142,7 @@ impl PodBlocker {
     pub fn as_str(&self) -> &str {
         match self {
             Self::Budget(message)
+            | Self::ExhaustedBudget(message)
             | Self::FixedBudget(message)
             | Self::Pod(message)
             | Self::Unevictable(message)

@@ -9,7 +9,7 @@ use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
 use crate::shutdown::{check_remaining_pods, pods_on};
 use crate::siblings::{SiblingGate, SiblingWaits};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName};
+use k3s::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName, Relief};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
@@ -373,8 +373,16 @@ pub async fn observe_pods(
             .into_iter()
             .map(PodBlocker::Irreplaceable),
     );
-    blockers.extend(found.forbidden.into_iter().map(PodBlocker::FixedBudget));
-    blockers.extend(found.rejected.into_iter().map(PodBlocker::Budget));
+    blockers.extend(
+        found
+            .rejected
+            .into_iter()
+            .map(|(message, relief)| match relief {
+                Relief::Operator => PodBlocker::Budget(message),
+                Relief::Recovery => PodBlocker::ExhaustedBudget(message),
+                Relief::Person => PodBlocker::FixedBudget(message),
+            }),
+    );
     if drain.is_some_and(|drain| !drain.disable_eviction) {
         let check = RecoveryCheck {
             client,

@@ -43,6 +43,8 @@ pub(super) enum Forecast {
 pub(super) struct Claim {
     pub has_every_fix: bool,
     pub forecast: Option<Forecast>,
+    /// True if the verdict names a time, but warns that the fixes can miss it.
+    pub has_doubt: bool,
     pub advice: Advice,
 }
 
@@ -65,9 +67,15 @@ impl Claim {
             has_every_fix || fixes.contains(" missing on ") || fixes.contains(" is unknown"),
             "unknown patch status in the verdict: {verdict}"
         );
+        let has_doubt = fixes.contains(" but can be delayed");
         Self {
             has_every_fix,
-            forecast: parse_forecast(fixes, now),
+            has_doubt,
+            forecast: if has_doubt {
+                None
+            } else {
+                parse_forecast(fixes, now)
+            },
             advice,
         }
     }

@@ -152,6 +152,9 @@ pub(super) struct Claims {
     pub all_clear: Option<Timestamp>,
     /// The time of the first notification of the current alarm.
     pub alarm: Option<Timestamp>,
+    /// True if invariant 8 or 12 has required that alarm, even if smartup can end it in a later window.
+    pub is_alarm_required: bool,
+    pub is_alarm_for_workload: bool,
 }
 
 /// The memory of the checks.

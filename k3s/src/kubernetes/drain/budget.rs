@@ -90,12 +90,6 @@ impl DisruptionBudget {
         self.healthy >= self.needed
     }
 
-    /// Returns true if the PDB may allow an eviction later without a person: its operator can react
-    /// to the cordon, or more pods can become ready than the PDB requires.
-    fn may_relax(&self) -> bool {
-        self.has_operator || self.expected > self.needed
-    }
-
     /// Returns true if a pod that is not ready may leave although the PDB allows no disruption.
     pub(super) fn releases_unready_pods(&self) -> bool {
         self.always_releases_unready || (self.needed > 0 && self.is_satisfied())
@@ -140,12 +134,26 @@ pub(super) fn blocking_budgets<'a>(
     }
 }
 
-/// Returns true if the [`blocking_budgets`] of `pod` will not allow its eviction without a person.
-pub(super) fn is_lasting(pod: &Pod, blocking: &[&DisruptionBudget]) -> bool {
-    match blocking {
-        [] => false,
-        [one] => !one.may_relax() && !may_serve_other_pods(pod),
-        _ => true,
+/// What can end the rejection of an eviction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Relief {
+    /// An operator that owns the PDB or the webhook can react to the cordon.
+    Operator,
+    /// The PDB allows the eviction when more of its pods are ready.
+    Recovery,
+    /// No number of ready pods satisfies the PDBs.
+    Person,
+}
+
+impl Relief {
+    /// `blocking` has the [`blocking_budgets`] of `pod`.
+    pub(super) fn of(pod: &Pod, blocking: &[&DisruptionBudget]) -> Self {
+        match blocking {
+            [] => Self::Operator,
+            [one] if one.has_operator || may_serve_other_pods(pod) => Self::Operator,
+            [one] if one.expected > one.needed => Self::Recovery,
+            _ => Self::Person,
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use kube::{Client, ResourceExt as _};
 use serde::Serialize;
 
 use super::admission::check_replacements;
-use super::budget::{DisruptionBudget, blocking_budgets, is_lasting, list_budgets};
+use super::budget::{DisruptionBudget, Relief, blocking_budgets, list_budgets};
 use super::placement::pinned_pods;
 use super::pod_filter::{
     DrainPlan, DrainRules, PodName, SkipReason, controller_of, pod_reports_ready,
@@ -155,7 +155,7 @@ async fn forecast_blockers(
         }
 
         let message = describe_blocking_budgets(pod, &budgets);
-        if is_lasting(pod, &blocking) {
+        if Relief::of(pod, &blocking) == Relief::Person {
             lasting.extend(message);
         } else {
             temporary.extend(message);

@@ -36,7 +36,7 @@ use pod_filter::{DrainBlocker, DrainPlan, workload_uid};
 use surge::{Surge, SurgeStep, Surges};
 
 pub use admission::{Admission, check_replacements, denied_replacements};
-pub use budget::has_budget;
+pub use budget::{Relief, has_budget};
 pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
 pub use forecast::{DrainForecast, forecast_drains};
 pub use gate::EvictionGate;
@@ -270,12 +270,9 @@ pub struct DrainObstacles {
     /// One message for each pod whose `PodDisruptionBudget` requires a replacement that no other
     /// node can run, or that causes [`DrainRules::recent_failure`]. These pods prevent the drain.
     pub irreplaceable: Vec<String>,
-    /// One message for each eviction that a `PodDisruptionBudget` is not expected to allow without a
-    /// person. The drain still waits, because an unknown tool can react to the cordon.
-    pub forbidden: Vec<String>,
     /// One message for each other eviction that the API currently rejects. The drain waits, because
     /// some operators relax a `PodDisruptionBudget` only after the cordon.
-    pub rejected: Vec<String>,
+    pub rejected: Vec<(String, Relief)>,
     /// One message for each running Job. The drain waits for a limited time.
     pub jobs: Vec<String>,
     /// The number of pods that the drain must remove, including terminating pods and blocking pods.
@@ -289,9 +286,9 @@ pub struct DrainObstacles {
 impl DrainObstacles {
     /// Returns the messages for the obstacles that the drain waits for after the cordon.
     pub fn waits(&self) -> impl Iterator<Item = &String> {
-        self.forbidden
+        self.rejected
             .iter()
-            .chain(&self.rejected)
+            .map(|(message, _)| message)
             .chain(&self.jobs)
     }
 }
@@ -559,12 +556,8 @@ impl DrainSession {
             let is_resolved_by_surge = self.is_resolved_by_surge(pod, &blocking).await?;
             if !irreplaceable.contains_key(&name) && !is_resolved_by_surge {
                 let message = describe_blocking_budgets(pod, &budgets);
-                let list = if budget::is_lasting(pod, &blocking) {
-                    &mut found.forbidden
-                } else {
-                    &mut found.rejected
-                };
-                list.push(message.unwrap_or_else(|| format!("{name}: {reason}")));
+                let message = message.unwrap_or_else(|| format!("{name}: {reason}"));
+                found.rejected.push((message, Relief::of(pod, &blocking)));
             }
         }
 

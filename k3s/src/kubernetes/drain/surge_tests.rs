@@ -228,7 +228,7 @@ async fn a_budget_that_the_replacement_satisfies_is_no_obstacle() {
 
         let (client, rules) = (api.client(), DrainRules::default());
         let found = find_obstacles(&client, "h1", &rules).await.unwrap();
-        assert_eq!(found.waits().count(), obstacles);
+        assert_eq!(found.rejected.len(), obstacles);
     }
 }
 

@@ -561,7 +561,9 @@ async fn a_dry_run_reports_blocking_budgets_and_evicts_nothing() {
         find_obstacles(&api.client(), "h1", rules)
             .await
             .unwrap()
-            .rejected
+            .waits()
+            .cloned()
+            .collect::<Vec<_>>()
     };
     assert_eq!(
         dry_run(&DrainRules::default()).await,

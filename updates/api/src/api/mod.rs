@@ -43,8 +43,8 @@ pub use manager::{
     SuspensionSettings, UpdateManager, UpdateManagerSpec, UpdateManagerStatus,
 };
 pub use node_update::{
-    K3sRequest, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, PlanBackoff,
-    StoredSnapshots,
+    DrainBlocker, K3sRequest, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus,
+    PlanBackoff, StoredSnapshots,
 };
 pub use overview::{Finding, Notified, Overview};
 pub use reason::{Reason, State};

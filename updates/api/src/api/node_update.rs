@@ -102,11 +102,10 @@ pub struct NodeUpdateSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "UpdateBackoff")]
     pub retry: Option<UpdateBackoff>,
-    /// Obstacle that the pending drain of the node would meet, and that is not expected to go away by
-    /// itself. The controller looks for obstacles before the maintenance window.
+    /// Obstacle that the drain for a pending update would meet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "UpdateFailure")]
-    pub drain_blocker: Option<UpdateFailure>,
+    #[schemars(with = "DrainBlocker")]
+    pub drain_blocker: Option<DrainBlocker>,
     /// Backoffs for upgrade Plans that failed on the node. These backoffs do not delay other
     /// updates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -114,6 +113,19 @@ pub struct NodeUpdateSpec {
     /// Workloads and resources that have not recovered from a drain of this node.
     #[serde(default, skip_serializing_if = "Disrupted::is_empty")]
     pub disrupted: Disrupted,
+}
+
+/// Obstacle to a drain, which the controller has found before the maintenance window.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DrainBlocker {
+    /// Reason with which the drain would fail, or `Deferred` if the pods could not be checked.
+    #[schemars(with = "String")]
+    pub reason: super::Reason,
+    /// Names of the pods and of their obstacles.
+    #[schemars(length(max = 1024))]
+    pub message: String,
+    /// True if the obstacle is not expected to go away by itself.
+    pub lasting: bool,
 }
 
 impl NodeUpdate {

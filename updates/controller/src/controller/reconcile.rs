@@ -153,7 +153,7 @@ pub(super) fn plan_writes(
             || decided
                 .assessments
                 .get(*name)
-                .is_some_and(|node| !node.has_pending_drain)
+                .is_some_and(|node| node.drain == node_status::PendingDrain::No)
         {
             spec.drain_blocker = None;
         }

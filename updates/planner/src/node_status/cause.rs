@@ -23,6 +23,17 @@ pub enum Outlook {
     HeldUp,
 }
 
+/// Whether the updates that a node lacks will drain it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PendingDrain {
+    /// No update is pending that the operator may install with a drain.
+    No,
+    /// A security fix can turn out to need a reboot after its installation.
+    IfNeeded,
+    /// An update or a reboot is known to need a drain.
+    Yes,
+}
+
 /// Something that holds up updates. Equal causes of several nodes become one finding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cause {

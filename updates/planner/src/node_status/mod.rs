@@ -19,7 +19,7 @@ use updates_api::{
     AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
 };
 
-pub use cause::{Cause, Outlook};
+pub use cause::{Cause, Outlook, PendingDrain};
 
 /// Returns true if the last report of an update agent is older than [`AGENT_REPORT_TIMEOUT`].
 pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {
@@ -333,8 +333,16 @@ pub struct NodeAssessment {
     pub due_fixes: BTreeSet<String>,
     /// Time from which the next update runs. `None` if that is now, or if the time is unknown.
     pub next_update: Option<Timestamp>,
-    /// True if an update or a reboot that is not withheld will drain the node.
-    pub has_pending_drain: bool,
+    /// The controller looks for blockers unless this is `No`.
+    pub drain: PendingDrain,
+    /// True if one of the `causes` can make the fixes of any node miss their time.
+    pub can_delay: bool,
+    /// Time of the last successful check for updates.
+    pub checked_at: Option<Timestamp>,
+    /// Publication time and source package of the newest missing fix.
+    pub newest_fix: Option<(Timestamp, String)>,
+    /// Start of the update in progress. `None` for an idle or a `Broken` node.
+    pub updating_since: Option<Timestamp>,
     /// Time until which a `Broken` host can still undo its update by itself. `None` after that time.
     pub recovers_by: Option<Timestamp>,
     /// Everything that holds up the updates of the node, except for routine waits.

@@ -1,6 +1,7 @@
 //! Finds the security fixes that have missed two maintenance windows and a week, whatever the cause.
 //!
-//! The age belongs to the installed version, so a newer fix never restarts it. No time comes from a host.
+//! The age is kept for the installed version and for the fix. Neither a newer fix nor the installation of
+//! an older one therefore restarts it. No time comes from a host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,7 @@ pub(super) const LIVE_PATCH: &str = "live patch";
 const MISSED_WINDOWS: usize = 2;
 const MIN_AGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The time for which a rollback continues an exposure that has ended.
-const RETENTION: SignedDuration = SignedDuration::from_hours(14 * 24);
+const RETENTION: SignedDuration = SignedDuration::from_hours(35 * 24);
 /// Limits the size of the status, because a node can report any number of fixes.
 const MAX_EXPOSURES: usize = 512;
 /// The maximum number of fixes, and of the IDs of each fix, in the message.
@@ -33,13 +34,12 @@ const MAX_LISTED: usize = 3;
 /// A security fix that one node lacks.
 struct Lack<'a> {
     source: &'a str,
-    /// See [`Exposure::version`].
-    version: String,
+    /// The values of [`Exposure::version`] that describe the node.
+    versions: Vec<String>,
     /// The newest build with the fix.
     build: Version,
     fix: &'a SecurityFix,
-    /// True if the fix only waits for a reboot or a restart.
-    is_installed: bool,
+
     /// True if the administrator has banned or excluded the fix.
     is_acknowledged: bool,
 }
@@ -97,18 +97,18 @@ fn lacks<'a>(
         let Some(fix) = &build.security else {
             continue;
         };
-        let version = match &build.installed {
-            Some(installed) if !is_installed => installed.version(),
+        let mut versions = vec![format!("before {}", build.name.version())];
+        match &build.installed {
+            Some(installed) if !is_installed => versions.push(installed.version()),
             None if !is_installed && is_dependency(build) => continue,
-            _ if build.name.is_kernel() => format!("running {:.64}", status.kernel),
-            _ => format!("before {}", build.name.version()),
-        };
+            _ if build.name.is_kernel() => versions.push(format!("running {:.64}", status.kernel)),
+            _ => {}
+        }
         found.push(Lack {
             source: build.fix_source(),
-            version,
+            versions,
             build: Version::Package(build.name.clone()),
             fix,
-            is_installed,
             is_acknowledged: is_acknowledged(build),
         });
     }
@@ -117,10 +117,10 @@ fn lacks<'a>(
         if let Some(fix) = &patch.security {
             found.push(Lack {
                 source: LIVE_PATCH,
-                version: format!("before {}", patch.name),
+                versions: vec![format!("before {}", patch.name)],
                 build: Version::Patch(patch.name),
                 fix,
-                is_installed: false,
+
                 is_acknowledged: spec.banned_patches.contains(&patch.name),
             });
         }
@@ -136,16 +136,20 @@ pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
     };
     let refused = spec.blocked_packages(&[]);
 
-    let (mut current, mut acknowledged) = (BTreeMap::new(), BTreeSet::new());
+    let (mut current, mut acknowledged) = (BTreeSet::new(), BTreeSet::new());
     for lack in input
         .nodes
         .iter()
         .flat_map(|node| lacks(node, spec, &refused))
     {
+        let keys = lack
+            .versions
+            .into_iter()
+            .map(|version| (lack.source, version));
         if lack.is_acknowledged {
-            acknowledged.insert((lack.source, lack.version));
+            acknowledged.extend(keys);
         } else {
-            current.insert((lack.source, lack.version), lack.is_installed);
+            current.extend(keys);
         }
     }
 
@@ -154,7 +158,7 @@ pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
     for old in before {
         let key = (old.source.as_str(), old.version.clone());
         let until = old.until.as_ref().unwrap_or(&stamp);
-        if current.remove(&key).is_some() {
+        if current.remove(&key) {
             all.push(Exposure {
                 until: None,
                 ..old.clone()
@@ -167,20 +171,21 @@ pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
         }
     }
 
-    for ((source, version), is_installed) in current {
-        // An installation without its reboot does not restart the age.
-        let continued = before
-            .iter()
-            .rfind(|old| is_installed && old.source == source && old.until.is_none());
+    for (source, version) in current {
         all.push(Exposure {
             source: source.to_owned(),
             version,
-            since: continued.map_or(&stamp, |old| &old.since).clone(),
+            since: stamp.clone(),
             until: None,
         });
     }
 
-    all.sort_by_key(|exposure| (exposure.until.is_some(), exposure.since.0));
+    all.sort_by_key(|exposure| {
+        (
+            exposure.until.clone().map(std::cmp::Reverse),
+            exposure.since.0,
+        )
+    });
     all.truncate(MAX_EXPOSURES);
     all
 }
@@ -241,7 +246,11 @@ pub(super) fn find<'a>(
             .and_then(|update| update.metadata.creation_timestamp.as_ref());
 
         for lack in lacks(node, spec, &refused) {
-            let Some(&since) = old.get(&(lack.source, lack.version.as_str())) else {
+            let starts = lack
+                .versions
+                .iter()
+                .filter_map(|version| old.get(&(lack.source, version.as_str())).copied());
+            let Some(since) = starts.min() else {
                 continue;
             };
             let since = joined.map_or(since, |Time(joined)| since.max(*joined));
@@ -291,7 +300,7 @@ fn describe(lack: &Lack<'_>, age: SignedDuration) -> String {
 
     let days = pluralize(age.as_hours().unsigned_abs() / 24, "day");
     format!(
-        "the fix of {}{ids} has been missing for {days}",
+        "the fix of {}{ids} has been available for {days}",
         lack.source
     )
 }

@@ -38,10 +38,12 @@ impl Model {
 
         let ids = || self.hosts.keys().copied();
         let pilot = manager(state)["spec"]["pilotNodes"].as_array();
+        let installs_nothing = manager(state)["spec"]["host"]["installer"] == "host";
         let is_outside = |id: HostId| {
-            pilot.is_some_and(|nodes| {
-                !nodes.is_empty() && nodes.iter().all(|node| node.as_str() != Some(NAMES[id]))
-            })
+            installs_nothing
+                || pilot.is_some_and(|nodes| {
+                    !nodes.is_empty() && nodes.iter().all(|node| node.as_str() != Some(NAMES[id]))
+                })
         };
         let stopped: Vec<_> = ids()
             .filter(|id| is_outside(*id) || self.must_wait(*id, now))

@@ -54,6 +54,8 @@ impl Model {
     /// Records an unplanned boot. The first such boot starts the watch again. The second makes the
     /// versions suspect, unless a host without them has rebooted too.
     pub(in crate::updates) fn record_crash(&mut self, now: Timestamp, id: HostId) {
+        self.record_news(now, Duration::ZERO);
+
         let judge = &mut self.judge;
         judge.last_crash.insert(id, now);
         let is_recent = |at: &Timestamp| now < *at + WATCH_DURATION;

@@ -71,9 +71,18 @@ impl Model {
         if !claim.has_every_fix {
             self.judge.notified = state.now;
         }
-        // Invariant 8 requires the alarm for an overdue fix, even if a later version will end it.
-        if matches!(claim.advice, Advice::Action(concern, _) if concern != Concern::OverdueFix) {
-            self.judge.claims.alarm.get_or_insert(state.now);
+        if let Advice::Action(concern, _) = claim.advice
+            && self.judge.claims.alarm.is_none()
+        {
+            let has_harm = self
+                .judge
+                .harm
+                .keys()
+                .any(|(_, id)| self.hosts[id].phase.is_none());
+            let claims = &mut self.judge.claims;
+            claims.alarm = Some(state.now);
+            claims.is_alarm_required = has_harm || concern == Concern::OverdueFix;
+            claims.is_alarm_for_workload = concern == Concern::Workload;
         }
         self.judge_claim(state, &claim);
     }
@@ -116,9 +125,13 @@ impl Model {
 
         // The fault of a host can come and go, and still needs a person.
         let has_own_fault = self.hosts.values().any(|host| host.own_fault.is_some());
+        // A workload also does, even if no update needs its node anymore.
+        let has_cause = has_own_fault
+            || self.judge.claims.is_alarm_for_workload && self.has_blocking_workload();
         if let Some(sent) = self.judge.claims.alarm.take()
             && self.judge.claims.last_command + RECOVERY_DELAY < sent
-            && !has_own_fault
+            && !has_cause
+            && !self.judge.claims.is_alarm_required
         {
             let text = format!("the alarm of {} has ended without a person", day(sent));
             self.violate(now, Invariant::AlarmsHaveACause, "ends by itself", text);
@@ -137,6 +150,20 @@ impl Model {
                 );
                 self.violate(now, Invariant::GoodNewsIsTrue, "every fix", text);
             }
+        }
+
+        let is_troubled = self.has_blocking_workload()
+            || !self.judge.rolled_back.is_empty()
+            || !self.judge.harmful_builds.is_empty()
+            || !self.judge.interruptions.is_empty()
+            || self.hosts.keys().any(|id| self.needs_repair(now, *id));
+        if claim.has_doubt
+            && is_informed
+            && !is_troubled
+            && !matches!(claim.advice, Advice::Action(..))
+        {
+            let text = "the verdict promises no time, although nothing has failed".into();
+            self.violate(now, Invariant::GoodNewsIsTrue, "needless doubt", text);
         }
 
         if let Some(forecast) = claim.forecast

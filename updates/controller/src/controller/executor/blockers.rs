@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::Result;
 use updates_api::PodBlocker;
-use updates_api::api::{NodeUpdateSpec, Reason, UpdateFailure};
+use updates_api::api::{DrainBlocker, NodeUpdateSpec, Reason};
 use updates_health::drain_check;
 use updates_health::recovery::EarlierDrains;
+use updates_planner::node_status::PendingDrain;
 use updates_runtime::ClusterClients;
 
 use super::api_writes::{self, DecidedNode};
@@ -43,7 +43,7 @@ impl BlockerChecks {
             let Some(spec) = cluster.updates.get(name).map(|update| &update.spec) else {
                 continue;
             };
-            if !assessment.has_pending_drain || spec.transaction.is_some() {
+            if assessment.drain == PendingDrain::No || spec.transaction.is_some() {
                 continue;
             }
 
@@ -110,12 +110,7 @@ pub(super) async fn check(
         Err(error) => Err(k3s::describe_api_error(&error)),
     };
 
-    let after = with_result(
-        node.spec,
-        found,
-        spec.drain.force_reboot,
-        clients.clock.now(),
-    );
+    let after = with_result(node.spec, found, spec.drain.force_reboot);
     if after != *node.spec {
         api_writes::write_spec(&clients.request_client, node, &after).await?;
     }
@@ -127,30 +122,20 @@ fn with_result(
     before: &NodeUpdateSpec,
     found: Result<Vec<PodBlocker>, String>,
     force_reboot: bool,
-    now: Timestamp,
 ) -> NodeUpdateSpec {
     let mut after = before.clone();
     let known = before.drain_blocker.as_ref();
 
-    // A budget that has already outlasted a drain is not expected to relax for the next one.
-    let counts = |blocker: &&PodBlocker| {
-        blocker.is_lasting(force_reboot)
-            || matches!(blocker, PodBlocker::Budget(_)) && has_failed_drain(before) && !force_reboot
-    };
-    let summary = match found {
-        Ok(blockers) => PodBlocker::summarize(blockers.iter().filter(counts)),
+    after.drain_blocker = match found {
+        Ok(_) if force_reboot => None,
+        Ok(blockers) => select(&blockers, has_failed_drain(before)),
         Err(_) if known.is_some() => return after,
-        Err(error) => Some((
-            Reason::Deferred,
-            format!("cannot check whether the node can be drained: {error}"),
-        )),
+        Err(error) => Some(DrainBlocker {
+            reason: Reason::Deferred,
+            message: format!("cannot check whether the node can be drained: {error:.900}"),
+            lasting: false,
+        }),
     };
-
-    after.drain_blocker = summary.map(|(reason, message)| UpdateFailure {
-        reason,
-        message: format!("{message:.1024}"),
-        at: known.map_or(Time(now), |known| known.at.clone()),
-    });
 
     if after.drain_blocker.is_none()
         && known.is_some_and(|known| known.reason.blocks_only_drains())
@@ -160,6 +145,29 @@ fn with_result(
         retry.failure_count = 0;
     }
     after
+}
+
+/// Returns the obstacles that a person should know of. A budget that has already outlasted a drain is not
+/// expected to relax for the next one.
+fn select(blockers: &[PodBlocker], has_failed_drain: bool) -> Option<DrainBlocker> {
+    let is_lasting = |blocker: &PodBlocker| match blocker {
+        PodBlocker::Budget(_) | PodBlocker::ExhaustedBudget(_) => has_failed_drain,
+        other => other.is_lasting(false),
+    };
+
+    let lasting = blockers.iter().any(is_lasting);
+    let (reason, message) = PodBlocker::summarize(blockers.iter().filter(|blocker| {
+        if lasting {
+            is_lasting(blocker)
+        } else {
+            matches!(blocker, PodBlocker::ExhaustedBudget(_))
+        }
+    }))?;
+    Some(DrainBlocker {
+        reason,
+        message: format!("{message:.1024}"),
+        lasting,
+    })
 }
 
 #[cfg(test)]
@@ -183,15 +191,15 @@ mod tests {
                 PodBlocker::Budget("db".into()),
             ])
         };
-        assert_eq!(with_result(&idle(), found(), false, NOW), idle());
+        assert_eq!(with_result(&idle(), found(), false), idle());
 
         let failure = json!({ "reason": "PodDisruptionBudget", "message": "m", "at": NOW });
         let retry =
             from_value(json!({ "failure": failure, "notBefore": NOW, "failureCount": 1 })).unwrap();
-        let blocked = with_result(&NodeUpdateSpec { retry, ..idle() }, found(), false, NOW);
+        let blocked = with_result(&NodeUpdateSpec { retry, ..idle() }, found(), false);
         assert_eq!(blocked.drain_blocker.as_ref().unwrap().message, "db");
 
-        let repaired = with_result(&blocked, Ok(Vec::new()), false, NOW);
+        let repaired = with_result(&blocked, Ok(Vec::new()), false);
         assert!(repaired.drain_blocker.is_none() && !has_failed_drain(&repaired));
     }
 
@@ -201,14 +209,13 @@ mod tests {
             &idle(),
             Ok(vec![PodBlocker::FixedBudget("db".into())]),
             false,
-            NOW,
         );
         assert_eq!(
-            with_result(&blocked, Err("timed out".into()), false, NOW),
+            with_result(&blocked, Err("timed out".into()), false),
             blocked
         );
 
-        let unknown = with_result(&idle(), Err("timed out".into()), false, NOW);
+        let unknown = with_result(&idle(), Err("timed out".into()), false);
         assert_eq!(unknown.drain_blocker.unwrap().reason, Reason::Deferred);
     }
 }

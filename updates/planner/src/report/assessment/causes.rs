@@ -3,7 +3,8 @@
 use jiff::SignedDuration;
 use updates_api::PatchStatus;
 use updates_api::api::{
-    BlockCause, Change, Outcome, PeriodResult, Reason, Tristate, UpdateFailure, UpdateListing,
+    BlockCause, Change, DrainBlocker, Outcome, PeriodResult, Reason, Tristate, UpdateFailure,
+    UpdateListing,
 };
 use updates_api::names::POLICY_LABEL;
 use updates_api::time_format::TIME_FORMAT;
@@ -11,13 +12,14 @@ use updates_api::time_format::TIME_FORMAT;
 use super::{Assessor, PackageBuilds};
 use crate::due::permission::Permission;
 use crate::due::recall::{Recall, Urgency};
-use crate::node_status::{Cause, Hold, NodeAssessment, Outlook, is_agent_silent};
+use crate::node_status::{Cause, Hold, NodeAssessment, Outlook, PendingDrain, is_agent_silent};
 
 /// The time after which a node that is not ready needs an administrator. A manual reboot takes less.
 const UNREADY_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
 /// The time for which a cause that often ends by itself must last. A reboot may take 20 minutes.
 pub(super) const GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(30);
-/// The time for which another cluster operation, such as an upgrade, may hold up updates.
+/// The time for which another cluster operation, such as an upgrade or the rollout of an
+/// application, may hold up updates.
 const OPERATION_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(3);
 /// The number of attempts after which a deferral needs an administrator. With the delays of
 /// `backoff`, five downloads take 75 minutes, and five other attempts take almost four hours.
@@ -108,25 +110,14 @@ impl Assessor<'_> {
         }
 
         let blocker = self.drain_blocker(assessment);
-        if let Some(blocker) = blocker {
-            // Any other reason means that the controller could not check the pods.
-            let is_known = blocker.reason.blocks_only_drains();
-            causes.push(Cause {
-                grace_period: Some(if is_known {
-                    SignedDuration::ZERO
-                } else {
-                    GRACE_PERIOD
-                }),
-                ..Cause::new(blocker.reason.clone(), &blocker.message)
-            });
-        }
+        causes.extend(blocker.map(|blocker| blocker_cause(blocker, assessment.drain)));
 
         if let Some(StandingFailure {
             failure,
             is_persistent,
         }) = self.standing_failure(assessment)
             && !(failure.reason.blocks_only_drains()
-                && blocker.is_some_and(|blocker| blocker.reason.blocks_only_drains()))
+                && blocker.is_some_and(|blocker| blocker.lasting))
         {
             let cause = Cause::new(failure.reason.clone(), &failure.message);
             causes.push(cause.needs_action(is_persistent));
@@ -134,8 +125,8 @@ impl Assessor<'_> {
         causes
     }
 
-    pub(super) fn drain_blocker(&self, assessment: &NodeAssessment) -> Option<&UpdateFailure> {
-        if !assessment.has_pending_drain {
+    pub(super) fn drain_blocker(&self, assessment: &NodeAssessment) -> Option<&DrainBlocker> {
+        if assessment.drain == PendingDrain::No {
             return None;
         }
         self.node.spec()?.drain_blocker.as_ref()
@@ -453,5 +444,28 @@ impl Assessor<'_> {
             grace_period: has_fix.then_some(grace_period),
             ..Cause::new(Reason::BlockedOnHost, &message)
         })
+    }
+}
+
+fn blocker_cause(blocker: &DrainBlocker, drain: PendingDrain) -> Cause {
+    let DrainBlocker {
+        reason,
+        message,
+        lasting,
+    } = blocker;
+    if drain == PendingDrain::IfNeeded {
+        return Cause {
+            remedy: Some("This blocks a fix only if that fix needs a reboot.".into()),
+            ..Cause::new(reason.clone(), message)
+        };
+    }
+
+    Cause {
+        grace_period: Some(if *lasting {
+            SignedDuration::ZERO
+        } else {
+            OPERATION_GRACE_PERIOD
+        }),
+        ..Cause::new(reason.clone(), message)
     }
 }

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, UpdateListing,
-    UpdateManagerSpec, Work,
+    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, Reboots,
+    UpdateListing, UpdateManagerSpec, Work,
 };
 use updates_api::{FixReport, MissingFix, PackageName, PatchStatus};
 
@@ -19,9 +19,12 @@ use crate::diagnosis::diagnose;
 use crate::due::eligibility::wants_reboot;
 use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::Permission;
+use crate::due::recall::Urgency;
 use crate::due::selection;
 use crate::input::{NodeInput, PlanInput};
-use crate::node_status::{Cause, Hold, NodeAssessment, hold_end, hold_reasons, is_agent_silent};
+use crate::node_status::{
+    Cause, Hold, NodeAssessment, PendingDrain, hold_end, hold_reasons, is_agent_silent,
+};
 use crate::plan::{NextStep, PlanAction, UpdatePlan};
 
 /// Assesses each node, in the order of the input. `plan` is the planner's result for `input`.
@@ -67,6 +70,7 @@ fn map_nodes<T>(
             let hold = hold_reasons(input.spec, &node.node, now).into_iter().next();
             convert(Assessor {
                 node,
+                next,
                 input,
                 rules: &rules,
                 plan,
@@ -138,6 +142,7 @@ struct PackageBuilds<'a> {
 /// The state from which the status of one node is derived.
 struct Assessor<'a> {
     node: &'a NodeInput<'a>,
+    next: &'a NextStep,
     input: &'a PlanInput<'a>,
     rules: &'a UpdateFilter<'a>,
     plan: &'a UpdatePlan<'a>,
@@ -193,7 +198,23 @@ impl Assessor<'_> {
             fixes: BTreeMap::new(),
             due_fixes: BTreeSet::new(),
             next_update: None,
-            has_pending_drain: self.has_pending_drain(&builds),
+            drain: self.pending_drain(&builds),
+            can_delay: self.can_delay(),
+            checked_at: self
+                .listing()
+                .and_then(|listing| Some(listing.checked_at.as_ref()?.0)),
+            newest_fix: self
+                .node
+                .listed_packages()
+                .iter()
+                .filter(|build| build.security.is_some())
+                .max_by_key(|build| build.since.0)
+                .map(|build| (build.since.0, build.fix_source().to_owned())),
+            updating_since: self
+                .node
+                .transaction()
+                .filter(|t| !t.is_broken())
+                .map(|t| t.started_at.0),
             recovers_by: self.recovery_time(),
             causes: Vec::new(),
         };
@@ -202,26 +223,53 @@ impl Assessor<'_> {
         assessment
     }
 
-    fn has_pending_drain(&self, packages: &[PackageBuilds<'_>]) -> bool {
+    fn pending_drain(&self, packages: &[PackageBuilds<'_>]) -> PendingDrain {
         if !self.scope.is_managed || matches!(self.suspension, Some(PatchStatus::Blocked(_))) {
-            return false;
+            return PendingDrain::No;
         }
 
+        let pending = || {
+            packages.iter().filter(|package| {
+                !matches!(
+                    package.any,
+                    Some(Permission::Banned | Permission::HostManaged)
+                )
+            })
+        };
         let reboots = self.scope.reboot_hold != Some(Permission::Banned)
             && self
                 .node
                 .status()
                 .is_some_and(|report| wants_reboot(report, self.scope));
-        reboots
-            || packages.iter().any(|package| {
-                !matches!(
-                    package.any,
-                    Some(Permission::Banned | Permission::HostManaged)
-                ) && package
-                    .builds
-                    .iter()
-                    .any(|build| self.scope.drains_for(build))
-            })
+
+        if reboots
+            || pending()
+                .flat_map(|package| package.builds)
+                .any(|build| self.scope.drains_for(build))
+        {
+            PendingDrain::Yes
+        } else if self.scope.group.reboot != Reboots::Never
+            && pending().any(|package| package.fix.is_some())
+        {
+            PendingDrain::IfNeeded
+        } else {
+            PendingDrain::No
+        }
+    }
+
+    /// Returns true if a blocker, a workload that has not recovered, or a rollback can come first.
+    fn can_delay(&self) -> bool {
+        self.node.spec().is_some_and(|spec| {
+            spec.drain_blocker.is_some()
+                || spec
+                    .disrupted
+                    .waits()
+                    .any(|wait| wait.is_overdue(self.rules.now))
+        }) || self
+            .rules
+            .recalls(self.node)
+            .iter()
+            .any(|recall| recall.urgency != Urgency::Never)
     }
 
     fn fix_report(&self) -> FixReport {
@@ -257,7 +305,7 @@ impl Assessor<'_> {
                 .flat_map(UpdateListing::errors)
                 .cloned()
                 .collect(),
-            checked_at: listing.and_then(|listing| Some(listing.checked_at.as_ref()?.0)),
+            checked_at: assessment.checked_at,
         }
     }
 

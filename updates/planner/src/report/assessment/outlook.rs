@@ -30,7 +30,9 @@ impl Assessor<'_> {
         let failure = self
             .standing_failure(assessment)
             .filter(|failure| failure.is_persistent);
-        let is_blocked = self.drain_blocker(assessment).is_some();
+        let is_blocked = self
+            .drain_blocker(assessment)
+            .is_some_and(|blocker| blocker.lasting);
         let is_stuck = |needs_drain: bool| {
             needs_drain && is_blocked
                 || failure
@@ -76,7 +78,7 @@ impl Assessor<'_> {
 
         let blocked = self.listing().into_iter().flat_map(|l| &l.blocked);
         for blocked in blocked.filter(|blocked| blocked.update.security.is_some()) {
-            let outlook = if is_stuck(true) {
+            let outlook = if is_stuck(true) && !self.rules.is_banned(&blocked.update.name) {
                 Outlook::HeldUp
             } else {
                 self.outlook(&self.block_status(blocked))

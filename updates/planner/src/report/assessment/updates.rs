@@ -8,10 +8,10 @@ use updates_api::api::{PeriodResult, Reason, Rollbacks, Version, WatchSubject, d
 use updates_api::time_format::TIME_FORMAT;
 
 use super::{Assessor, PackageBuilds};
-use crate::due::permission::Permission;
 use crate::due::undo;
 use crate::input::activation::{self, Activation};
 use crate::node_status::Cause;
+use crate::plan::{NextStep, PlanAction};
 
 impl Assessor<'_> {
     /// Returns a failure after the last update, or the checks that do not pass during its watch.
@@ -30,7 +30,7 @@ impl Assessor<'_> {
                 remedy: Some(format!(
                     "Repair {name}. Then run `smartup updates unban {version}` to install the update again."
                 )),
-                ..Cause::new(Reason::Broken, &message).needs_action(true)
+                ..Cause::new(Reason::Suspect, &message).needs_action(true)
             });
         }
 
@@ -87,7 +87,8 @@ impl Assessor<'_> {
     /// update of a host that is `Broken`.
     pub(super) fn recovery_time(&self) -> Option<Timestamp> {
         let (spec, t) = (self.node.spec()?, self.node.transaction()?);
-        if !self.node.may_reboot_by_itself() {
+        let has_returned = matches!(self.next, NextStep::Act(PlanAction::SetTransaction(_)));
+        if self.node.ready && !self.node.may_reboot_by_itself() && !has_returned {
             return None;
         }
 
@@ -178,7 +179,12 @@ impl Assessor<'_> {
     pub(super) fn unconfirmed_ban(&self, packages: &[PackageBuilds<'_>]) -> Option<Cause> {
         let fixes = packages
             .iter()
-            .filter(|package| package.fix == Some(Permission::Banned))
+            .filter(|package| {
+                package
+                    .builds
+                    .last()
+                    .is_some_and(|build| self.rules.is_banned(&build.name))
+            })
             .flat_map(|package| package.builds);
         fixes.filter(|build| build.security.is_some() && build.installed.is_some()).find_map(|build| {
             let package = &build.name;

@@ -71,6 +71,7 @@ pub fn overview(input: &OverviewInput<'_>, now: Timestamp) -> Overview {
     let mut fixes = input.nodes.values().flat_map(|node| node.fixes.values());
     let is_pending = fixes.any(|fix| *fix == Outlook::HeldUp)
         || all.iter().any(|(_, cause)| cause.grace_period.is_some())
+        || verdict::can_be_delayed(input)
         || input.nodes.values().any(|node| node.recovers_by.is_some());
     let findings = all.into_iter().map(|(finding, _)| finding).enumerate();
     let findings =
@@ -89,7 +90,7 @@ pub fn overview(input: &OverviewInput<'_>, now: Timestamp) -> Overview {
 /// Orders the findings so that a cause precedes its consequences.
 fn rank(finding: &Finding) -> u8 {
     match finding.reason {
-        Some(Reason::InvalidSpec) => 0,
+        Some(Reason::InvalidSpec | Reason::HealthCheckFailed) => 0,
         Some(Reason::Broken) => 1,
         Some(Reason::NodeNotReady) => 2,
         Some(Reason::ClusterUnhealthy) => 4,
@@ -136,11 +137,14 @@ fn cluster_causes<'a>(input: &OverviewInput<'a>) -> Vec<(Cause, Vec<&'a str>)> {
         .take(MAX_FINDINGS)
         .map(|suspect| {
             let cause = Cause::new(Reason::Suspect, &suspect.describe_failure());
-            if input
-                .nodes
-                .get(&suspect.node)
-                .is_some_and(|node| node.recovers_by.is_some())
-            {
+            // The failed update can still lead to a trial.
+            if input.nodes.get(&suspect.node).is_some_and(|node| {
+                node.recovers_by.is_some()
+                    || suspect.needs_person()
+                        && node
+                            .updating_since
+                            .is_some_and(|start| start <= suspect.failure.at.0)
+            }) {
                 return cause;
             }
             Cause {

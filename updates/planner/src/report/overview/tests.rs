@@ -370,7 +370,7 @@ fn a_fix_is_overdue_after_two_windows_and_a_week_by_the_clock_of_the_controller(
             (json!({ "bannedPackages": ["libssl3=2"] }), None),
             (json!({ "excludedPackages": ["libssl*"] }), None),
         ] {
-            let expected = day.map(|day| (day, format!("Overdue on h1: the fix of openssl (CVE-2026-1000) has been missing for {day} days.")));
+            let expected = day.map(|day| (day, format!("Overdue on h1: the fix of openssl (CVE-2026-1000) has been available for {day} days.")));
             assert_eq!(
                 first_overdue(|_| (spec.clone(), json!({ "available": [update] }))),
                 expected,

@@ -30,6 +30,30 @@ pub(super) fn sentences(
     )
 }
 
+/// Returns true if a finding can upset the schedule. The verdict then promises no time.
+pub(super) fn can_be_delayed(input: &OverviewInput<'_>) -> bool {
+    !input.canary.suspects.is_empty() || input.nodes.values().any(|node| node.can_delay)
+}
+
+/// Returns true if a node may also lack the newest fix, because its last check is older.
+fn has_unaware_node(input: &OverviewInput<'_>) -> bool {
+    let newest = input
+        .nodes
+        .values()
+        .filter_map(|node| node.newest_fix.as_ref())
+        .max();
+    newest.is_some_and(|(since, source)| {
+        input.nodes.values().any(|node| {
+            node.unchecked.is_none()
+                && node.checked_at < Some(*since)
+                && node
+                    .newest_fix
+                    .as_ref()
+                    .is_none_or(|(_, own)| own != source)
+        })
+    })
+}
+
 /// Returns a sentence about what is not checked, after a space. Returns nothing if all checks have run.
 fn skipped_checks(input: &OverviewInput<'_>) -> String {
     let skipped: Vec<_> = input
@@ -81,9 +105,8 @@ fn missing(input: &OverviewInput<'_>, lacking: usize) -> String {
 
     let all = input.nodes.values().flat_map(|node| node.fixes.values());
     let times = || all.clone().copied().filter(scheduled);
-    let default = UpdateManagerSpec::default();
     let when = times().min().zip(times().max());
-    let when = when.map(|range| installation(range, input.spec.unwrap_or(&default)));
+    let when = when.map(|range| installation(range, input));
 
     let withheld = match input.spec {
         Ok(spec) if spec.excluded_packages.is_empty() => "banned",
@@ -124,9 +147,23 @@ fn missing(input: &OverviewInput<'_>, lacking: usize) -> String {
 
 /// Describes the installations from the `first` to the `last`. The flag is true if the text follows
 /// `is` or `are`, and false if the text follows `will`.
-fn installation((first, last): (Outlook, Outlook), spec: &UpdateManagerSpec) -> (bool, String) {
+fn installation((first, last): (Outlook, Outlook), input: &OverviewInput<'_>) -> (bool, String) {
+    let default = UpdateManagerSpec::default();
+    let spec = input.spec.unwrap_or(&default);
     let time = |at| spec.format_time(at, "%A %Y-%m-%d at %H:%M %Z");
+    let last = if has_unaware_node(input) {
+        Outlook::Later
+    } else {
+        last
+    };
+
     let text = match (first, last) {
+        (Outlook::Now, _) if can_be_delayed(input) => {
+            return (true, "due now but can be delayed".to_owned());
+        }
+        (Outlook::At(first), _) if can_be_delayed(input) => {
+            return (true, format!("due on {} but can be delayed", time(first)));
+        }
         (Outlook::Now, Outlook::At(last)) => {
             return (true, format!("being installed, the last on {}", time(last)));
         }
