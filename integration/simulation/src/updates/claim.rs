@@ -94,6 +94,7 @@ fn parse_alarm(text: &str) -> Advice {
         (Reason::RebootFailed, Concern::Host),
         (Reason::PodDisruptionBudget, Concern::Workload),
         (Reason::DrainFailed, Concern::Workload),
+        (Reason::Degraded, Concern::Workload),
         (Reason::Suspect, Concern::Version),
         (Reason::Banned, Concern::Version),
         (Reason::Overdue, Concern::OverdueFix),

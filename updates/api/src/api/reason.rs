@@ -157,6 +157,8 @@ words! {
         RebootFailed,
         /// The node failed its health checks after the update.
         HealthCheckFailed,
+        /// A workload or the node has been degraded since soon after an update.
+        Degraded,
         /// The host or an administrator rolled the update back.
         RolledBack,
         /// A requested command or rollback, or the Job of an upgrade Plan, failed.
@@ -230,6 +232,7 @@ impl Reason {
             | Self::HealthCheckFailed
             | Self::RolledBack
             | Self::CommandFailed
+            | Self::Degraded
             | Self::Other(_) => format!("For details, run `smartup updates history {node}`."),
         }
     }

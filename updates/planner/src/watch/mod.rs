@@ -31,6 +31,9 @@ const FAILURE_TIME: SignedDuration = SignedDuration::from_mins(2);
 const LONG_FAILURE_TIME: SignedDuration = SignedDuration::from_mins(5);
 /// The time for which an experiment or a canary waits for a sample with a result.
 const RESULT_TIMEOUT: SignedDuration = SignedDuration::from_hours(24);
+/// The age of a watch until which a failing workload needs a person: an hour, and the time to notice the
+/// failure. Later, applications fail for many reasons.
+const EARLY_PERIOD: SignedDuration = SignedDuration::from_mins(90);
 /// The number of nodes without the update that a sample can compare with.
 const MAX_REFERENCES: usize = 3;
 
@@ -51,6 +54,10 @@ pub(crate) fn next_step(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Opti
 
     let watched = Watched { node, watch, ctx };
     if watched.is_obsolete() {
+        if watched.stays_degraded() {
+            return watched.request_sample();
+        }
+
         return Some(watched.on_release().unwrap_or(END));
     }
     if !node.ready {
@@ -204,6 +211,20 @@ impl Watched<'_> {
         is_over && !awaits_sample || has_rolled_back && self.activations().is_empty()
     }
 
+    /// Returns true if the node still has the update after which it was degraded, and has not recovered.
+    fn stays_degraded(&self) -> bool {
+        let watch = self.watch;
+        watch.degraded_since.is_some()
+            && watch.failure.is_none()
+            && watch.hold.is_none()
+            && !watch.is_disturbed()
+            && self.node.ready
+            && !self.activations().is_empty()
+            && self
+                .sample()
+                .is_none_or(|sample| sample.result != SampleResult::Passed(None))
+    }
+
     /// Starts an ordinary watch if the node still runs versions that are no longer suspect.
     fn on_release(&self) -> Option<WatchStep> {
         let (watch, versions) = (self.watch, self.versions());
@@ -291,6 +312,15 @@ impl Watched<'_> {
             }
         };
         watch.message = message.cloned();
+        let is_early = watch.subject == WatchSubject::Update
+            && sample.started_at.duration_since(watch.since.0) < EARLY_PERIOD;
+        match sample.result {
+            SampleResult::Passed(None) => watch.degraded_since = None,
+            SampleResult::Passed(Some(_)) if is_early => {
+                watch.degraded_since.get_or_insert(Time(sample.started_at));
+            }
+            _ => {}
+        }
 
         if let (Some(failure), Some(checks)) = (failure, message) {
             let since = watch.failing_since.get_or_insert(Time(sample.started_at)).0;

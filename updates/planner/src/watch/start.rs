@@ -46,6 +46,12 @@ pub(crate) fn after_transaction(
         (Some(watch), WatchSubject::Update) => watch.outage_at.clone(),
         _ => None,
     };
+    let (degraded_since, message) = match &previous {
+        Some(watch) if subject == WatchSubject::Update && watch.degraded_since.is_some() => {
+            (watch.degraded_since.clone(), watch.message.clone())
+        }
+        _ => (None, None),
+    };
     let (previous_hold, previous_baseline) =
         previous.map_or((None, None), |watch| (watch.hold, watch.baseline));
     let hold = match subject {
@@ -72,7 +78,9 @@ pub(crate) fn after_transaction(
         since: Time(ctx.now),
         until: Time(ctx.now.checked_add(length).ok()?),
         hold,
-        baseline: if is_probed {
+        baseline: if degraded_since.is_some() {
+            previous_baseline
+        } else if is_probed {
             t.baseline
                 .clone()
                 .map(|baseline| node_part(baseline, previous_baseline))
@@ -83,7 +91,8 @@ pub(crate) fn after_transaction(
         down_since: None,
         outage_at,
         failing_since: None,
-        message: None,
+        degraded_since,
+        message,
         failure: None,
     })
 }

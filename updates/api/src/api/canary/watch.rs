@@ -54,6 +54,11 @@ pub struct Watch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub failing_since: Option<Time>,
+    /// Time since which a workload or the Node fails while the probes pass, if that began soon after the
+    /// update. The samples then continue after `until`, but cause no rollback anymore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub degraded_since: Option<Time>,
     /// Checks that did not pass in the last sample.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]

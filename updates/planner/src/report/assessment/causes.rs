@@ -44,7 +44,9 @@ impl Assessor<'_> {
     ) -> Vec<Cause> {
         let mut causes = Vec::from_iter(self.hold_cause(assessment));
         causes.extend(self.overdue.cloned());
-        causes.extend(self.overdue_recovery());
+        if assessment.recovers_by.is_none() {
+            causes.extend(self.overdue_recovery());
+        }
         causes.extend(self.unconfirmed_ban(packages));
 
         match self.node.transaction() {

@@ -72,6 +72,20 @@ impl Assessor<'_> {
         }
 
         let update = self.describe_update(activation::of_node(self.node).first()?);
+        if let Some(since) = &watch.degraded_since {
+            return Some(Cause {
+                remedy: Some(format!(
+                    "If the update is the cause, run `smartup updates rollback {name}`. Otherwise, repair what fails, or add it to `healthChecks.excluded`."
+                )),
+                since: Some(since.0),
+                grace_period: Some(super::causes::GRACE_PERIOD),
+                ..Cause::new(
+                    Reason::Degraded,
+                    &format!("the node got {update} ({checks})"),
+                )
+            });
+        }
+
         Some(Cause {
             remedy: Some(format!(
                 "If that update is the cause, run `smartup updates rollback {name}`."
