@@ -131,12 +131,15 @@ fn banned_items(spec: &UpdateManagerSpec) -> Vec<UpdateItem> {
     packages.map(UpdateItem::Package).chain(patches).collect()
 }
 
-/// Returns the packages and live patches that are available on any node.
+/// Returns the packages and live patches that any node lacks, including those that its host blocks.
 fn available_items(updates: Vec<NodeUpdate>) -> BTreeSet<UpdateItem> {
     let mut items = BTreeSet::new();
     for status in updates.into_iter().filter_map(|update| update.status) {
-        let packages = status.packages.unwrap_or_default().available;
-        items.extend(packages.into_iter().map(|u| UpdateItem::Package(u.name)));
+        let packages = status.packages.unwrap_or_default();
+        let blocked = packages.blocked.into_iter().map(|blocked| blocked.update);
+        let builds = packages.available.into_iter().chain(blocked);
+        items.extend(builds.map(|u| UpdateItem::Package(u.name)));
+
         let patches = status.patches.unwrap_or_default().available;
         items.extend(patches.into_iter().map(|u| UpdateItem::Patch(u.name)));
     }
@@ -349,6 +352,29 @@ mod tests {
 
         canary.apply_release(&canary.release_annotation(&released, ""));
         assert_eq!(listed(&canary), ["vim=2 banned"]);
+    }
+
+    #[test]
+    fn a_fix_that_the_host_blocks_can_be_banned() {
+        let at = "2026-11-10T00:00:00Z";
+        let held =
+            json!({ "update": { "name": "sudo=2", "since": at }, "cause": "Held", "message": "m" });
+        let update = json!({
+            "metadata": {},
+            "spec": { "stage": "stable", "requestedStage": "auto", "check": "" },
+            "status": {
+                "agentVersion": "1", "reportedAt": at, "kernel": "6.1", "check": "", "reboot": { "needed": "no" },
+                "packages": { "available": [{ "name": "vim=2", "since": at }], "blocked": [held] },
+            },
+        });
+
+        let known = Vec::from_iter(available_items(vec![
+            serde_json::from_value(update).unwrap(),
+        ]));
+        assert_eq!(
+            describe_result(parse_ban("sudo=2", &known, &[])),
+            "sudo=2 is taken"
+        );
     }
 
     #[test]
