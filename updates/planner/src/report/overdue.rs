@@ -30,6 +30,8 @@ const RETENTION: SignedDuration = SignedDuration::from_hours(35 * 24);
 const MAX_EXPOSURES: usize = 512;
 /// The maximum number of fixes, and of the IDs of each fix, in the message.
 const MAX_LISTED: usize = 3;
+/// The maximum number of builds in the command that accepts the risk.
+const MAX_BANS: usize = 8;
 
 /// A security fix that one node lacks.
 struct Lack<'a> {
@@ -230,6 +232,7 @@ pub(super) fn find<'a>(
     }
 
     let refused = spec.blocked_packages(&[]);
+    let mut builds = BTreeSet::new();
     let mut deadlines = BTreeMap::new();
     let (mut fixes, mut nodes) = (BTreeMap::new(), BTreeSet::new());
     for node in input.nodes {
@@ -261,12 +264,22 @@ pub(super) fn find<'a>(
 
             if *end <= now && !lack.is_acknowledged {
                 nodes.insert(node.name());
+                builds.insert((lack.source, !lack.build.is_kernel(), lack.build.to_string()));
                 fixes.entry((since, lack.source)).or_insert(lack);
             }
         }
     }
 
-    let oldest = &fixes.first_key_value()?.1.build;
+    // The command covers the oldest fix on all nodes. Kernels come first, so that the limit keeps them.
+    let oldest = fixes.first_key_value()?.1.source;
+    let bans: Vec<_> = builds
+        .iter()
+        .filter(|(source, ..)| *source == oldest)
+        .take(MAX_BANS)
+        .map(|(.., build)| build.as_str())
+        .collect();
+    let bans = bans.join(" ");
+
     let mut named = BTreeSet::new();
     let texts: Vec<_> = fixes
         .iter()
@@ -275,7 +288,7 @@ pub(super) fn find<'a>(
         .collect();
     let cause = Cause {
         remedy: Some(format!(
-            "{} To accept the risk, run `smartup updates ban {oldest}`.",
+            "{} To accept the risk, run `smartup updates ban {bans}`.",
             Reason::Overdue.remedy(nodes.first()?)
         )),
         ..Cause::new(Reason::Overdue, &shorten_list(&texts, MAX_LISTED, "; ")).needs_action(true)

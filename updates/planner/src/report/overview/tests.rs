@@ -410,6 +410,32 @@ fn only_an_installation_or_an_acknowledgement_restarts_the_age() {
 }
 
 #[test]
+fn the_printed_ban_ends_the_alarm_for_a_held_kernel_with_headers() {
+    let bans = ["linux-image-amd64=2", "linux-headers-amd64=2"];
+    let held = ["linux-headers-amd64", "linux-image-amd64"]
+        .map(|name| json!({ "update": fix(name, "linux", NOW), "cause": "Held", "message": "m" }));
+    let nodes = [node("h1", &json!({ "blocked": held }), None)];
+    let mut standings = RolloutStatuses::default();
+    let mut on_day =
+        |day: i64, spec: Value| pass(spec, &nodes, &[], day * 24 * 60, &mut standings).findings;
+
+    on_day(0, json!({}));
+    let command = format!("ban {}`", bans.join(" "));
+    assert!(
+        on_day(20, json!({}))
+            .iter()
+            .any(|f| f.remedy.contains(&command))
+    );
+
+    let after = on_day(20, json!({ "bannedPackages": bans }));
+    assert!(
+        !after
+            .iter()
+            .any(|f| matches!(f.reason, Some(Reason::Overdue | Reason::BlockedOnHost)))
+    );
+}
+
+#[test]
 fn a_phased_fix_needs_action_only_when_it_is_overdue() {
     let update = fix("openssl", "openssl", NOW);
     let listing =
