@@ -16,7 +16,7 @@ use updates_api::{
 };
 
 use crate::due::filter::UpdateFilter;
-use crate::due::group_rules::later;
+use crate::due::group_rules::{GroupRules, later, soak_time};
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::{Cause, whole_seconds};
 
@@ -209,6 +209,42 @@ fn deadline(windows: &[MaintenanceWindow], blackouts: &[Blackout], due: Timestam
     at.max(later(due, MIN_AGE))
 }
 
+/// Returns the end of the first window in which the order of the groups lets `own` install a fix. Each
+/// earlier wave waits for a window before its soak time starts. `due` includes the soak times.
+fn end_of_turn(spec: &UpdateManagerSpec, own: &GroupRules<'_>, due: Timestamp) -> Timestamp {
+    let opening = |windows: &[MaintenanceWindow], at: Timestamp| match window_gate(
+        windows,
+        &spec.blackouts,
+        at,
+    ) {
+        WindowGate::Closed(Some(opens)) => opens,
+        WindowGate::Closed(None) | WindowGate::Open(_) | WindowGate::Always => at,
+    };
+
+    let mut at = due.checked_sub(own.total_soak_time()).unwrap_or(due);
+    for soak in spec
+        .rollout
+        .upstream_clusters
+        .iter()
+        .map(|cluster| cluster.soak_time)
+    {
+        at = later(at, soak_time(soak));
+    }
+    for wave in 0..own.wave {
+        let groups = spec.groups.iter().filter(|(_, other)| *other == wave);
+        let ends = groups.map(|(group, _)| {
+            let start = opening(group.windows(&spec.maintenance_windows[..]), at);
+            later(start, soak_time(group.soak_time))
+        });
+        at = ends.max().unwrap_or(at);
+    }
+
+    match window_gate(own.windows, &spec.blackouts, opening(own.windows, at)) {
+        WindowGate::Open(closes) => closes,
+        WindowGate::Closed(_) | WindowGate::Always => at,
+    }
+}
+
 /// Returns one cause for all overdue fixes, and the names of the nodes that lack them.
 pub(super) fn find<'a>(
     input: &PlanInput<'a>,
@@ -258,9 +294,13 @@ pub(super) fn find<'a>(
             };
             let since = joined.map_or(since, |Time(joined)| since.max(*joined));
             let due = later(since, rules.fix_delay(scope, lack.fix));
-            let end = deadlines
-                .entry((group, due))
-                .or_insert_with(|| deadline(scope.group.windows, &spec.blackouts, due));
+            let end = deadlines.entry((group, due)).or_insert_with(|| {
+                deadline(scope.group.windows, &spec.blackouts, due).max(end_of_turn(
+                    spec,
+                    scope.group,
+                    due,
+                ))
+            });
 
             if *end <= now && !lack.is_acknowledged {
                 nodes.insert(node.name());

@@ -436,6 +436,18 @@ fn the_printed_ban_ends_the_alarm_for_a_held_kernel_with_headers() {
 }
 
 #[test]
+fn a_fix_is_not_overdue_before_the_turn_of_its_group() {
+    let listing = json!({ "available": [fix("sudo", "sudo", NOW)] });
+
+    for (soak, day) in [("1h", 11), ("24h", 18)] {
+        let groups = ["dev", "qa"]
+            .map(|name| json!({ "name": name, "nodeSelector": { "env": name }, "soakTime": soak }));
+        let found = first_overdue(|_| (json!({ "groups": groups }), listing.clone()));
+        assert_eq!(found.unwrap().0, day, "{soak}");
+    }
+}
+
+#[test]
 fn a_phased_fix_needs_action_only_when_it_is_overdue() {
     let update = fix("openssl", "openssl", NOW);
     let listing =
