@@ -72,6 +72,17 @@ impl Assessor<'_> {
                 }
                 _ => self.outlook(&self.permission_status(permission)),
             };
+
+            // The wait for earlier groups can outlast the delay.
+            let outlook = match (permission, self.scope.group.package_hold(&build.name)) {
+                (Permission::TooNew(_), Some(Permission::WaitingForUpstream)) => {
+                    outlook.max(Outlook::Later)
+                }
+                (Permission::TooNew(_), Some(hold)) => {
+                    outlook.max(self.outlook(&self.permission_status(hold)))
+                }
+                _ => outlook,
+            };
             let is_due = !matches!(permission, Permission::TooNew(_) | Permission::HostManaged);
             add(build.fix_source(), outlook, is_due);
         }

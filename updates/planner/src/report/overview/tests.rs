@@ -448,6 +448,13 @@ fn a_fix_is_not_overdue_before_the_turn_of_its_group() {
 }
 
 #[test]
+fn a_new_fix_has_no_date_while_an_earlier_group_lacks_it() {
+    let spec = json!({ "groups": [{ "name": "dev", "nodeSelector": { "env": "dev" } }] });
+    let verdict = text(spec, &[lacking("h1", &[fix("curl", "curl", NOW)])]);
+    assert!(verdict.contains("after earlier node groups"), "{verdict}");
+}
+
+#[test]
 fn a_phased_fix_needs_action_only_when_it_is_overdue() {
     let update = fix("openssl", "openssl", NOW);
     let listing =
