@@ -485,7 +485,9 @@ fn disruption_cells(planned: &PlannedUpdate) -> [&'static str; 2] {
         (_, PlannedReboot::Yes) => ["yes", "yes"],
         (true, PlannedReboot::IfNeeded) => ["yes", "if needed"],
         (true, PlannedReboot::No) => ["yes", "no"],
-        (false, PlannedReboot::IfNeeded) => ["for reboot", "if needed"],
+        // The download can reveal that a package needs a drain.
+        (false, PlannedReboot::IfNeeded) => ["if needed", "if needed"],
+        (false, PlannedReboot::No) if !planned.packages.is_empty() => ["if needed", "no"],
         (false, PlannedReboot::No) => ["no", "no"],
     }
 }
@@ -597,10 +599,10 @@ mod tests {
         ]);
         let now: Zoned = "2026-11-21T13:00:00+01:00[Europe/Berlin]".parse().unwrap();
         insta::assert_snapshot!(format_plan(&shown(&updates, true), &now), @"
-        START                      NODE   STAGE   DURATION     PACKAGES   LIVE PATCHES   DRAIN        REBOOT
-        now                        h1     fast    20 min       2          1              yes          if needed
-        Sun 2026-11-22 02:00 CET   h2     slow    2 h 20 min   1          -              for reboot   if needed
-        Sun 2026-11-22 04:20 CET   h3     slow    10 min       0          -              yes          yes
+        START                      NODE   STAGE   DURATION     PACKAGES   LIVE PATCHES   DRAIN       REBOOT
+        now                        h1     fast    20 min       2          1              yes         if needed
+        Sun 2026-11-22 02:00 CET   h2     slow    2 h 20 min   1          -              if needed   if needed
+        Sun 2026-11-22 04:20 CET   h3     slow    10 min       0          -              yes         yes
 
         Estimated completion: Sun 2026-11-22 04:30 CET
 

@@ -235,10 +235,10 @@ mod tests {
         h2     yes         yes         openssl=3
         h3     if needed   no          openssl=3
 
-        NODE   DRAIN   REBOOT      KNOWN UPDATES
-        h1     yes     if needed   linux-image-amd64=6.2
-        h2     yes     yes         linux-image-amd64=6.2
-        h3     yes     no          linux-image-amd64=6.2
+        NODE   DRAIN   REBOOT   KNOWN UPDATES
+        h1     yes     yes      linux-image-amd64=6.2
+        h2     yes     yes      linux-image-amd64=6.2
+        h3     yes     no       linux-image-amd64=6.2
         ");
     }
 }

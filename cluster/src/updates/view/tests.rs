@@ -314,7 +314,7 @@ fn starts_with_the_verdict_and_explains_each_reason_once() {
     Banned: ssl=2.
     Notifications are failing (after a fix, run `smartup updates test-notification`): HTTP 403
     On newer: cannot parse the NodeUpdate: Invalid type string "perhaps". Expected a boolean
-    To install a package now, run `smartup updates run --all --package NAME`. To list the missing fixes, run `smartup updates report`.
+    To follow the progress, run `smartup updates status --watch`. To list the missing fixes, run `smartup updates report`.
     "#);
 }
 
