@@ -72,6 +72,7 @@ fn lacks<'a>(
     }
 
     // One ban covers the other packages of its source, but that of the headers does not cover the kernel.
+    // An exclusion covers only what it matches.
     let banned: Vec<_> = builds
         .iter()
         .map(|(build, _)| *build)
@@ -82,6 +83,7 @@ fn lacks<'a>(
             build.requires.contains(&other.name)
                 || other.name == build.name
                 || other.fix_source() == build.fix_source()
+                    && spec.banned_packages.contains(&other.name)
                     && other.name.cmp_version(&build.name).is_ge()
                     && (other.name.is_kernel() || !build.name.is_kernel())
         })
