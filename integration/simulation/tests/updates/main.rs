@@ -129,6 +129,7 @@ scenarios! {
     edge_cases: [
         all_nodes_fail_late,
         api_is_lost_during_an_isolation,
+        application_fails_early_in_a_watch,
         application_fails_in_a_watch,
         application_fault_waits_for_a_reboot,
         applications_fail_on_two_nodes,

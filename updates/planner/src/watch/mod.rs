@@ -281,17 +281,21 @@ impl Watched<'_> {
             .chain(pending_decision(self.node, now))
             .any(|at| last < at && at <= now);
 
-        (is_awaited || watch.is_disturbed() || now.duration_since(last) >= interval).then(|| {
-            let references = self
-                .nodes_without_update()
-                .filter(|other| other.ready && !may_be_faulty(other));
-            WatchStep::Sample(
-                references
-                    .take(MAX_REFERENCES)
-                    .map(|other| other.name().to_owned())
-                    .collect(),
-            )
-        })
+        // A further update can have ended the degradation.
+        let is_outdated = watch.degraded_since.is_some() && self.sample().is_none();
+
+        (is_awaited || is_outdated || watch.is_disturbed() || now.duration_since(last) >= interval)
+            .then(|| {
+                let references = self
+                    .nodes_without_update()
+                    .filter(|other| other.ready && !may_be_faulty(other));
+                WatchStep::Sample(
+                    references
+                        .take(MAX_REFERENCES)
+                        .map(|other| other.name().to_owned())
+                        .collect(),
+                )
+            })
     }
 
     fn on_sample(&self) -> Option<WatchStep> {

@@ -185,13 +185,14 @@ impl Pod {
         };
 
         let (phase, state, changed) = match &self.shown.container {
-            Container::Waiting(_, reason) => {
+            Container::Waiting(since, reason) => {
                 let phase = if self.shown.restarts == 0 {
                     "Pending"
                 } else {
                     "Running"
                 };
-                (phase, json!({ "waiting": { "reason": reason } }), None)
+                let changed = (*reason == CRASH_LOOP).then_some(since);
+                (phase, json!({ "waiting": { "reason": reason } }), changed)
             }
             Container::Running {
                 started, changed, ..

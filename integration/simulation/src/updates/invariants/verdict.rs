@@ -172,6 +172,14 @@ impl Model {
             // The verdict may not know the later versions of a package yet.
             let (mut missing, mut seen) = (self.missing_fixes(now), BTreeSet::new());
             missing.retain(|(index, id)| seen.insert((&self.builds[*index].name, *id)));
+            let older = missing.clone();
+            missing.retain(|(index, _)| {
+                let build = &self.builds[*index];
+                build.published + CHECK_INTERVAL <= now
+                    || !older
+                        .iter()
+                        .any(|(other, _)| other < index && self.builds[*other].name == build.name)
+            });
             self.judge
                 .claims
                 .promises
