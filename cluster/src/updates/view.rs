@@ -115,7 +115,7 @@ fn closing_line(
     } else if view.has_controller {
         sentences.extend(nodes.iter().find_map(|node| {
             let reason = shown_reason(node, findings)?;
-            is_routine(reason).then(|| reason.remedy(&node.id))
+            (is_routine(reason) && *reason != Reason::HostManaged).then(|| reason.remedy(&node.id))
         }));
     }
 
@@ -125,7 +125,7 @@ fn closing_line(
     (!sentences.is_empty()).then(|| sentences.join(" "))
 }
 
-/// Returns true for the reasons that every rollout passes through.
+/// Returns true for the reasons that need no explanation in a healthy cluster.
 fn is_routine(reason: &Reason) -> bool {
     matches!(
         reason,
@@ -134,6 +134,7 @@ fn is_routine(reason: &Reason) -> bool {
             | Reason::WaitingForCanary
             | Reason::Queued
             | Reason::Updating
+            | Reason::HostManaged
     )
 }
 

@@ -27,6 +27,15 @@ const ROLLOUT_DURATION: Duration = Duration::from_secs(150 * 60);
 /// The time after a window in which the last update ends, and the summary is sent.
 const SUMMARY_DELAY: Duration = HOUR.saturating_mul(2);
 
+/// Returns true if the administrator has left the installations on a host to its own updater.
+pub(super) fn has_own_updater(state: &State, id: HostId) -> bool {
+    let spec = &manager(state)["spec"];
+    spec["host"]["installer"] == "host"
+        || spec["pilotNodes"].as_array().is_some_and(|nodes| {
+            !nodes.is_empty() && nodes.iter().all(|node| node.as_str() != Some(NAMES[id]))
+        })
+}
+
 impl Model {
     /// Records the required waits while a window is open.
     pub(super) fn track_window(&mut self, state: &State) {
@@ -37,16 +46,8 @@ impl Model {
         let opened = self.windows.last_opening(now);
 
         let ids = || self.hosts.keys().copied();
-        let pilot = manager(state)["spec"]["pilotNodes"].as_array();
-        let installs_nothing = manager(state)["spec"]["host"]["installer"] == "host";
-        let is_outside = |id: HostId| {
-            installs_nothing
-                || pilot.is_some_and(|nodes| {
-                    !nodes.is_empty() && nodes.iter().all(|node| node.as_str() != Some(NAMES[id]))
-                })
-        };
         let stopped: Vec<_> = ids()
-            .filter(|id| is_outside(*id) || self.must_wait(*id, now))
+            .filter(|id| has_own_updater(state, *id) || self.must_wait(*id, now))
             .collect();
         let undrainable: Vec<_> = ids().filter(|id| self.has_protected_pod(*id)).collect();
         let mut withheld = self.withheld_builds(now);

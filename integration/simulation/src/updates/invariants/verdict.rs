@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::fixes::LEAD_TIME;
+use super::fixes::{LEAD_TIME, has_own_updater};
 use crate::updates::calendar::{CHECK_INTERVAL, HOUR, MINUTE, WEEK};
 use crate::updates::claim::{Advice, Claim, Concern, Forecast};
 use crate::updates::cluster::Software;
@@ -172,6 +172,7 @@ impl Model {
             // The verdict may not know the later versions of a package yet.
             let (mut missing, mut seen) = (self.missing_fixes(now), BTreeSet::new());
             missing.retain(|(index, id)| seen.insert((&self.builds[*index].name, *id)));
+            missing.retain(|(_, id)| !has_own_updater(state, *id));
             let older = missing.clone();
             missing.retain(|(index, _)| {
                 let build = &self.builds[*index];

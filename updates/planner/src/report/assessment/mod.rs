@@ -275,6 +275,22 @@ impl Assessor<'_> {
     fn fix_report(&self) -> FixReport {
         let assessment = self.assess();
         let available = self.package_builds().into_iter().filter_map(|package| {
+            let blocker = self
+                .drain_blocker(&assessment)
+                .filter(|blocker| blocker.lasting);
+            if let Some(blocker) = blocker
+                && matches!(package.fix, Some(Permission::Yes | Permission::TooNew(_)))
+                && package
+                    .builds
+                    .iter()
+                    .any(|build| self.scope.drains_for(build))
+            {
+                return Some((
+                    MissingFix::of_builds(package.builds)?,
+                    PatchStatus::Blocked(blocker.reason.clone()),
+                ));
+            }
+
             let status = match &assessment.packages {
                 PatchStatus::Unknown(_) if !self.has_recent_listing() => {
                     assessment.packages.clone()

@@ -467,3 +467,39 @@ fn a_phased_fix_needs_action_only_when_it_is_overdue() {
         11
     );
 }
+
+#[test]
+fn the_other_nodes_do_not_hide_the_time_of_a_pilot() {
+    let ssl = [fix("openssl", "openssl", OLD)];
+    assert_eq!(
+        text(
+            json!({ "pilotNodes": ["h2"] }),
+            &[lacking("h1", &ssl), lacking("h2", &ssl)]
+        ),
+        "demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. \
+         1 security fix is missing on 1 other node, and is left to the hosts' own updaters. No action is needed."
+    );
+}
+
+#[test]
+fn the_verdict_and_the_report_name_a_lasting_blocker_before_the_window() {
+    let mut nodes = [lacking("h1", &[fix("containerd", "containerd", OLD)])];
+    let blocker = json!({ "reason": "DrainFailed", "message": "default/debug", "lasting": true });
+    nodes[0].update.as_mut().unwrap().spec.drain_blocker = from_value(blocker).unwrap();
+
+    let overview = overview_with(json!({}), &nodes, &[], 0);
+    assert!(
+        overview
+            .verdict
+            .contains("is held up. Action is needed on h1"),
+        "{overview:?}"
+    );
+
+    let (spec, status) = (UpdateManagerSpec::default(), from_value(json!({})).unwrap());
+    let reports =
+        crate::simulation::current_fixes(&spec, &status, &nodes, &[], NOW.parse().unwrap());
+    assert_eq!(
+        reports["h1"].fixes[0].1.reason(),
+        Some(&Reason::DrainFailed)
+    );
+}

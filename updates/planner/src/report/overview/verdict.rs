@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use config::pluralize;
 use updates_api::api::{Finding, UpdateManagerSpec};
 
-use super::{Outlook, OverviewInput};
+use super::{NodeAssessment, Outlook, OverviewInput};
 
 /// Returns the verdict. `first` is the most urgent finding. `is_pending` is true if a finding will
 /// need an administrator unless its cause ends soon.
@@ -35,7 +35,8 @@ pub(super) fn can_be_delayed(input: &OverviewInput<'_>) -> bool {
     !input.canary.suspects.is_empty() || input.nodes.values().any(|node| node.can_delay)
 }
 
-/// Returns true if a node may also lack the newest fix, because its last check is older.
+/// Returns true if a node may also lack the newest fix, because its last check is older, or predates
+/// a rollback.
 fn has_unaware_node(input: &OverviewInput<'_>) -> bool {
     let newest = input
         .nodes
@@ -44,8 +45,10 @@ fn has_unaware_node(input: &OverviewInput<'_>) -> bool {
         .max();
     newest.is_some_and(|(since, source)| {
         input.nodes.values().any(|node| {
-            node.unchecked.is_none()
-                && node.checked_at < Some(*since)
+            if node.unchecked.is_some() {
+                return node.updating_since.is_some();
+            }
+            node.checked_at < Some(*since)
                 && node
                     .newest_fix
                     .as_ref()
@@ -88,22 +91,40 @@ fn fixes(input: &OverviewInput<'_>) -> String {
         (0, 0, total) => format!("All {total} nodes have every security fix."),
         (0, _, total) if total == unchecked => format!("The {unknown}."),
         (0, _, _) => format!("The {unknown}, and no other node lacks a security fix."),
-        (_, 0, _) => missing(input, lacking),
-        _ => format!("{} The {unknown}.", missing(input, lacking)),
+        (_, 0, _) => all_missing(input),
+        _ => format!("{} The {unknown}.", all_missing(input)),
     }
 }
 
-/// Returns the sentence about the fixes that `lacking` nodes lack.
-fn missing(input: &OverviewInput<'_>, lacking: usize) -> String {
+/// Describes the missing fixes. The nodes that keep their own updater get a sentence of their own.
+fn all_missing(input: &OverviewInput<'_>) -> String {
+    let (others, patched): (Vec<_>, Vec<_>) = input
+        .nodes
+        .values()
+        .filter(|node| !node.fixes.is_empty())
+        .partition(|node| node.fixes.values().any(|fix| *fix == Outlook::HostManaged));
+
+    if patched.is_empty() || others.is_empty() {
+        return missing(input, &[patched, others].concat(), "node");
+    }
+    format!(
+        "{} {}",
+        missing(input, &patched, "node"),
+        missing(input, &others, "other node")
+    )
+}
+
+/// Returns the sentence about the fixes that `nodes` lack.
+fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> String {
     let mut worst = BTreeMap::new();
-    for (source, outlook) in input.nodes.values().flat_map(|node| &node.fixes) {
+    for (source, outlook) in nodes.iter().flat_map(|node| &node.fixes) {
         let known = worst.entry(source).or_insert(*outlook);
         *known = *outlook.max(known);
     }
     let count = |outlook: Outlook| worst.values().filter(|fix| **fix == outlook).count();
     let scheduled = |outlook: &Outlook| *outlook <= Outlook::Later;
 
-    let all = input.nodes.values().flat_map(|node| node.fixes.values());
+    let all = nodes.iter().flat_map(|node| node.fixes.values());
     let times = || all.clone().copied().filter(scheduled);
     let when = times().min().zip(times().max());
     let when = when.map(|range| installation(range, input));
@@ -133,7 +154,7 @@ fn missing(input: &OverviewInput<'_>, lacking: usize) -> String {
     let subject = format!(
         "{total} security {} missing on {}",
         if total == 1 { "fix is" } else { "fixes are" },
-        pluralize(lacking, "node")
+        pluralize(nodes.len(), noun)
     );
     if let [(_, predicate)] = parts.as_slice() {
         return format!("{subject}, and {predicate}.");
