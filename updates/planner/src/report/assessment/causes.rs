@@ -173,10 +173,9 @@ impl Assessor<'_> {
             {
                 return None;
             }
-            Reason::PodDisruptionBudget
-            | Reason::HostProblem
-            | Reason::RebootBlocked
-            | Reason::Broken => 1,
+            // The update of another node can block one drain. The check for blockers reports any other cause.
+            Reason::PodDisruptionBudget => 2,
+            Reason::HostProblem | Reason::RebootBlocked | Reason::Broken => 1,
             // A host that refuses to reboot makes no version suspect.
             Reason::RebootFailed if needs_reboot && self.scope.reboot_hold.is_none() => 2,
             // Suspects and the current state of the cluster describe these failures better.

@@ -218,6 +218,9 @@ impl Assessor<'_> {
             recovers_by: self.recovery_time(),
             causes: Vec::new(),
         };
+        assessment.can_delay |= self
+            .standing_failure(&assessment)
+            .is_some_and(|standing| standing.failure.reason.blocks_only_drains());
         self.add_outlook(&builds, &mut assessment);
         assessment.causes = self.causes(&builds, &assessment);
         assessment

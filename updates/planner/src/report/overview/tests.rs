@@ -195,18 +195,18 @@ fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
         // The failure of the last window still applies while the window is closed.
         text(
             json!({}),
-            &[node("h1", &both, Some(("PodDisruptionBudget", 1)))],
+            &[node("h1", &both, Some(("PodDisruptionBudget", 2)))],
         ),
         text(json!({}), &[node("h1", &both, Some(("DownloadFailed", 1)))]),
         text(json!({}), &[node("h1", &both, Some(("DownloadFailed", 5)))]),
         text(
             json!({}),
-            &[node("h1", &json!({}), Some(("PodDisruptionBudget", 1)))],
+            &[node("h1", &json!({}), Some(("PodDisruptionBudget", 2)))],
         ),
         // The administrator has installed the blocked update by hand, and another update is due.
         text(
             json!({}),
-            &[node("h1", &later, Some(("PodDisruptionBudget", 1)))],
+            &[node("h1", &later, Some(("PodDisruptionBudget", 2)))],
         ),
         text(
             json!({ "approval": "manual", "bannedPackages": ["openssl=2"] }),
