@@ -1157,11 +1157,8 @@ impl NodeAgent {
             return Err(e);
         }
 
-        if listing {
-            self.checks.listed = Some((now, installed));
-        }
         self.checks.withheld = withheld;
-        self.checks.last = Some(started);
+        self.checks.record(started, installed);
         Ok(true)
     }
 

@@ -32,6 +32,8 @@ const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
 /// The minimum delay between checks that package database changes trigger, so that a series of
 /// manual installations does not cause one check each.
 const DEBOUNCE_DELAY: SignedDuration = SignedDuration::from_mins(2);
+/// The time without a write to the package database after which an installation counts as finished.
+const QUIET_PERIOD: SignedDuration = SignedDuration::from_secs(30);
 /// The time after which a running update check counts as hung.
 pub(super) const CHECK_TIMEOUT: SignedDuration = SignedDuration::from_mins(15);
 
@@ -101,6 +103,17 @@ pub(super) struct CheckHistory {
 }
 
 impl CheckHistory {
+    /// Records the start of a check. A reboot check lists no updates, so a change of the package
+    /// database remains pending.
+    pub(super) fn record(&mut self, mut started: StartedCheck, installed: Option<Timestamp>) {
+        if started.listing {
+            self.listed = Some((started.at, installed));
+        } else if let Some(last) = self.last.take() {
+            started.fingerprint.packages = last.fingerprint.packages;
+        }
+        self.last = Some(started);
+    }
+
     /// Returns true if a check must pass `withheld` to the host. `holds_kernel` is true if smartup
     /// overrides the default kernel, so that the host can still withhold other kernels.
     pub(super) fn lacks_verdict(&self, withheld: &WithheldKernels, holds_kernel: bool) -> bool {
@@ -172,8 +185,13 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
     };
 
     let since = |at: Timestamp| now.duration_since(at).abs();
+    let mut writes = fingerprint.packages.iter().flatten();
+    let is_installing =
+        writes.any(|&at| Timestamp::try_from(at).is_ok_and(|at| since(at) < QUIET_PERIOD));
     let changed = is_new(installed, before)
-        || (last.fingerprint.packages != fingerprint.packages && since(last.at) >= DEBOUNCE_DELAY);
+        || (last.fingerprint.packages != fingerprint.packages
+            && since(listed) >= DEBOUNCE_DELAY
+            && !is_installing);
     if last.check != check
         || changed
         || last.rules.installer != rules.installer
@@ -429,6 +447,50 @@ mod tests {
         HostFingerprint {
             packages: vec![Some(time), None],
             sentinels: vec![sentinels.then_some(time)],
+        }
+    }
+
+    /// unattended-upgrades changes the package database and creates the reboot sentinel.
+    #[test]
+    fn a_reboot_check_does_not_hide_an_installation_by_the_host() {
+        let rules = HostRules::default();
+        let mut history = CheckHistory::default();
+
+        for (minute, written, sentinel, expected) in [
+            (0, -60, false, Some(true)),
+            (1, 1, true, Some(false)),
+            (2, 1, true, Some(true)),
+            (9, 1, true, None),
+            // The package manager is still writing.
+            (10, 10, true, None),
+            (11, 10, true, Some(true)),
+            (20, 10, true, None),
+        ] {
+            let fingerprint = HostFingerprint {
+                packages: vec![Some(SystemTime::from(at(written)))],
+                sentinels: vec![sentinel.then_some(SystemTime::UNIX_EPOCH)],
+            };
+            let request = CheckRequest {
+                phase: None,
+                check: "a",
+                rules: &rules,
+                fingerprint: &fingerprint,
+                installed: None,
+                now: at(minute),
+            };
+            assert_eq!(check_due(&history, request), expected, "minute {minute}");
+
+            if let Some(listing) = expected {
+                let started = StartedCheck {
+                    at: at(minute),
+                    check: "a".into(),
+                    rules: rules.clone(),
+                    fingerprint,
+                    listing,
+                    result_read: true,
+                };
+                history.record(started, None);
+            }
         }
     }
 
