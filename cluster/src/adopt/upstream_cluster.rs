@@ -55,7 +55,11 @@ fn discovery_config(server: &SshDestination) -> String {
 pub async fn upstream_hosts(server: &SshDestination, load: LoadHosts<'_>) -> Result<RemoteHosts> {
     let cluster = describe_cluster(server, None, load, false).await?;
     let config = generate_config(server, &ApiAddress::Vip(NO_VIP.parse()?), &cluster);
-    load_text(&config.text, load, false)
+
+    let mut hosts = load_text(&config.text, load, false)?;
+    // The generated name comes from the placeholder VIP.
+    hosts.cluster.name = None;
+    Ok(hosts)
 }
 
 fn load_text(text: &str, load: LoadHosts<'_>, keep: bool) -> Result<RemoteHosts> {

@@ -112,7 +112,7 @@ impl<'a> ApiInstaller<'a> {
         if self.read_build().await?.is_some() {
             self.console.warn(
                 "with a kubeconfig, a host gets its own automatic updates back only if its update \
-                 agent is running; pass `-f FILE` to restore every host over SSH",
+                 agent is running, so all nodes must be Ready",
             );
         }
 

@@ -67,7 +67,7 @@ pub fn describe_result(result: &DisableResult) -> String {
     lines.push(if result.deleted.is_empty() {
         "Smart updates are already disabled.".into()
     } else {
-        "Smart updates are disabled.".into()
+        "Smart updates are disabled. The hosts' own automatic updates can run again.".into()
     });
     lines.join("\n")
 }

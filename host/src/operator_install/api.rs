@@ -313,7 +313,7 @@ impl ApiObjects<'_> {
     /// Waits until an object no longer exists.
     ///
     /// # Errors
-    /// Fails if the object still exists at the deadline. The error lists the remaining finalizers.
+    /// Fails if the object still exists at the deadline. The error lists unexpected finalizers.
     pub async fn await_deleted(&self, object: &ManifestObject) -> Result<()> {
         let Some(api) = self.object_api(object).await? else {
             return Ok(());
@@ -329,12 +329,9 @@ impl ApiObjects<'_> {
                     .await?;
                 Ok(match found {
                     None => ProbeResult::Done(()),
-                    Some(found) if found.finalizers().is_empty() => {
-                        ProbeResult::still_missing(format!("{object} still exists"))
-                    }
-                    Some(found) => ProbeResult::still_missing(format!(
-                        "{object} is blocked by finalizers: {}",
-                        found.finalizers().join(", ")
+                    Some(found) => ProbeResult::Missing(format!(
+                        "{object} {}",
+                        deletion_state(found.finalizers())
                     )),
                 })
             })
@@ -541,6 +538,23 @@ async fn discover_kind(
     }
 }
 
+/// Describes a deleted object that still exists. The finalizers that Kubernetes adds during a normal
+/// deletion do not count as blocking.
+fn deletion_state(finalizers: &[String]) -> String {
+    let normal = [
+        "foregroundDeletion",
+        "customresourcecleanup.apiextensions.k8s.io",
+    ];
+    if finalizers
+        .iter()
+        .all(|name| normal.contains(&name.as_str()))
+    {
+        "is being deleted".to_owned()
+    } else {
+        format!("is blocked by finalizers: {}", finalizers.join(", "))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
@@ -644,6 +658,18 @@ mod tests {
         assert!(
             discover_policy(503, failure(503)).await.is_err(),
             "an unavailable API does not mean that the object is absent"
+        );
+    }
+
+    #[test]
+    fn a_normal_deletion_is_not_blocked() {
+        assert_eq!(
+            deletion_state(&["foregroundDeletion".into()]),
+            "is being deleted"
+        );
+        assert_eq!(
+            deletion_state(&["a/b".into()]),
+            "is blocked by finalizers: a/b"
         );
     }
 }

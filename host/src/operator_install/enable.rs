@@ -400,7 +400,10 @@ async fn update_manager(
 
         let name = name_patch(request, installation.current_manager.as_ref());
         let applied = match name.filter(|_| object.is_kind(names::GROUP, "UpdateManager")) {
-            Some(patch) => objects.merge(object, &patch).await?,
+            Some(patch) => match objects.merge(object, &patch).await? {
+                Applied::Changed => Applied::Changed,
+                Applied::Unchanged => applied,
+            },
             None => applied,
         };
         enabled.record_applied(object, applied);

@@ -563,7 +563,7 @@ async fn current_manager(objects: &ApiObjects<'_>) -> Result<Option<Value>> {
             api.get_opt(names::INSTANCE).await
         })
         .await?;
-    Ok(found.map(|manager| manager.data))
+    Ok(found.map(|manager| json!(manager)))
 }
 
 /// The settings of an `UpdateManager` that require additional permissions for the controller.

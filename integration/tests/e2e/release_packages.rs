@@ -247,9 +247,15 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
     };
 
     let rendered = helm("template x /root/operator.tgz --include-crds --kube-version 1.30.0")?;
+    let mut expected = documents(&h1.read("/root/operator.yaml")?)?;
+    for job in expected.iter_mut().filter(|d| d["kind"] == "Job") {
+        let name = job["metadata"]["name"].as_str().context("no Job name")?;
+        let name = name.replace('.', "-");
+        job["metadata"]["name"] = name.into();
+    }
     ensure!(
-        documents(&rendered)? == documents(&h1.read("/root/operator.yaml")?)?,
-        "the chart and the manifest are the same"
+        documents(&rendered)? == expected,
+        "the chart and the manifest are the same, except for the dots in the name of the Job"
     );
     let typo = helm("template x /root/operator.tgz --set jobhooks=true");
     ensure!(typo.is_err(), "an unknown value must be rejected");
@@ -294,7 +300,9 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
         .context("the notes do not explain how to get started")?;
     let (manager, _) = manager.split_once("EOF").context("no final EOF")?;
     h1.write("/root/manager.yaml", 0o600, manager)?;
-    h1.sh("sed -i 's/^  //' /root/manager.yaml; k3s kubectl apply -f /root/manager.yaml")?;
+    h1.sh(
+        "sed -i 's/^  //; s/NODE/h1/' /root/manager.yaml; k3s kubectl apply -f /root/manager.yaml",
+    )?;
 
     let pilot = helm(
         "upgrade smartup-operator /root/operator.tgz --dry-run --set updateManager.create=true \

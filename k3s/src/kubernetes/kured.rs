@@ -48,8 +48,8 @@ impl Kured {
         }
 
         format!(
-            "uninstall kured once smartup patches all nodes, for example with `kubectl -n {} \
-             delete daemonset {}`",
+            "uninstall kured once smartup patches all nodes and kured has uncordoned its node, \
+             for example with `kubectl -n {} delete daemonset {}`",
             self.namespace, self.name
         )
     }
@@ -148,7 +148,7 @@ mod tests {
 
         let found = find_kured(&api.client()).await.unwrap();
         let warnings: Vec<_> = found.iter().map(|kured| kured.warning(false)).collect();
-        insta::assert_snapshot!(warnings.concat(), @"kured runs in DaemonSet ops/reboots, and can reboot a node while smartup updates another node; uninstall kured once smartup patches all nodes, for example with `kubectl -n ops delete daemonset reboots`");
+        insta::assert_snapshot!(warnings.concat(), @"kured runs in DaemonSet ops/reboots, and can reboot a node while smartup updates another node; uninstall kured once smartup patches all nodes and kured has uncordoned its node, for example with `kubectl -n ops delete daemonset reboots`");
     }
 
     #[tokio::test]
