@@ -93,7 +93,7 @@ fn rank(finding: &Finding) -> u8 {
         Some(Reason::InvalidSpec | Reason::HealthCheckFailed) => 0,
         Some(Reason::Broken) => 1,
         Some(Reason::NodeNotReady) => 2,
-        Some(Reason::ClusterUnhealthy) => 4,
+        Some(Reason::ClusterUnhealthy | Reason::Deferred) => 4,
         Some(Reason::ManuallySuspended | Reason::Banned) => 5,
         Some(Reason::Overdue) => 6,
         Some(_) => 3,
