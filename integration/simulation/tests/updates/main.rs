@@ -127,6 +127,7 @@ scenarios! {
         weekly_summary,
     ],
     edge_cases: [
+        all_nodes_crash_once,
         all_nodes_fail_late,
         api_is_lost_during_an_isolation,
         application_fails_early_in_a_watch,

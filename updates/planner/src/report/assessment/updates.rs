@@ -60,6 +60,15 @@ impl Assessor<'_> {
             });
         }
 
+        if let Some(outage) = &watch.outage_at
+            && self.has_separate_outage(outage.0)
+        {
+            return Some(Cause {
+                remedy: Some("Check the logs of the hosts. If the update is the cause, run `smartup updates rollback NODE`.".into()),
+                ..Cause::new(Reason::HealthCheckFailed, "several nodes have gone down at different times since their update").needs_action(true)
+            });
+        }
+
         let checks = watch.message.as_ref()?;
         if watch.subject == WatchSubject::Rollback {
             return Some(Cause {
@@ -95,6 +104,14 @@ impl Assessor<'_> {
                 &format!("A check does not pass on {name}, which got {update} ({checks})"),
             )
         })
+    }
+
+    /// Returns true if another watched node has had an outage that shares no power cut with the one `at`.
+    fn has_separate_outage(&self, at: Timestamp) -> bool {
+        self.input
+            .other_nodes(self.node)
+            .filter_map(|other| other.watch()?.outage_at.as_ref())
+            .any(|other| other.0.duration_since(at).abs() > super::causes::GRACE_PERIOD)
     }
 
     /// Returns the future time by which the timer of a trial boot and the host guard have undone the
