@@ -1,11 +1,19 @@
 //! The preparation of the commands that install and use the operator.
 
+use std::time::Duration;
+
 use cluster::apply::operator_setup::install_question;
 use cluster::hosts::cluster_nodes::resolve_node_names;
 use cluster::updates::enable;
 use config::SecretText;
-use host::operator_install::EnableRequest;
+use host::operator_install::{EnableRequest, enable_updates, preview_updates};
 use integration_simulation::{A1, NAMES, World};
+use k3s_fake_api::{FakeApi, apply_merge_patch, status};
+use serde_json::json;
+use system::{EventReporter, Machine, Waiter};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use updates_api::names::{GROUP, JOB_PREFIX, NAMESPACE};
 
 use crate::diagnosis::assert_contains;
 
@@ -64,4 +72,97 @@ fn a_host_of_the_config_stands_for_its_node() {
     assert_eq!(resolve(["a1", "other"]).unwrap(), ["a1", "other"]);
     let error = resolve(["10.79.0.14", "s1"]).unwrap_err();
     assert_contains(&error.chain_with_hint(), "s1, s2");
+}
+
+/// Returns an API that can discover and apply a Job and an `UpdateManager`, unlike that of a `World`.
+fn operator_api() -> FakeApi {
+    let api = FakeApi::default();
+    let own = format!("{GROUP}/v1");
+    let group = json!({ "name": GROUP, "versions": [{ "groupVersion": own, "version": "v1" }] });
+    api.put("/apis", json!({ "groups": [group] }));
+    for (version, name, kind) in [
+        ("batch/v1", "jobs", "Job"),
+        (own.as_str(), "updatemanagers", "UpdateManager"),
+    ] {
+        let resource = json!({ "name": name, "kind": kind, "namespaced": true });
+        api.put(
+            &format!("/apis/{version}"),
+            json!({ "groupVersion": version, "resources": [resource] }),
+        );
+    }
+
+    let ready = json!({ "type": "Ready", "status": "True" });
+    api.put(
+        "/api/v1/nodes/s1",
+        json!({ "status": { "conditions": [ready] } }),
+    );
+
+    api.on(|objects, request| {
+        let path = &request.path;
+        match (request.method.as_str(), objects.get(path).cloned()) {
+            ("GET", None) if path.starts_with("/apis/") && path.matches('/').count() == 3 => {
+                Some(status(404, "not found"))
+            }
+            ("PATCH", Some(mut found)) if request.is_dry_run() => {
+                apply_merge_patch(&mut found, &request.body);
+                Some((200, found))
+            }
+            ("PATCH", None) => Some((201, objects.put(path, request.body.clone()))),
+            _ => None,
+        }
+    });
+    api
+}
+
+fn named_request(reboot: &str) -> EnableRequest {
+    let job = json!({
+        "apiVersion": "batch/v1", "kind": "Job",
+        "metadata": { "name": format!("{JOB_PREFIX}1"), "namespace": NAMESPACE },
+    });
+    let manager = json!({
+        "apiVersion": format!("{GROUP}/v1"), "kind": "UpdateManager",
+        "metadata": { "name": "default", "namespace": NAMESPACE },
+        "spec": { "reboot": reboot },
+    });
+
+    EnableRequest {
+        manifest: Some(job.to_string()),
+        update_manager: Some(manager.to_string()),
+        cluster_name: Some("demo".into()),
+        ..EnableRequest::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_named_cluster_reports_a_changed_spec_and_then_previews_no_change() {
+    let api = operator_api();
+    let waiter = Waiter {
+        machine: Machine::local(),
+        reporter: EventReporter::default(),
+        stop: CancellationToken::new(),
+        deadline: Instant::now() + Duration::from_secs(600),
+    };
+    // No pod runs, so the installation must end after it has applied the objects.
+    let awaits_cni = true;
+
+    for reboot in ["never", "always"] {
+        let request = named_request(reboot);
+
+        let done = Box::pin(enable_updates(
+            api.client(),
+            None,
+            &waiter,
+            &request,
+            false,
+            awaits_cni,
+        ))
+        .await
+        .unwrap();
+        assert_contains(&done.changed.join(", "), "UpdateManager");
+
+        let rerun = Box::pin(preview_updates(api.client(), &waiter, &request))
+            .await
+            .unwrap();
+        assert!(rerun.changes.is_empty(), "{:?}", rerun.changes);
+    }
 }
