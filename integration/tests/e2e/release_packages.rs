@@ -305,7 +305,7 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
     )?;
 
     let pilot = helm(
-        "upgrade smartup-operator /root/operator.tgz --dry-run --set updateManager.create=true \
+        "upgrade smartup-operator /root/operator.tgz --dry-run=server --set updateManager.create=true \
          --set 'updateManager.spec.pilotNodes[0]=h1'",
     )?;
     ensure!(pilot.contains("Pilot nodes: h1"), "{pilot}");
