@@ -1,0 +1,376 @@
+use super::*;
+
+fn at(minutes: i64) -> Timestamp {
+    Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1_000_000 + minutes)
+}
+
+fn fingerprint(packages: u64, sentinels: bool) -> HostFingerprint {
+    let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(packages);
+    HostFingerprint {
+        packages: vec![Some(time), None],
+        sentinels: vec![sentinels.then_some(time)],
+    }
+}
+
+/// unattended-upgrades changes the package database and creates the reboot sentinel.
+#[test]
+fn a_reboot_check_does_not_hide_an_installation_by_the_host() {
+    let rules = HostRules::default();
+    let mut history = CheckHistory::default();
+
+    for (minute, written, sentinel, expected) in [
+        (0, -60, false, Some(true)),
+        (1, 1, true, Some(false)),
+        (2, 1, true, Some(true)),
+        (9, 1, true, None),
+        // The package manager is still writing.
+        (10, 10, true, None),
+        (11, 10, true, Some(true)),
+        (20, 10, true, None),
+    ] {
+        let fingerprint = HostFingerprint {
+            packages: vec![Some(SystemTime::from(at(written)))],
+            sentinels: vec![sentinel.then_some(SystemTime::UNIX_EPOCH)],
+        };
+        let request = CheckRequest {
+            phase: None,
+            check: "a",
+            rules: &rules,
+            fingerprint: &fingerprint,
+            installed: None,
+            now: at(minute),
+        };
+        assert_eq!(check_due(&history, request), expected, "minute {minute}");
+
+        if let Some(listing) = expected {
+            let started = StartedCheck {
+                at: at(minute),
+                check: "a".into(),
+                rules: rules.clone(),
+                fingerprint,
+                listing,
+                result_read: true,
+            };
+            history.record(started, None);
+        }
+    }
+}
+
+#[test]
+fn checks_at_startup_daily_on_request_and_after_changes() {
+    let rules = HostRules::default();
+    let due = |history: &CheckHistory, check: &str, fingerprint: HostFingerprint, minutes| {
+        let installed = Some(at(-100));
+        super::check_due(
+            history,
+            CheckRequest {
+                phase: None,
+                check,
+                rules: &rules,
+                fingerprint: &fingerprint,
+                installed,
+                now: at(minutes),
+            },
+        )
+    };
+    assert_eq!(
+        due(&CheckHistory::default(), "a", fingerprint(1, false), 0),
+        Some(true)
+    );
+    let last = StartedCheck {
+        at: at(0),
+        check: "a".into(),
+        rules: rules.clone(),
+        fingerprint: fingerprint(1, false),
+        listing: true,
+        result_read: true,
+    };
+    let history = CheckHistory {
+        last: Some(last),
+        listed: Some((at(0), Some(at(-100)))),
+        failed: false,
+        expired_for: None,
+        withheld: None,
+    };
+    assert_eq!(due(&history, "a", fingerprint(1, false), 24 * 60 - 1), None);
+    assert_eq!(
+        due(&history, "a", fingerprint(1, false), 24 * 60),
+        Some(true)
+    );
+    assert_eq!(
+        due(&history, "a", fingerprint(1, false), -24 * 60),
+        Some(true),
+        "the clock was set back"
+    );
+    assert_eq!(due(&history, "b", fingerprint(1, false), 0), Some(true));
+    assert_eq!(
+        due(&history, "a", fingerprint(2, false), 1),
+        None,
+        "more manual installations may follow"
+    );
+    assert_eq!(due(&history, "a", fingerprint(2, false), 2), Some(true));
+    assert_eq!(due(&history, "a", fingerprint(1, true), 0), Some(false));
+    let mut reselected = history.clone();
+    let selection = &mut reselected.last.as_mut().unwrap().rules.packages;
+    selection.security_only = Some(true);
+    assert_eq!(due(&reselected, "a", fingerprint(1, false), 0), Some(true));
+    let installed = Some(at(1));
+    let after = CheckRequest {
+        phase: None,
+        check: "a",
+        rules: &rules,
+        fingerprint: &fingerprint(1, false),
+        installed,
+        now: at(1),
+    };
+    assert_eq!(
+        super::check_due(&history, after),
+        Some(true),
+        "a check is due immediately after an installation by the update agent"
+    );
+    let ahead = CheckHistory {
+        listed: Some((at(0), Some(at(500)))),
+        ..history.clone()
+    };
+    assert_eq!(
+        super::check_due(
+            &ahead,
+            CheckRequest {
+                installed: Some(at(500)),
+                ..after
+            }
+        ),
+        None,
+        "only one check is due, even if the clock was set back"
+    );
+    let failed = CheckHistory {
+        failed: true,
+        ..history.clone()
+    };
+    assert_eq!(due(&failed, "a", fingerprint(1, false), 59), None);
+    assert_eq!(due(&failed, "a", fingerprint(1, false), 60), Some(true));
+}
+
+#[test]
+fn the_end_of_an_update_expires_the_listing_once() {
+    let mut history = CheckHistory::default();
+    for is_stale in [true, false] {
+        history.listed = Some((Timestamp::UNIX_EPOCH, None));
+        history.expire_listing(&"0123456789abcdef".parse().unwrap());
+        assert_eq!(history.may_lag(None), is_stale);
+    }
+}
+
+#[test]
+fn the_listing_is_stale_until_the_check_after_an_installation_is_read() {
+    assert!(
+        CheckHistory::default().may_lag(None),
+        "a restarted update agent has no check history"
+    );
+    let last = StartedCheck {
+        at: at(0),
+        check: "a".into(),
+        rules: HostRules::default(),
+        fingerprint: fingerprint(1, false),
+        listing: true,
+        result_read: true,
+    };
+    let history = CheckHistory {
+        last: Some(last.clone()),
+        listed: Some((at(0), None)),
+        failed: false,
+        expired_for: None,
+        withheld: None,
+    };
+    assert!(!history.may_lag(None), "nothing was installed");
+    assert!(
+        history.may_lag(Some(at(-5))),
+        "the clock was set back since"
+    );
+    let started = CheckHistory {
+        last: Some(StartedCheck {
+            result_read: false,
+            ..last.clone()
+        }),
+        listed: Some((at(1), Some(at(-5)))),
+        ..history.clone()
+    };
+    assert!(started.may_lag(Some(at(-5))));
+    assert!(
+        started.may_lag(None),
+        "the reboot task was created after the installation"
+    );
+    assert!(
+        !CheckHistory {
+            last: Some(last.clone()),
+            failed: true,
+            ..started.clone()
+        }
+        .may_lag(Some(at(-5))),
+        "a failed check counts as finished"
+    );
+    let only_reboot = StartedCheck {
+        listing: false,
+        result_read: false,
+        ..last
+    };
+    assert!(
+        !CheckHistory {
+            last: Some(only_reboot),
+            ..started
+        }
+        .may_lag(Some(at(-5)))
+    );
+}
+
+#[test]
+fn resolves_symlinks_to_a_sentinel_file_within_the_host_root() {
+    let root = tempfile::tempdir().unwrap();
+    for directory in ["run", "var", "srv"] {
+        std::fs::create_dir(root.path().join(directory)).unwrap();
+    }
+    std::os::unix::fs::symlink("/run", root.path().join("var/run")).unwrap();
+    for path in ["/var/run/reboot-please", "/run/reboot-me", "/srv/reboot"] {
+        let rules = HostRules {
+            sentinel_file: Some(path.parse().unwrap()),
+            ..HostRules::default()
+        };
+        let before = HostFingerprint::of_host(&Machine::at(root.path()), &rules);
+        std::fs::write(
+            root.path()
+                .join(path.replace("/var/run", "/run").trim_start_matches('/')),
+            "",
+        )
+        .unwrap();
+        assert_ne!(
+            HostFingerprint::of_host(&Machine::at(root.path()), &rules).sentinels,
+            before.sentinels,
+            "{path}"
+        );
+    }
+}
+
+#[test]
+fn a_change_in_boot_changes_the_fingerprint() {
+    let root = tempfile::tempdir().unwrap();
+    let sentinels =
+        || HostFingerprint::of_host(&Machine::at(root.path()), &HostRules::default()).sentinels;
+    let boot = root.path().join("boot");
+    std::fs::create_dir(&boot).unwrap();
+    let directory = std::fs::File::open(&boot).unwrap();
+    directory.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    let before = sentinels();
+    std::fs::write(boot.join("initrd.img-6.2"), "x").unwrap();
+    assert_ne!(sentinels(), before);
+}
+
+#[test]
+fn runs_the_sentinel_command_hourly_but_not_during_an_update() {
+    let rules = HostRules {
+        sentinel_command: Some("sentinel".parse().unwrap()),
+        ..HostRules::default()
+    };
+    let last = StartedCheck {
+        at: at(0),
+        check: "a".into(),
+        rules: rules.clone(),
+        fingerprint: fingerprint(1, false),
+        listing: true,
+        result_read: true,
+    };
+    let history = CheckHistory {
+        last: Some(last),
+        listed: Some((at(0), None)),
+        failed: false,
+        expired_for: None,
+        withheld: None,
+    };
+    let in_phase = |history: &CheckHistory, phase, minutes| {
+        check_due(
+            history,
+            CheckRequest {
+                phase,
+                check: "a",
+                rules: &rules,
+                fingerprint: &fingerprint(1, false),
+                installed: None,
+                now: at(minutes),
+            },
+        )
+    };
+    assert_eq!(in_phase(&history, None, 59), None);
+    assert_eq!(in_phase(&history, None, 60), Some(false));
+    assert_eq!(in_phase(&history, Some(Phase::Verifying), 60), Some(false));
+    for phase in [
+        Phase::Checking,
+        Phase::Downloading,
+        Phase::ReleasingVip,
+        Phase::PreparingDrain,
+        Phase::Draining,
+        Phase::Installing,
+        Phase::Rebooting,
+    ] {
+        assert_eq!(
+            in_phase(&CheckHistory::default(), Some(phase), 60),
+            None,
+            "{phase}"
+        );
+    }
+}
+
+#[test]
+fn a_check_after_a_reboot_waits_unless_the_update_is_late_or_has_failed() {
+    let waits = |phase: &str, reason: Option<&str>, minutes| {
+        let failure =
+            reason.map(|r| serde_json::json!({ "reason": r, "message": "m", "at": at(0) }));
+        let transaction = serde_json::json!({
+            "id": "0123456789abcdef", "reboot": "when-needed", "startedAt": at(0),
+            "periods": [{ "node": "h1", "transaction": "0123456789abcdef", "since": at(0), "change": "Install", "booted": true }],
+            "phase": phase, "since": at(0), "deadline": at(20), "failure": failure,
+        });
+        let transaction: UpdateTransaction = serde_json::from_value(transaction).unwrap();
+        delays_uncordon(&transaction, SignedDuration::from_mins(minutes))
+    };
+
+    assert!(waits("Verifying", None, 9));
+    assert!(!waits("Verifying", None, 10));
+    assert!(!waits("Verifying", Some("RebootFailed"), 1));
+    assert!(!waits("Recovering", None, 1));
+}
+
+#[test]
+fn a_failed_check_keeps_the_known_updates() {
+    let found = vec!["bash=2".parse::<PackageName>().unwrap().into()];
+    let before = updates_api::SeenUpdates::default().list_packages(found, at(0));
+
+    let mut failed = failed_listing(Some(&before), "no network".into());
+    assert_eq!(failed.error.take().as_deref(), Some("no network"));
+    assert_eq!(failed, before);
+}
+
+#[test]
+fn all_pacman_builds_form_one_cycle() {
+    let names = ["a", "b", "c"].map(|n| format!("{n}-1-1.any").parse::<PackageName>().unwrap());
+    let mut found = names.clone().map(FoundUpdate::from);
+    require_each_other(&mut found);
+
+    let [a, b, c] = names;
+    assert_eq!(found.map(|update| update.requires), [[c], [a], [b]]);
+}
+
+/// In Debian 12, linux-libc-dev contains the whole changelog of the kernel.
+#[test]
+fn headers_have_the_ids_of_the_kernel_only_next_to_a_kernel() {
+    let mut found = ["linux-libc-dev=2", "linux-image-amd64=2"].map(|name| FoundUpdate {
+        source: Some("linux".to_owned()),
+        security: Some(updates_api::api::SecurityFix::named([
+            "CVE-2026-1000".to_owned()
+        ])),
+        ..name.parse::<PackageName>().unwrap().into()
+    });
+
+    for (length, count) in [(2, 1), (1, 0)] {
+        omit_unrelated_kernel_ids(&mut found[..length]);
+        assert_eq!(found[0].security.as_ref().unwrap().count, Some(count));
+    }
+}
