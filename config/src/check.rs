@@ -26,7 +26,6 @@ use crate::nearest_word;
     VariantArray,
 )]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "`description` describes each")]
 #[strum(serialize_all = "kebab-case")]
 pub enum PreflightCheck {
     Root,

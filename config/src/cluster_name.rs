@@ -21,7 +21,6 @@ impl ClusterName {
         Self(name.trim_end_matches('-').to_owned())
     }
 
-    /// Returns the cluster name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -29,7 +29,6 @@ pub struct ObjectRef {
     pub kind: String,
     /// The namespace. If the kind has namespaces, `None` means `default`.
     pub namespace: Option<String>,
-    /// The name of the object.
     pub name: String,
 }
 

@@ -58,7 +58,6 @@ const VIRTUAL_INTERFACE_PREFIXES: [&str; 19] = [
 ];
 
 impl InterfaceName {
-    /// Returns the interface name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -137,7 +136,6 @@ impl FromStr for TcpPort {
 pub struct NodeName(String);
 
 impl NodeName {
-    /// Returns the node name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -14,9 +14,7 @@ use crate::names::{is_dns_label, string_serde};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeAttributes {
-    /// The node labels, by key.
     pub labels: BTreeMap<LabelKey, LabelValue>,
-    /// The node taints.
     pub taints: BTreeSet<Taint>,
 }
 
@@ -100,7 +98,6 @@ impl FromStr for LabelKey {
 }
 
 impl LabelValue {
-    /// Returns the value as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -123,7 +120,6 @@ impl FromStr for LabelValue {
 }
 
 impl LabelKey {
-    /// Returns the key as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -172,7 +168,6 @@ impl TaintEffect {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Taint {
-    /// Key of the taint.
     pub key: LabelKey,
     /// Value of the taint, which can be empty.
     pub value: LabelValue,

@@ -90,7 +90,6 @@ impl ZoneSettings {
         self.services.as_deref().unwrap_or_default()
     }
 
-    /// Returns the rich rules of the zone.
     pub fn rich_rules(&self) -> impl Iterator<Item = &str> {
         self.rules_str.iter().flatten().map(String::as_str)
     }

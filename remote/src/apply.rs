@@ -23,7 +23,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct HostWork {
     /// The host's entry in cluster.yaml.
     pub listed: ListedHost,
-    /// SSH target of the host.
     pub target: SshTarget,
     /// The job to run on the host.
     pub job: JobRequest,

@@ -403,7 +403,6 @@ pub struct ClusterDescription {
 /// A node in a [`ClusterDescription`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DescribedNode {
-    /// The name of the Node.
     pub name: String,
     /// The k3s role of the node: server or agent.
     pub role: Role,
@@ -490,7 +489,6 @@ pub enum NodeImpact {
 /// A node of the cluster, as reported by the Kubernetes API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
-    /// The name of the Node.
     pub name: String,
     /// The k3s role of the node: server or agent.
     pub role: Role,
@@ -503,7 +501,6 @@ pub struct ClusterNode {
 /// The join tokens of a cluster for both roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokens {
-    /// The join token for servers.
     pub server: WireSecret,
     /// The join token for agent nodes.
     pub agent: WireSecret,

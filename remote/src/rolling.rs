@@ -13,7 +13,6 @@ pub trait RollingHost {
     fn name(&self) -> &str;
     /// Returns the role of the host in the cluster: server or agent.
     fn role(&self) -> Role;
-    /// Returns true if the host holds the VIP.
     fn holds_vip(&self) -> bool;
 }
 

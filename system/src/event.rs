@@ -36,7 +36,6 @@ pub enum StepOutcome {
     Changed,
     /// A dry run found that the step would change the host.
     WouldChange,
-    /// The step failed.
     Failed,
 }
 
@@ -44,7 +43,6 @@ pub enum StepOutcome {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum RunEvent {
-    /// A step has started.
     StepStarted {
         /// The name of the step that has started.
         step: String,

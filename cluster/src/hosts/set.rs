@@ -14,7 +14,6 @@ use crate::hosts::runner::JobRunner;
 /// The hosts of a command. An operation takes `&dyn HostSet`, which dereferences to the
 /// [`JobRunner`], and uses the same sequence for local, remote and dry runs.
 pub trait HostSet {
-    /// Returns the runner for jobs on the hosts.
     fn runner(&self) -> &JobRunner;
 
     /// Returns all hosts, in the order of cluster.yaml.

@@ -23,7 +23,6 @@ pub const HEALTH_PORT: u16 = 9440;
 pub struct DnsName(String);
 
 impl DnsName {
-    /// Returns the DNS name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -47,7 +47,6 @@ enum Vrrp {
 /// The result of [`SetUpHost`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SetupResult {
-    /// The name of the node.
     pub node: NodeName,
     /// The IP address of the node.
     pub node_ip: IpAddr,

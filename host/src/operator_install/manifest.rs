@@ -41,7 +41,6 @@ struct PodContainers {
     containers: Vec<ContainerImage>,
 }
 
-/// The image of a container.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ContainerImage {
@@ -59,7 +58,6 @@ pub(super) fn is_marked_custom(object: &DynamicObject) -> bool {
 #[derive(Debug, Clone, Display)]
 #[display("{} {name}", gvk.kind)]
 pub struct ManifestObject {
-    /// The group, version and kind of the object.
     pub gvk: GroupVersionKind,
     /// The `metadata.name` of the object in the manifest.
     pub name: String,
@@ -121,7 +119,6 @@ impl ManifestObject {
         self.is_kind("apiextensions.k8s.io", "CustomResourceDefinition")
     }
 
-    /// Returns true if the object is a Namespace.
     pub fn is_namespace(&self) -> bool {
         self.is_kind("", "Namespace")
     }
@@ -179,7 +176,6 @@ impl OperatorManifest {
         all
     }
 
-    /// Returns the CRDs of the manifest.
     pub fn crds(&self) -> impl Iterator<Item = &ManifestObject> {
         self.0.iter().filter(|o| o.is_crd())
     }
@@ -193,7 +189,6 @@ impl OperatorManifest {
             .filter(|o| !o.is_crd() && !o.is_namespace())
     }
 
-    /// Returns the Namespaces of the manifest.
     pub fn namespaces(&self) -> impl Iterator<Item = &ManifestObject> {
         self.0.iter().filter(|o| o.is_namespace())
     }

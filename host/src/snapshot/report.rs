@@ -73,7 +73,6 @@ pub struct FoundSnapshot {
     /// True if the snapshot comes from this server's cluster, which means that the snapshot
     /// contains the private key of this server's CA.
     pub same_cluster: bool,
-    /// True if the Secrets in the snapshot are encrypted.
     pub encrypted_secrets: bool,
     /// The age-encrypted server token that is stored with the snapshot, in base64. `None` if no
     /// encrypted token is stored.

@@ -140,7 +140,6 @@ pub fn unix_time(host: &Host) -> Result<u64> {
     Ok(host.run(["date", "+%s"])?.trim().parse()?)
 }
 
-/// Returns true if the unit is active.
 pub fn is_active(host: &Host, unit: &str) -> Result<bool> {
     Ok(host.exec(["systemctl", "is-active", "-q", unit])?.ok())
 }

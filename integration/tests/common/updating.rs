@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 
 use super::{Control, FILE, WAIT_TIMEOUT, smartup};
 
-/// The namespace of the operator.
 pub const NAMESPACE: &str = "vz-maintenance-operator";
 /// The path of the administrator's kubeconfig on the control host. The kubeconfig points to the
 /// VIP.

@@ -1,8 +1,6 @@
 //! The subset of etcd's protobuf messages (rpc.proto, kv.proto) that this crate uses. The tags must
 //! match the definitions in etcd.
 
-#![expect(missing_docs, reason = "etcd documents these messages")]
-
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Range {
     #[prost(bytes = "vec", tag = "1")]

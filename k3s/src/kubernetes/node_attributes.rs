@@ -190,14 +190,12 @@ fn managed_attributes(
     }
 }
 
-/// True if the node has this label with this value.
 fn has_label(node: &Node, key: &str, value: &str) -> bool {
     node.labels()
         .get(key)
         .is_some_and(|present| present == value)
 }
 
-/// True if the node has this taint.
 fn has_taint(node: &Node, taint: &Taint) -> bool {
     node.spec
         .iter()

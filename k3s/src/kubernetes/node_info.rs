@@ -37,7 +37,6 @@ impl From<&str> for Readiness {
 /// The summary of a node that `smartup status` shows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// The name of the Node.
     pub name: String,
     /// The k3s role of the node: server or agent. A witness counts as a server.
     pub role: Role,

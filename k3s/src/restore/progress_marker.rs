@@ -35,10 +35,7 @@ pub enum RestoreStage {
         snapshot: PathBuf,
     },
     /// The snapshot has been restored on this server.
-    Restored {
-        /// The path of the restored snapshot.
-        snapshot: PathBuf,
-    },
+    Restored { snapshot: PathBuf },
 }
 
 impl RestoreMarker {

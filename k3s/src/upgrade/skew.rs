@@ -16,7 +16,6 @@ use crate::etcd::client::MemberState;
 /// A node with its role and its current k3s version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningNode {
-    /// The name of the Node.
     pub name: String,
     /// The k3s role of the node.
     pub role: Role,

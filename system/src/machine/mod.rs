@@ -247,7 +247,6 @@ impl Machine {
         self.os.sync_disks();
     }
 
-    /// Returns the ID of this process.
     pub fn process_id(&self) -> u32 {
         self.os.process_id()
     }

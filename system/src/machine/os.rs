@@ -25,7 +25,6 @@ const DISCARD_PORT: u16 = 9;
 /// The kernel of a host. The methods of [`crate::Machine`] with the same names give the details.
 #[async_trait]
 pub trait Os: Send + Sync {
-    /// Returns the hostname.
     fn hostname(&self) -> String;
     /// Returns the release of the running kernel.
     fn kernel_release(&self) -> String;
@@ -37,13 +36,11 @@ pub trait Os: Send + Sync {
     fn now(&self) -> jiff::Timestamp;
     /// Returns the time of the monotonic clock.
     fn uptime(&self) -> Duration;
-    /// Returns the time of the boot.
     fn boot_time(&self) -> io::Result<jiff::Timestamp>;
     /// Returns the inode change time of a file.
     fn changed_at(&self, file: &Metadata) -> Option<jiff::Timestamp>;
     /// Writes all modified files to their disks.
     fn sync_disks(&self);
-    /// Returns the ID of this process.
     fn process_id(&self) -> u32;
     /// Returns an environment variable of this process.
     fn env_var(&self, name: &str) -> Option<String>;

@@ -22,7 +22,6 @@ pub struct Route {
 }
 
 impl Route {
-    /// Returns true if this is a default route.
     pub fn is_default(&self) -> bool {
         self.destination.prefix_len() == 0
     }

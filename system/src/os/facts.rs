@@ -23,7 +23,6 @@ pub enum SeLinux {
 /// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkLink {
-    /// The name of the network interface.
     pub name: InterfaceName,
     /// The link type, such as `vxlan`, `bridge` or `veth`. `None` for a physical interface.
     pub kind: Option<String>,

@@ -165,7 +165,6 @@ impl SystemBus {
         manager_proxy(self.bus().await?).await
     }
 
-    /// Returns a string property of a unit.
     async fn unit_property(&self, name: &str, key: &str) -> Result<String> {
         let context = format!("cannot read the state of {name}");
         let path = ObjectPath::try_from(unit_object_path(name)).context(&context)?;

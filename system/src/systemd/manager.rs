@@ -13,7 +13,6 @@ use crate::{ActiveState, Error, Result, UnitCommand, UnitFileState, UnitState, U
 pub enum UnitAction {
     /// Starts the unit, even if the unit has reached its start limit.
     Start,
-    /// Stops the unit.
     Stop,
     /// Restarts the unit, or starts a stopped unit.
     Restart,

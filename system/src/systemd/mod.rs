@@ -47,7 +47,6 @@ pub struct UnitState {
     pub active: ActiveState,
     /// The sub state of the systemd unit, such as `running` or `auto-restart`.
     pub sub: String,
-    /// The state of the unit file.
     pub file: UnitFileState,
     /// The path of the unit file, or `None` if the unit has no unit file.
     pub fragment: Option<PathBuf>,
@@ -72,7 +71,6 @@ pub struct UnitUptime {
 }
 
 impl UnitState {
-    /// Returns true if the unit exists.
     pub fn exists(&self) -> bool {
         self.load != LoadState::NotFound
     }

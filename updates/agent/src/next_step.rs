@@ -89,7 +89,6 @@ impl<'a> TaskUnitSnapshot<'a> {
         self.unit == TaskUnitState::Running
     }
 
-    /// Returns the task if the unit is running a download.
     pub(super) fn running_download(&self) -> Option<&'a HostTask> {
         self.task
             .filter(|task| self.is_running() && matches!(task.action, TaskKind::Download { .. }))
@@ -219,7 +218,6 @@ pub(super) struct AgentStep {
 }
 
 impl AgentStep {
-    /// Returns the step with the cause of its failure.
     fn caused_by(self, cause: Option<FailureCause>) -> Self {
         Self {
             report: self.report.map(|report| ProgressReport { cause, ..report }),

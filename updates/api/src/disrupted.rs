@@ -162,7 +162,6 @@ impl Disrupted {
         }
     }
 
-    /// Returns the waits for workloads.
     pub fn workload_waits(&self) -> impl Iterator<Item = &RecoveryWait> {
         self.workloads.iter().filter_map(|w| w.wait.as_ref())
     }

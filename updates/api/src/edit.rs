@@ -22,7 +22,6 @@ use crate::{
 /// A change to the spec of the `UpdateManager`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerEdit {
-    /// Adds a maintenance window.
     AddWindow(MaintenanceWindow),
     /// Removes a maintenance window.
     RemoveWindow {

@@ -38,7 +38,6 @@ pub struct PackageUpgrade {
 pub struct BlockedUpgrade {
     /// The upgrade that the host lacks.
     pub upgrade: PackageUpgrade,
-    /// The cause of the block.
     pub cause: BlockCause,
     /// The details of the cause, and the remedy.
     pub message: String,

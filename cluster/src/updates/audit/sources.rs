@@ -23,7 +23,6 @@ use crate::updates::stored::{StoredUpdate, parse_update};
 pub struct NodeRecords {
     /// Name of the node, or the name in cluster.yaml if the host is unreachable.
     pub node: String,
-    /// The updates of the node.
     pub records: Vec<UpdateRecord>,
     /// Reasons why records may be missing.
     pub errors: Vec<String>,

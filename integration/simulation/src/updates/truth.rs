@@ -189,12 +189,10 @@ impl fmt::Display for Build {
     }
 }
 
-/// Returns the release of the kernel with this version.
 pub(super) fn kernel_release(version: u32) -> String {
     format!("6.12.{version}-amd64")
 }
 
-/// Returns the version of the kernel with this release.
 pub(super) fn kernel_version(release: &str) -> u32 {
     release
         .trim_start_matches("6.12.")

@@ -10,7 +10,6 @@ use crate::binary::Binary;
 use crate::cluster::api;
 use crate::provision::run_with_config;
 
-/// The namespace of the operator.
 pub const NAMESPACE: &str = "vz-maintenance-operator";
 /// An `UpdateManager` that prevents updates from starting until [`resume`].
 const UPDATE_MANAGER: &str = "

@@ -6,7 +6,6 @@ use system::{Error, Result};
 /// The properties of a Node that a removal depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Node<'a> {
-    /// The name of the Node.
     pub name: &'a str,
     /// The role according to the labels of the Node.
     pub role: Role,

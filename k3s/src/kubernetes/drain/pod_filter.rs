@@ -18,7 +18,6 @@ pub(super) const RELEASED_FROM: &str = "smartup/released-from";
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[display("{namespace}/{name}")]
 pub struct PodName {
-    /// Namespace of the pod.
     pub namespace: String,
     /// Name of the pod within its namespace.
     pub name: String,
@@ -183,7 +182,6 @@ pub(super) enum DrainBlocker {
 /// The pods of a node, grouped by how a drain handles each pod.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct DrainPlan<'a> {
-    /// The pods to evict.
     pub(super) evict: Vec<&'a Pod>,
     /// The pods that are already terminating. The drain only waits for these pods.
     pub(super) terminating: Vec<&'a Pod>,

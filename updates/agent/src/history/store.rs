@@ -28,7 +28,6 @@ pub struct StoredHistory {
 }
 
 impl StoredHistory {
-    /// Reads the history of a host.
     pub fn read(host: &Machine) -> Self {
         let mut history = Self::default();
         let files = list_files(host).unwrap_or_else(|e| {

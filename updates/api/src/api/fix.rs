@@ -18,7 +18,6 @@ pub struct FixRollout {
     /// Names of the nodes that receive the request. An empty set selects all nodes.
     #[serde(default)]
     pub nodes: BTreeSet<String>,
-    /// The requested fixes.
     pub request: FixRequest,
 }
 

@@ -23,9 +23,7 @@ const DISABLED: &str = "disabled";
 /// An upgrade Plan as read from the Kubernetes API.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ObservedPlan {
-    /// The namespace of the Plan.
     pub namespace: String,
-    /// The name of the Plan.
     pub name: String,
     /// The complete Plan object as JSON.
     pub object: Value,

@@ -28,7 +28,6 @@ pub enum Loader {
     Grub,
     /// GRUB with Boot Loader Specification entries, as on RHEL.
     GrubBls,
-    /// systemd-boot.
     SystemdBoot,
 }
 

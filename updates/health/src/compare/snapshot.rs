@@ -52,7 +52,6 @@ pub struct NodeState {
     pub cordoned: bool,
 }
 
-/// Result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeResult {
     /// The probe succeeded.
@@ -151,12 +150,9 @@ pub struct WorkloadSpec {
     pub revision: String,
 }
 
-/// The state of a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodState {
-    /// Name of the pod.
     pub name: String,
-    /// UID of the pod.
     pub uid: String,
     /// Creation time, by the clock of the API server.
     pub created: Timestamp,

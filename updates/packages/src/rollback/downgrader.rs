@@ -30,7 +30,6 @@ pub struct HostConfig {
 pub struct Downgrade<'a> {
     /// The previous builds to install, and the added builds to remove.
     pub changes: &'a PackageTransaction,
-    /// The transaction of the update.
     pub update: &'a PackageTransaction,
     /// The result of [`Downgrader::host_config`] before the update.
     pub config: &'a HostConfig,

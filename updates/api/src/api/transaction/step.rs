@@ -88,7 +88,6 @@ choice! {
 /// A step of a transaction, with its data. See [`Phase`] for the meaning of each step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "phase", rename_all_fields = "camelCase")]
-#[expect(missing_docs, reason = "`Phase` and the schema describe the steps")]
 pub enum Step {
     Checking,
     Downloading,

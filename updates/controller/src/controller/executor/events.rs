@@ -69,7 +69,6 @@ fn describe_work(transaction: &UpdateTransaction) -> String {
     }
 }
 
-/// Returns the event for the start of an update.
 pub(super) fn update_started(node: &str, transaction: &UpdateTransaction) -> UpdateEvent {
     let noun = match transaction.work {
         Work::Trial => "trial of suspect versions",

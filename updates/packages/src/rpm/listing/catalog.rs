@@ -51,7 +51,6 @@ impl Advisories {
     }
 }
 
-/// The metadata of builds.
 pub(crate) type Builds = BTreeMap<PackageName, Metadata>;
 
 /// The metadata of an installed or available build.

@@ -11,13 +11,11 @@ use updates_api::{BootId, NodeCordon, PackageName, PatchName, UpdateStage, WaitR
 /// Current state of a node, as input for the simulation.
 #[derive(Debug, Clone)]
 pub struct SimulatedNode {
-    /// Name of the simulated node.
     pub name: String,
     /// UID of the Node object that the simulated node represents.
     pub uid: String,
     /// Kubernetes labels of the simulated node.
     pub labels: BTreeMap<String, String>,
-    /// True if the simulated node is ready.
     pub ready: bool,
     /// Transition time of the `Ready` condition. `None` if the node is ready or the time is unknown.
     pub unready_since: Option<Timestamp>,
