@@ -21,7 +21,6 @@ const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which a terminating pod waits for its last task. The task continues afterwards.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The content of the state files of a task unit.
 #[derive(Debug)]
 struct TaskFiles {
     task: Option<HostTask>,
@@ -353,7 +352,6 @@ fn none_if_corrupt<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Converts systemd's `ActiveState` to the state of a task unit.
 fn task_unit_state(active: Option<ActiveState>) -> TaskUnitState {
     match active {
         None | Some(ActiveState::Inactive) => TaskUnitState::Inactive,

@@ -101,7 +101,6 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The directory of the host's network namespace. `/proc/net` has the namespace of the pod.
 const HOST_NETWORK: &str = "/proc/1/net";
 
-/// The probes and the metrics of an update agent.
 pub struct AgentHealth {
     /// The state that the caller serves over HTTP.
     pub heartbeat: Arc<Heartbeat>,
@@ -534,7 +533,6 @@ impl HostReading {
         })
     }
 
-    /// Returns the state of the update unit and of the check unit.
     fn tasks(&self) -> [TaskUnitSnapshot<'_>; 2] {
         self.units.each_ref().map(OwnedUnitSnapshot::as_snapshot)
     }
@@ -581,7 +579,6 @@ impl HostReading {
     }
 }
 
-/// The result of one reconciliation of the host.
 struct ReconcileResult {
     /// The `NodeUpdate` status that the update agent must write, or `None` if no write is needed.
     status: Option<NodeUpdateStatus>,

@@ -32,7 +32,6 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(180);
 /// The interval between attempts of a failing gate command, such as `healthCheckCommand`.
 const GATE_RETRY_INTERVAL: SignedDuration = SignedDuration::from_secs(15);
 
-/// The systemd state of a task unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TaskUnitState {
     /// The systemd unit of the task is starting, running or stopping.
@@ -43,7 +42,6 @@ pub(super) enum TaskUnitState {
     Inactive,
 }
 
-/// The state of a task unit, with the unit's last task and log.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TaskUnitSnapshot<'a> {
     pub task: Option<&'a HostTask>,
@@ -56,12 +54,10 @@ pub(super) struct TaskUnitSnapshot<'a> {
     pub damaged: bool,
 }
 
-/// The execution state of a host task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TaskState<'a> {
     /// The host task has been written to disk, but has not started and has changed nothing.
     NotStarted,
-    /// The systemd unit of the host task is running.
     Running,
     /// The host task has finished, and the task log contains this result.
     Ended(&'a TaskResult),
@@ -139,18 +135,15 @@ pub(super) struct Observed<'a> {
     pub holds_kernel: bool,
 }
 
-/// An action that the update agent performs on the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HostAction {
     /// Records which critical services are running at the start of a transaction.
     RecordServices,
-    /// Writes a task to disk and starts the task's unit.
     StartTask {
         unit: TaskUnit,
         action: TaskKind,
         progress_timeout: Option<SignedDuration>,
     },
-    /// Stops a running task unit.
     Stop(TaskUnit),
     /// Stops keepalived, so that another server takes over the VIP.
     ReleaseVip,
@@ -439,7 +432,6 @@ struct TransactionView<'a> {
 }
 
 impl<'a> TransactionView<'a> {
-    /// Returns the task in the update unit and its state, if the task belongs to this transaction.
     fn own_task(&self) -> Option<(&'a HostTask, TaskState<'a>)> {
         self.observed
             .update
@@ -810,7 +802,6 @@ impl<'a> TransactionView<'a> {
         }
     }
 
-    /// Returns the step that starts the task that reboots the host.
     fn start_reboot_task(&self, message: &str) -> AgentStep {
         self.start_task(
             message,

@@ -11,7 +11,6 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// the verification of the host to pass.
 const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The effect of a reconciliation on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReconcileEffect {
     /// The update agent had no action to perform on the host.
@@ -58,7 +57,6 @@ impl Pause {
         }
     }
 
-    /// Returns the pause that follows a reconciliation.
     pub(super) fn after(summary: ReconcileSummary) -> Self {
         let has_task = summary.running_tasks.contains(&true);
         let timeout = match (summary.effect, summary.phase) {

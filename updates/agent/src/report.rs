@@ -58,7 +58,6 @@ pub(super) struct FoundListings {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReportInput<'a> {
     pub crashed_at: Option<Timestamp>,
-    /// The version of the update agent.
     pub version: &'a str,
     pub observation: &'a HostObservation,
     /// The available updates, or `None` if no update check has finished yet.

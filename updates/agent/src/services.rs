@@ -49,7 +49,6 @@ pub(super) fn critical_services(
     all
 }
 
-/// The name of a service and its systemd `ActiveState`.
 #[derive(Debug, Clone, PartialEq, Eq, Display)]
 #[display("{name} ({active})")]
 pub(super) struct ServiceState {
@@ -63,7 +62,6 @@ impl ServiceState {
     }
 }
 
-/// Returns the names of the services in the state `failed`.
 pub(super) fn failed_services(now: &[ServiceState]) -> Vec<ServiceName> {
     now.iter()
         .filter(|s| s.active == ActiveState::Failed)

@@ -25,7 +25,6 @@ fn volatile_directory() -> PathBuf {
     "/run/smartup".into()
 }
 
-/// Returns the path of the binary that runs host tasks.
 pub(super) fn binary_path() -> PathBuf {
     persistent_directory().join("smartup")
 }
@@ -50,7 +49,6 @@ pub(super) struct StateDir {
 }
 
 impl StateDir {
-    /// Returns the state directories of a host.
     pub(super) fn of(host: &Machine) -> Self {
         Self {
             files: host.fs.clone(),

@@ -53,7 +53,6 @@ impl TaskUnit {
     }
 }
 
-/// The action that a host task performs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "kind")]
 pub(super) enum TaskKind {
@@ -67,13 +66,19 @@ pub(super) enum TaskKind {
     },
     /// A task that runs a hook command, such as the health check that must pass before the node is
     /// uncordoned.
-    Gate { command: HostCommand },
-    /// A task that runs a host command that a user requested.
-    Command { command: HostCommand },
-    /// A task that downloads the given packages without installing the packages.
-    Download { packages: BTreeSet<PackageName> },
+    Gate {
+        command: HostCommand,
+    },
+    Command {
+        command: HostCommand,
+    },
+    Download {
+        packages: BTreeSet<PackageName>,
+    },
     /// A task that installs only the given live patches, packages or k3s update.
-    Install { items: InstallItems },
+    Install {
+        items: InstallItems,
+    },
     /// A task that repairs the host after an interrupted installation.
     Recover {
         interrupted: Option<updates_packages::PackageTransaction>,
@@ -106,20 +111,20 @@ pub(super) enum TaskKind {
     RestoreBoot,
 }
 
-/// The kernel that a reboot starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum BootTarget {
-    /// The default kernel of the boot loader.
     Default,
     /// A new kernel, which boots on trial if the host supports a trial.
-    New { kernel: String, trial_seconds: u32 },
+    New {
+        kernel: String,
+        trial_seconds: u32,
+    },
     /// The kernel from before a failed update. Such a reboot cannot be deferred.
     Previous,
 }
 
 impl TaskKind {
-    /// Returns a short description of the task kind for messages.
     pub(super) fn kind_name(&self) -> &'static str {
         match self {
             Self::Check { .. } => "check",
@@ -140,7 +145,6 @@ impl TaskKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum FixTask {
-    /// Finds the builds that contain the fixes.
     LookUp(FixRequest),
     /// Checks which builds of an earlier lookup are installed.
     Confirm(FixLookup),
@@ -158,7 +162,6 @@ impl FixTask {
         }
     }
 
-    /// Returns the result of a task that has failed with `error`.
     pub(super) fn failed(&self, error: &str) -> FixLookup {
         let mut lookup = match self {
             Self::Confirm(lookup) => lookup.clone(),
@@ -245,7 +248,6 @@ pub(super) struct TaskLog {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum TaskResult {
-    /// The host task succeeded with the given output.
     Done(TaskOutput),
     /// The host task failed. `cause` is `None` if a package version may be at fault.
     Failed {
@@ -266,19 +268,15 @@ impl TaskResult {
         }
     }
 
-    /// Returns true for a successful download that skipped a package.
     pub(super) fn has_skipped_packages(&self) -> bool {
         matches!(self, Self::Done(TaskOutput::Downloaded { left_out, .. }) if !left_out.is_empty())
     }
 }
 
-/// The data that a successful host task returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "kind")]
 pub(super) enum TaskOutput {
-    /// The output of an update check.
     Checked(Box<CheckResult>),
-    /// The output of a task that downloaded packages or a k3s release.
     Downloaded {
         /// The requested packages that the download skipped, for example because of dependencies
         /// that were not requested.
@@ -292,10 +290,13 @@ pub(super) enum TaskOutput {
         reboot: Option<RebootNeed>,
     },
     /// The output of an installation, a rollback or a reboot check.
-    RebootChecked { reboot: RebootNeed },
+    RebootChecked {
+        reboot: RebootNeed,
+    },
     /// The output of a reboot task that did not reboot the host because of an inhibitor lock.
-    RebootInhibited { reason: String },
-    /// The output of any task that returns no data.
+    RebootInhibited {
+        reason: String,
+    },
     Nothing {},
 }
 
@@ -328,7 +329,6 @@ pub(super) struct CheckResult {
     pub fix: Option<FixLookup>,
     /// The host's means of recovery from a bad update. `None` if the check did not list updates.
     pub recovery: Option<RecoveryOutlook>,
-    /// Whether the host needs a reboot, and why.
     pub reboot: RebootNeed,
 }
 
@@ -343,7 +343,6 @@ pub(super) struct RecoveryOutlook {
 }
 
 impl CheckResult {
-    /// Returns the result of an update check that failed entirely.
     pub(super) fn from_failure(reason: &str) -> Self {
         Self {
             packages: Some(Err(reason.to_owned())),

@@ -234,7 +234,6 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         (self.find_manager)(&self.host)
     }
 
-    /// Records in the task log that the task has started.
     fn record_start(
         &self,
         transaction: Option<updates_packages::PackageTransaction>,
@@ -803,7 +802,6 @@ async fn lasting_inhibitor(systemd: &Systemd) -> Option<String> {
     }
 }
 
-/// Returns the renewal of the k3s certificates as an update, if a renewal is due.
 fn certificate_renewal(k3s: &K3sHost) -> Option<FoundUpdate<PackageName>> {
     let certificates = k3s::RenewableCertificates::read(k3s)
         .inspect_err(|e| tracing::warn!("cannot check the k3s certificates: {}", e.chain()))

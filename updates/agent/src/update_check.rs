@@ -74,7 +74,6 @@ fn modified_at(host: &Machine, path: &str) -> Option<SystemTime> {
     host.fs.metadata(path).and_then(|m| m.modified()).ok()
 }
 
-/// An update check that the update agent has started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StartedCheck {
     pub at: Timestamp,
@@ -82,7 +81,6 @@ pub(super) struct StartedCheck {
     pub rules: HostRules,
     pub fingerprint: HostFingerprint,
     pub listing: bool,
-    /// True if the update agent has read the result of the check.
     pub result_read: bool,
 }
 

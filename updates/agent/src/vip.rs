@@ -61,13 +61,11 @@ impl ServerAddress {
     }
 }
 
-/// The location of the VIP as observed from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum VipLocation {
     /// The VIP was not located, because the cluster has no VIP, this host cannot hold the VIP, or
     /// the update is not in the phase `ReleasingVip`.
     None,
-    /// This host holds the VIP.
     Here,
     /// Another server holds the VIP, and the API is reachable through the VIP.
     Elsewhere,

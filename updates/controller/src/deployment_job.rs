@@ -37,7 +37,6 @@ struct ReportedBy {
 
 /// The observed state of the operator's CRDs, controller and update agents.
 struct OperatorState {
-    /// The names of the operator's CRDs that have the condition `Established`.
     established: Vec<String>,
     /// True if a controller has renewed the leader Lease since a previous check.
     has_leader: bool,

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use system::Machine;
 
-/// The directories on the host that are searched for binaries.
 const DIRECTORIES: [&str; 4] = ["/usr/bin", "/usr/sbin", "/bin", "/usr/local/bin"];
 
 /// Returns true if the named binary exists on the host. A symbolic link counts without its target.

@@ -12,7 +12,6 @@ use crate::{PackageManager, apt, pacman, rpm};
 /// A function that returns the package manager of a host, such as [`detect`].
 pub type FindManager<'a> = &'a dyn Fn(&Machine) -> Result<Box<dyn PackageManager>>;
 
-/// Returns all supported package managers.
 pub fn supported_managers() -> [Box<dyn PackageManager>; 6] {
     [
         Box::new(Apt),

@@ -109,7 +109,6 @@ pub trait PackageManager {
     /// Returns the path of a lock that another process holds while changing packages, if any.
     fn held_lock(&self, host: &Machine) -> Result<Option<&'static str>>;
 
-    /// Returns the directories of the download cache.
     async fn cache_directories(&self, host: &Machine) -> Result<Vec<CacheDirectory>>;
 
     /// Returns the package name and the version in the name of a cached file. Signatures and failed

@@ -170,7 +170,6 @@ fn describe_changes(transaction: &PackageTransaction) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns a human-readable description of a package change.
 fn describe_change(change: &crate::PackageChange) -> String {
     match &change.from {
         Some(from) => format!("upgrade {from} to {}", change.to),

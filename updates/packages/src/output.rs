@@ -36,7 +36,6 @@ pub(crate) fn unexpected_output(subject: &str, line: &str) -> Error {
     Error::failed(format!("cannot parse {subject}: '{line}'"))
 }
 
-/// Groups the installed builds by package name.
 pub(crate) fn by_name(installed: &BTreeSet<PackageName>) -> BTreeMap<&str, Vec<&PackageName>> {
     let mut names: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for package in installed {
@@ -74,7 +73,6 @@ pub(crate) fn check_scriptlets(out: &CommandOutput) -> Result<()> {
     Err(script_failure(out, &Vec::from_iter(failures).join("; ")))
 }
 
-/// Returns true if the line reports a failed package scriptlet.
 fn is_scriptlet_failure(line: &str) -> bool {
     line.contains("scriptlet failed") || line.starts_with("Non-fatal POST")
 }

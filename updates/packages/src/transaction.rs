@@ -13,7 +13,6 @@ use updates_api::{BannedPackages, PackageName, UpdateImpact};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PackageUpgrade {
-    /// The package build that the upgrade would install.
     pub package: PackageName,
     /// The installed build that the upgrade would replace, or `None` if no such build was
     /// identified.
@@ -36,7 +35,6 @@ pub struct PackageUpgrade {
 /// An upgrade that the host's configuration or a dependency prevents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedUpgrade {
-    /// The upgrade that the host lacks.
     pub upgrade: PackageUpgrade,
     pub cause: BlockCause,
     /// The details of the cause, and the remedy.
@@ -47,9 +45,7 @@ pub struct BlockedUpgrade {
 /// refreshed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AvailableUpgrades {
-    /// The package upgrades that the repositories of the host offer.
     pub upgrades: Vec<PackageUpgrade>,
-    /// The upgrades that cannot be installed.
     pub blocked: Vec<BlockedUpgrade>,
     /// The reasons why the lists may be incomplete. If a repository could not be refreshed, the
     /// lists use its cached metadata.
@@ -88,7 +84,6 @@ pub struct PackageChange {
     /// The installed package build that the change replaces. `None` if the package is new, or if
     /// the existing builds remain installed, as with kernels.
     pub from: Option<PackageName>,
-    /// The package build that the change installs.
     pub to: PackageName,
 }
 
@@ -111,7 +106,6 @@ impl PackageTransaction {
         self.changes.is_empty() && self.removed.is_empty()
     }
 
-    /// Returns all builds that the transaction installs.
     pub fn packages(&self) -> impl Iterator<Item = &PackageName> {
         self.changes.iter().map(|change| &change.to)
     }

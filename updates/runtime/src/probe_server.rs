@@ -26,16 +26,12 @@ const BACKLOG: u32 = 1024;
 /// The HTTP response to a health check or metrics request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeResponse {
-    /// The HTTP status code.
     pub status: StatusCode,
-    /// The value of the header `Content-Type`.
     pub content_type: &'static str,
-    /// The body of the HTTP response.
     pub body: String,
 }
 
 impl ProbeResponse {
-    /// Creates a plain text response.
     pub fn text(status: StatusCode, body: impl Into<String>) -> Self {
         Self {
             status,

@@ -81,7 +81,6 @@ pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [
     }
 }
 
-/// Records on this host that a rollback has undone the packages of an update.
 pub(super) fn record_rollback(host: &Machine, id: &TransactionId) {
     log_failure(updates_packages::rollback::records(host).and_then(|all| {
         let mut own = all.iter().filter(|rollback| rollback.transaction == *id);
@@ -108,7 +107,6 @@ pub(super) fn apply_rollbacks(history: &mut [UpdateRun], rollbacks: &[RollbackRe
     }
 }
 
-/// Returns the k3s release that a task installs or repairs.
 fn requested_k3s(action: &TaskKind) -> Option<PackageName> {
     match action {
         TaskKind::Install {

@@ -15,19 +15,14 @@ const MAX_CHANGES_IN_STATUS: usize = 100;
 /// Maximum size of the output in a record, in bytes: about 30 lines of a package manager.
 const MAX_OUTPUT_BYTES: usize = 2048;
 
-/// The record of one update of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all_fields = "camelCase")]
 pub enum UpdateRecord {
-    /// The update has succeeded or failed.
     Finished(Box<UpdateRun>),
     /// The update is in progress, or the operator was removed before the update finished.
     Unfinished {
-        /// ID of the update attempt.
         transaction: TransactionId,
-        /// Time when the installation started.
         started_at: Time,
-        /// Old and new versions of the packages.
         changes: Vec<VersionChange>,
         /// Last lines that the package manager has printed, with secrets redacted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -36,7 +31,6 @@ pub enum UpdateRecord {
 }
 
 impl UpdateRecord {
-    /// Returns the ID of the update attempt.
     pub fn transaction(&self) -> &TransactionId {
         match self {
             Self::Finished(run) => &run.transaction,
@@ -60,7 +54,6 @@ impl UpdateRecord {
         }
     }
 
-    /// Returns the old and new versions of the packages.
     pub fn changes(&self) -> &[VersionChange] {
         match self {
             Self::Finished(run) => &run.changes,

@@ -18,10 +18,8 @@ const DIRECTORY: &str = "/var/log/smartup/updates";
 /// of a job over SSH.
 pub(super) const MAX_BYTES: u64 = 8 << 20;
 
-/// The update history that a host stores.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct StoredHistory {
-    /// The readable records.
     pub records: Vec<UpdateRecord>,
     /// An error message for each unreadable file or directory.
     pub errors: Vec<String>,

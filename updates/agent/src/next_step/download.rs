@@ -8,7 +8,6 @@ use super::{
 };
 use crate::task::{TaskKind, TaskOutput, TaskResult, TaskUnit, shorten_text};
 
-/// The state of the download for a request or a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum DownloadState<'a> {
     /// The download has not started, or was interrupted. The controller limits the total time.
@@ -56,7 +55,6 @@ pub(super) fn has_abandoned_download(case: &Observed<'_>) -> bool {
         .is_some_and(|task| task.transaction.as_ref() != current_id)
 }
 
-/// Returns the action for a download request on a node without a transaction.
 pub(super) fn download_ahead(case: &Observed<'_>, request: &DownloadRequest) -> Option<HostAction> {
     if download_state(&request.id, &case.update) != DownloadState::Due {
         return None;

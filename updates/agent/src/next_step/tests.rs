@@ -31,7 +31,6 @@ fn step_of(phase: Phase) -> Step {
     serde_json::from_value(serde_json::json!({ "phase": phase, "updates": [ID] })).unwrap()
 }
 
-/// Returns a period that has started in the first boot.
 fn period(change: Change) -> Period {
     Period {
         boot_id: Some(boot(1)),
@@ -60,7 +59,6 @@ fn broken_transaction() -> UpdateTransaction {
     broken
 }
 
-/// The state of the simulated task runner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Runner {
     None,

@@ -16,7 +16,6 @@ const API_FAILURE_FILE: &str = "trial-api-failed.json";
 /// The volatile state file with the reason why the timer of the trial has not rebooted the host.
 const POSTPONEMENT_FILE: &str = "trial-postponed.json";
 
-/// Returns the trial boot that is in progress or has failed.
 pub(super) fn trial(machine: &Machine) -> Result<Option<Trial>> {
     let State::Trial { kernel, stage } = updates_boot::state(machine)? else {
         return Ok(None);
@@ -78,7 +77,6 @@ fn has_api_failed(machine: &Machine) -> Result<bool> {
     Ok(state_dir.read_or_quarantine(API_FAILURE_FILE)? == Some(true))
 }
 
-/// Records whether the API has failed to start with the kernel on trial.
 pub(super) fn record_api_failure(machine: &Machine, has_failed: bool) -> Result<()> {
     if has_api_failed(machine)? == has_failed {
         return Ok(());

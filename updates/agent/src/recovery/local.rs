@@ -16,7 +16,6 @@ use crate::task::TaskUnit;
 /// The time to wait for the lock, which an idle host guard holds only briefly.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A planned rollback of an update of this host.
 #[derive(Debug)]
 pub struct LocalRollback {
     record: RollbackRecord,
@@ -52,12 +51,10 @@ impl LocalRollback {
         })
     }
 
-    /// Returns a description of each package change.
     pub fn changes(&self) -> Vec<String> {
         self.changes.clone()
     }
 
-    /// Returns the package versions that the rollback removes.
     pub fn packages(&self) -> Vec<PackageName> {
         self.record.remaining_packages().to_vec()
     }

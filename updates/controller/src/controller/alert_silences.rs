@@ -23,10 +23,8 @@ const SILENCE_DURATION: SignedDuration = SignedDuration::from_mins(10);
 const RENEW_INTERVAL: Duration = Duration::from_secs(180);
 /// The delay before retrying after a failed request to Alertmanager.
 const RETRY_DELAY: Duration = Duration::from_secs(20);
-/// The author that Alertmanager shows for smartup's silences.
 const AUTHOR: &str = "smartup";
 
-/// The desired state of the Alertmanager silences.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct DesiredSilences {
     settings: AlertSilences,
@@ -153,7 +151,6 @@ struct PostedSilence {
     id: String,
 }
 
-/// A silence that exists in Alertmanager.
 #[derive(Debug, Clone)]
 struct ActiveSilence {
     id: String,
@@ -214,7 +211,6 @@ async fn sync_silences(mut changes: watch::Receiver<Option<DesiredSilences>>, cl
     }
 }
 
-/// The silences that this controller has created in Alertmanager.
 #[derive(Default)]
 struct SilenceSet {
     clock: Clock,
@@ -266,7 +262,6 @@ impl SilenceSet {
     }
 }
 
-/// A client for the Alertmanager API v2.
 struct AlertmanagerApi<'a> {
     http: reqwest::Client,
     settings: &'a AlertSilences,
@@ -283,7 +278,6 @@ impl<'a> AlertmanagerApi<'a> {
         format!("{}/api/v2/{path}", base.trim_end_matches('/'))
     }
 
-    /// Creates an Alertmanager silence, or renews the `existing` silence.
     async fn put(
         &self,
         desired: &DesiredSilences,

@@ -24,7 +24,6 @@ const RESULT_TTL: Duration = Duration::from_secs(48 * 3600);
 /// The release channels, and the time of the last successful query.
 type Cache = Mutex<(KnownChannels, Option<Instant>)>;
 
-/// A cache of the k3s release channels.
 pub(super) struct ChannelWatch {
     url: Option<&'static str>,
     cache: Arc<Cache>,

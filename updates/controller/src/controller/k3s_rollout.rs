@@ -31,7 +31,6 @@ pub(super) enum KnownChannels {
     /// No recent query of the k3s release channels has succeeded. The value is the error message of
     /// the last query.
     Unknown(String),
-    /// The release channels were fetched successfully.
     Known(ReleaseChannels),
 }
 
@@ -135,7 +134,6 @@ fn running_nodes(cluster: &ObservedCluster) -> Result<Vec<RunningNode>> {
         .collect()
 }
 
-/// Returns the name, role and running k3s version of a node.
 fn running_node(name: &str, node: &NodeView) -> Result<RunningNode> {
     let version = node.version.parse().map_err(|_| {
         Error::failed(format!(

@@ -33,7 +33,6 @@ pub(super) struct MaintenanceConditions {
 }
 
 impl MaintenanceConditions {
-    /// The reason of all node conditions that smartup sets.
     pub(super) const REASON: &str = "SmartupUpdate";
 
     /// Returns the conditions for a node whose update is in `phase`. `awaits_drain` is true for a
@@ -104,7 +103,6 @@ impl MaintenanceConditions {
     }
 }
 
-/// Returns true if a node with this k3s version supports the maintenance conditions.
 pub(super) fn supports_conditions(version: &str) -> bool {
     let version = version.parse::<K3sVersion>();
     version.is_ok_and(|version| version.minor() >= MIN_VERSION)

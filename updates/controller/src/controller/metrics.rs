@@ -69,7 +69,6 @@ impl SuspectLabel {
     }
 }
 
-/// The metrics that the controller exposes to Prometheus.
 #[derive(Clone)]
 pub(super) struct ControllerMetrics {
     pub(super) is_leader: Gauge,

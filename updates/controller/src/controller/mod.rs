@@ -241,7 +241,6 @@ enum PendingWrite<'a> {
 }
 
 impl LeadingController {
-    /// Creates the controller and starts the watches.
     fn new(
         clients: &ClusterClients,
         pod: &PodContext,

@@ -58,7 +58,6 @@ impl PartialStatus {
         Some(OtherMaintenance::new(&tool, condition.changed_at, None))
     }
 
-    /// Returns the node's first `InternalIP` address.
     fn internal_address(&self) -> Option<String> {
         self.addresses
             .iter()
@@ -94,7 +93,6 @@ struct PartialAddress {
 /// The label that k3s sets on servers that run an embedded etcd member.
 const ETCD_LABEL: &str = "node-role.kubernetes.io/etcd";
 
-/// The parts of a Node that the controller caches.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -103,14 +101,12 @@ const ETCD_LABEL: &str = "node-role.kubernetes.io/etcd";
 pub(super) struct NodeView {
     pub(super) uid: String,
     pub(super) labels: BTreeMap<String, String>,
-    /// True if the node's `Ready` condition is `True`.
     pub(super) ready: bool,
     /// The transition time of the `Ready` condition, unless the condition is `True`.
     pub(super) unready_since: Option<Timestamp>,
     /// The drain or reboot of the node by another tool.
     pub(super) other_maintenance: Option<OtherMaintenance>,
     pub(super) server: bool,
-    /// True if the node runs an etcd member.
     pub(super) etcd: bool,
     /// True if the node runs the Kubernetes API server. A witness runs no API server.
     pub(super) runs_api: bool,
@@ -119,7 +115,6 @@ pub(super) struct NodeView {
     pub(super) cordon: NodeCordon,
     /// True if the node has the taint that marks nodes with a pending drain.
     pub(super) awaits_drain: bool,
-    /// The node conditions that report the maintenance to other tools.
     pub(super) maintenance: MaintenanceConditions,
     pub(super) run_requested: Option<Timestamp>,
     pub(super) request: Option<NodeRequest>,
@@ -263,7 +258,6 @@ pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpd
 pub(super) struct ManagerView {
     pub(super) uid: Option<String>,
     pub(super) generation: Option<i64>,
-    /// The parsed spec of the `UpdateManager`, or the parse error.
     pub(super) spec: Result<UpdateManagerSpec, String>,
     pub(super) check_requested: Option<String>,
     /// The value of [`names::FIX_ANNOTATION`].

@@ -45,7 +45,6 @@ pub(super) struct NodeStep<'a> {
 pub(super) struct PassSummary {
     /// The time that the planner used as the current time in the reconcile pass.
     pub(super) decided_at: Timestamp,
-    /// The time at which the reconcile pass finished.
     pub(super) finished_at: Timestamp,
     /// True if the planner decided on any action in the reconcile pass.
     pub(super) acted: bool,

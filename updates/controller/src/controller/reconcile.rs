@@ -43,14 +43,12 @@ pub(super) struct PendingWrites {
     pub(super) status_write: Option<StatusWrite>,
 }
 
-/// A pending write of the status of an upgrade Plan.
 #[derive(Debug, PartialEq)]
 pub(super) struct PlanStatusWrite {
     pub(super) plan: Arc<ObservedPlan>,
     pub(super) status: UpgradePlanStatus,
 }
 
-/// A pending change to the spec of a `NodeUpdate`.
 #[derive(Debug, PartialEq)]
 pub(super) struct SpecChange {
     pub(super) node: String,
@@ -58,7 +56,6 @@ pub(super) struct SpecChange {
     pub(super) event: Option<EventRecord>,
 }
 
-/// A pending write of the status of the `UpdateManager`.
 #[derive(Debug, PartialEq)]
 pub(super) struct StatusWrite {
     pub(super) status: UpdateManagerStatus,
@@ -272,7 +269,6 @@ fn notice_cause(notice: &Notice) -> Option<Cause> {
     (!notice.is_unknown()).then(|| cause.needs_action(notice.needs_action()))
 }
 
-/// Returns the status writes for all upgrade Plans whose status has changed.
 fn changed_plans(cluster: &ObservedCluster, now: Timestamp) -> Vec<PlanStatusWrite> {
     cluster
         .plans

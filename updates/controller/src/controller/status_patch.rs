@@ -22,7 +22,6 @@ struct ChangedStatus<'a> {
 }
 
 impl<'a> StatusPatch<'a> {
-    /// Returns the patch that changes the status from `before` to `after`.
     pub(super) fn new(
         before: &UpdateManagerStatus,
         after: &'a UpdateManagerStatus,

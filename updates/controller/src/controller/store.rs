@@ -27,7 +27,6 @@ impl<T> Clone for ObjectStore<T> {
 }
 
 impl<T: PartialEq> ObjectStore<T> {
-    /// Creates an empty cache of watched objects.
     pub(super) fn new() -> Self {
         Self(Arc::new(Mutex::new(StoreState {
             objects: BTreeMap::new(),

@@ -25,7 +25,6 @@ const MAX_STATUS_AGE: SignedDuration = SignedDuration::from_hours(2);
 /// The connect and read timeout for a request to an upstream cluster.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A cache of the latest reports from the upstream clusters.
 pub(super) struct UpstreamClusters {
     clients: ClusterClients,
     reports: Arc<Mutex<Vec<ClusterReport>>>,

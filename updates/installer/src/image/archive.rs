@@ -11,7 +11,6 @@ use tar::{Builder, EntryType, Header};
 
 use super::{ImageReference, StaticBinary};
 
-/// The file name of the smartup binary in the operator image.
 const BINARY_NAME: &str = "smartup";
 /// The creation time in the image metadata. The time is fixed, so that the image is reproducible.
 const CREATED: &str = "1970-01-01T00:00:00Z";
@@ -34,7 +33,6 @@ impl OperatorImage {
         Self { binary, reference }
     }
 
-    /// Returns the reference (repository and tag) of the operator image.
     pub fn reference(&self) -> &ImageReference {
         &self.reference
     }

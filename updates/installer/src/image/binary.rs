@@ -104,7 +104,6 @@ fn checksum_in_name(path: &Path) -> Option<String> {
 enum LinkKind {
     /// A statically linked binary for the given CPU architecture.
     Static(&'static str),
-    /// A binary that requires a dynamic loader.
     Dynamic,
     /// A file that is not an ELF binary for a supported CPU architecture.
     Unknown,

@@ -10,7 +10,6 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-/// The socket of the containerd that is embedded in k3s.
 const SOCKET: &str = "/run/k3s/containerd/containerd.sock";
 /// The containerd namespace that contains the images of the kubelet.
 const NAMESPACE: &str = "k8s.io";

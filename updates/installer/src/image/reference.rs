@@ -88,7 +88,6 @@ impl FromStr for ImageReference {
     }
 }
 
-/// Returns true if the character is allowed in an image reference.
 fn is_reference_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || "._-/:@".contains(c)
 }

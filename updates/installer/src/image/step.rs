@@ -43,9 +43,7 @@ const PIN_LABELS: [&str; 2] = [
 /// A step that imports the operator image on this host, so that the operator pods never pull from a
 /// registry.
 pub struct ImageStep {
-    /// The host, with the k3s installation that receives the image.
     pub k3s: K3sHost,
-    /// The operator image to import on the host.
     pub image: OperatorImage,
     /// The container runtime into which the operator image is imported: containerd or Docker.
     pub runtime: ContainerRuntime,
@@ -164,7 +162,6 @@ impl ImageStep {
             .context(format!("cannot write {}", file.display()))
     }
 
-    /// Writes the image archive to an open file through a buffer.
     fn write_buffered(&self, file: &mut fs::File) -> io::Result<()> {
         let mut buffered = BufWriter::with_capacity(1 << 18, file);
         self.image.write_archive(&mut buffered)?;

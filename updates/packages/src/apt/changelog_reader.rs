@@ -107,7 +107,6 @@ pub(super) struct Entry {
     pub date: Option<Timestamp>,
 }
 
-/// One version of a source package.
 #[derive(Debug)]
 pub(super) struct Source<'a> {
     pub name: PackageName,

@@ -18,7 +18,6 @@ for file in /usr/share/doc/*/changelog.Debian.gz /usr/share/doc/*/changelog.gz; 
 done
 "#;
 
-/// Lists the installed builds with their source packages.
 async fn installed_sources(host: &Machine) -> Result<SourcePackages> {
     let format = "${db:Status-Status} ${Package}=${Version} ${source:Package}=${source:Version}\\n";
     let out = host
@@ -311,7 +310,6 @@ CVE-2026-3000
         source
     }
 
-    /// Returns a new kernel, the upgrade of its metapackage, and the installed packages.
     fn kernel_update() -> ([FoundUpdate<PackageName>; 2], SourcePackages) {
         let image = FoundUpdate::from(build("linux-image-6.1.0-9=6.1.9-1"));
         let meta = FoundUpdate {

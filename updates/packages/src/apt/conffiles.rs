@@ -35,7 +35,6 @@ async fn list(host: &Machine) -> Result<Vec<Conffile>> {
     list_of(host, None).await
 }
 
-/// Returns the configuration files of the installed package `name`.
 pub(super) async fn of_package(host: &Machine, name: &str) -> Result<Vec<Conffile>> {
     list_of(host, Some(name)).await
 }
@@ -66,7 +65,6 @@ async fn list_of(host: &Machine, name: Option<&str>) -> Result<Vec<Conffile>> {
     Ok(files)
 }
 
-/// Returns the configuration files that exist on the host.
 pub(super) async fn existing(host: &Machine) -> Result<ConfigFiles> {
     let mut owners = ConfigFiles::new();
     for file in list(host).await? {

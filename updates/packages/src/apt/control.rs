@@ -187,7 +187,6 @@ impl Build {
         })
     }
 
-    /// Returns true if this build depends on a different version of the package `other`.
     pub(super) fn needs_other_version_of(&self, other: &Self) -> bool {
         self.depends.iter().any(|alternatives| {
             let mismatch = |r: &Relation| r.name == other.name && !r.matches(other);

@@ -80,7 +80,6 @@ pub(crate) async fn available(
     })
 }
 
-/// The package cache of apt.
 struct Cache<'a> {
     host: &'a Machine,
     native: &'a str,
@@ -150,7 +149,6 @@ impl Cache<'_> {
         Ok(packages.into_values().flatten().collect())
     }
 
-    /// Returns the names of the packages that provide the virtual packages `names`.
     async fn providers(&self, names: &BTreeSet<String>) -> Result<BTreeSet<String>> {
         let output = self.query("showpkg", names).await?;
         let sections = output.split("\nReverse Provides:").skip(1);
@@ -253,7 +251,6 @@ fn remove_invalid_names(offers: &mut Vec<Offer>) -> Vec<UnreachableRepository> {
     errors
 }
 
-/// An offer with the result of its analysis.
 struct Entry<'a> {
     index: usize,
     offer: &'a Offer,

@@ -30,10 +30,8 @@ use crate::prepare::first_cause::first_cause;
 use crate::resolve::DryRun;
 use crate::{PackageChange, PackageTransaction};
 
-/// apt, used by Debian and Ubuntu.
 pub(crate) struct Apt;
 
-/// The path of dpkg's database of installed packages.
 pub(crate) const DATABASE: &str = "/var/lib/dpkg/status";
 /// The changes that a running or killed dpkg has not merged into [`DATABASE`].
 const JOURNAL: &str = "/var/lib/dpkg/updates";

@@ -22,7 +22,6 @@ pub(super) struct Block {
 #[derive(Debug)]
 pub(super) struct Offer {
     pub build: Build,
-    /// The installed version of the package.
     pub installed: Option<String>,
     /// True if the build has a fix that neither the installed build nor an older offer has.
     pub adds_fix: bool,

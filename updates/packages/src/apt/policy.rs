@@ -117,7 +117,6 @@ impl Policy {
         }))
     }
 
-    /// Returns true if updates may come from `source`.
     pub(super) fn selects(&self, source: &Source) -> bool {
         if self.repositories.is_empty() {
             self.origins.is_empty() || self.origins.iter().any(|origin| origin.matches(source))
@@ -127,7 +126,6 @@ impl Policy {
         }
     }
 
-    /// Returns the setting that selects the repositories.
     pub(super) fn repository_setting(&self) -> &'static str {
         if self.repositories.is_empty() {
             "the allowed origins of unattended-upgrades"

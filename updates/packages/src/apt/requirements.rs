@@ -15,7 +15,6 @@ use crate::apt::offer::{Block, Offer};
 /// installed.
 pub(super) type Requirements = Result<BTreeSet<usize>, Block>;
 
-/// The installed packages of a host.
 #[derive(Default)]
 pub(super) struct Installed<'a> {
     /// The packages that have or provide a name.

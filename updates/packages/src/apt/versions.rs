@@ -11,18 +11,15 @@ pub(super) const DEFAULT_PRIORITY: i32 = 500;
 /// The lowest priority of an installed version, and of a repository that can upgrade it.
 pub(super) const INSTALLED_PRIORITY: i32 = 100;
 
-/// A package index of a repository.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Source {
     pub priority: i32,
-    /// The host name of the repository.
     pub site: String,
     /// The fields of the Release file, by their letters in `apt_preferences(5)`.
     release: BTreeMap<String, String>,
 }
 
 impl Source {
-    /// Describes a repository by the text of its Release file.
     pub(super) fn of_release_file(text: &str) -> Self {
         let mut source = Self::default();
         for (letter, prefix) in [
@@ -98,7 +95,6 @@ fn parse_release(line: &str) -> BTreeMap<String, String> {
     fields.into_iter().collect()
 }
 
-/// A row of a version table.
 #[derive(Debug)]
 pub(super) struct Version<'a> {
     pub number: String,
@@ -106,7 +102,6 @@ pub(super) struct Version<'a> {
     pub sources: Vec<&'a Source>,
 }
 
-/// The known versions of a package.
 #[derive(Debug, Default)]
 pub(super) struct VersionTable<'a> {
     /// The name of the package, with the suffix `:ARCH` for a foreign architecture.

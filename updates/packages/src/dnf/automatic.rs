@@ -89,7 +89,6 @@ impl AutomaticPolicy {
         self.filters.iter().map(option).collect()
     }
 
-    /// Describes the policy for display.
     pub(crate) fn describe(self) -> UpdaterPolicy {
         let scope = self.security_only.then(|| "security fixes only".to_owned());
         let filters = self

@@ -50,14 +50,12 @@ pub(crate) fn read_config(host: &Machine, path: &Path, sections: &mut Sections) 
     Ok(())
 }
 
-/// Splits the value of a list setting.
 pub(crate) fn list_items(value: &str) -> impl Iterator<Item = &str> {
     value
         .split([',', ' ', '\t'])
         .filter(|item| !item.is_empty())
 }
 
-/// Returns the settings of each repository.
 pub(crate) fn read_repositories(host: &Machine) -> Result<Sections> {
     let mut sections = Sections::new();
     read_config(host, Path::new("/etc/dnf/dnf.conf"), &mut sections)?;

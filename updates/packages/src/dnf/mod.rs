@@ -23,7 +23,6 @@ use crate::resolve::DryRun;
 use crate::rpm::{changes_architecture, installed_packages, with_epoch};
 use crate::{PackageTransaction, UnreachableRepository};
 
-/// A generation of dnf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dnf {
     /// yum, used by RHEL 7 and Virtuozzo 7. Requires yum-utils.
@@ -51,7 +50,6 @@ fn metadata_option(manager: Dnf) -> Option<String> {
         .then(|| "--setopt=optional_metadata_types=comps,updateinfo,filelists".to_owned())
 }
 
-/// Returns the name of the dnf or yum binary on the host.
 fn binary_name(manager: Dnf, host: &Machine) -> &'static str {
     match manager {
         Dnf::V5 => "dnf5",

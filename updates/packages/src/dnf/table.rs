@@ -9,7 +9,6 @@ use crate::output::unexpected_output;
 use crate::rpm::{package_name, replaced_build};
 use crate::{PackageChange, PackageTransaction};
 
-/// The parsed transaction table of dnf or yum.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct TransactionTable {
     /// All package changes that the transaction table of dnf or yum lists.
@@ -17,7 +16,6 @@ pub(crate) struct TransactionTable {
     /// A map from each obsoleting package to the replaced installed package, which has a different
     /// name.
     pub successors: BTreeMap<PackageName, PackageName>,
-    /// True if the transaction would downgrade a package.
     pub downgrades: bool,
 }
 
@@ -70,7 +68,6 @@ fn table_rows(output: &str) -> Option<&str> {
     Some(rows.split_once("\nTransaction Summary")?.0)
 }
 
-/// A section of the dnf transaction table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TableSection {
     /// The section of the dnf transaction table with the packages that are installed in addition to
@@ -79,7 +76,6 @@ enum TableSection {
     /// The sections of the dnf transaction table with the packages that replace an installed build
     /// by an upgrade, a reinstallation or a downgrade.
     Replace,
-    /// The section of the dnf transaction table with the packages that are removed.
     Remove,
     /// The sections of the dnf transaction table whose rows change no package: skipped packages,
     /// modules, module streams, module profiles and groups. A module or group row has one or two

@@ -369,7 +369,6 @@ async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<Dr
     }))
 }
 
-/// Returns the installed build that has the same package name as `to`.
 fn installed_build(local: &PackageInfos<'_>, to: &PackageName) -> Option<PackageName> {
     let older = local.iter().find(|((name, _), _)| *name == to.name());
     older.and_then(|(_, info)| build_from_info(info))
@@ -668,7 +667,6 @@ fn unclean_packages(host: &Machine) -> Result<Vec<String>> {
     Ok(names.into_iter().collect())
 }
 
-/// Returns true if a package of the transaction has an unmet dependency.
 async fn has_unmet_dependencies(host: &Machine, transaction: &PackageTransaction) -> Result<bool> {
     let out = host.run_monitored(&pacman_command(&["-Dk"])).await?;
     Ok(transaction.packages().any(|p| {

@@ -90,7 +90,6 @@ async fn compare_versions(host: &Machine, a: &str, b: &str) -> Result<Ordering> 
 }
 
 impl PackageRelations<'_> {
-    /// Returns true if either package declares a conflict with the other package.
     pub(crate) async fn conflicts_with(
         &self,
         host: &Machine,

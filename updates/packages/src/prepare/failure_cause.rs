@@ -62,14 +62,12 @@ impl error::Error for HostFault {}
 #[display("{cause}")]
 pub(crate) struct FailedPackages {
     pub names: BTreeSet<String>,
-    /// The error in the output of the package manager.
     pub cause: String,
 }
 
 impl error::Error for FailedPackages {}
 
 impl FailedPackages {
-    /// Returns the names that are attached to `error`, if any.
     pub(crate) fn of(error: &Error) -> Option<&BTreeSet<String>> {
         let failed: &Self = error::Error::source(error)?.downcast_ref()?;
         Some(&failed.names).filter(|names| !names.is_empty())
@@ -91,7 +89,6 @@ fn has_source<T: error::Error + 'static>(error: &Error) -> bool {
         .any(<dyn error::Error>::is::<T>)
 }
 
-/// Returns the cause that the output of a package manager names.
 pub(crate) fn cause_in_output(output: &str) -> Option<FailureCause> {
     let mentions = |errors: &[&str]| errors.iter().any(|known| output.contains(known));
     if mentions(LOCK_ERRORS) {

@@ -39,7 +39,6 @@ fn file_size(host: &Machine, path: &Path) -> Result<Option<u64>> {
     Ok(metadata.map(|metadata| metadata.len()))
 }
 
-/// Returns the sizes of the `builds` that are in the store.
 pub(crate) fn sizes(host: &Machine, builds: &BTreeSet<PackageName>) -> Result<Sizes> {
     let mut sizes = Sizes::new();
     for build in builds {
@@ -49,7 +48,6 @@ pub(crate) fn sizes(host: &Machine, builds: &BTreeSet<PackageName>) -> Result<Si
     Ok(sizes)
 }
 
-/// Returns the `builds` that are not in the store.
 pub(crate) fn absent(
     host: &Machine,
     builds: &BTreeSet<PackageName>,

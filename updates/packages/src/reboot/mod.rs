@@ -19,7 +19,6 @@ use crate::{PackageManager, RebootStatus};
 /// A user-defined indicator that a reboot is required, like the reboot sentinel of kured.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RebootSentinel {
-    /// A file on the host that exists if a reboot is required.
     File(PathBuf),
     /// A command and arguments to run on the host. Exit code 0 means that a reboot is required, and
     /// 1 means that no reboot is required. Any other result is a failure.

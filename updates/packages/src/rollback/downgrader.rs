@@ -17,7 +17,6 @@ pub type ConfigFiles = BTreeMap<String, String>;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HostConfig {
-    /// The configuration files that exist.
     pub files: ConfigFiles,
     /// The content of the file that selects the trusted CAs.
     pub trusted_certificates: Option<String>,
@@ -95,7 +94,6 @@ pub trait Downgrader {
         Ok(())
     }
 
-    /// Returns true if the tool supports [`Self::rebuild`].
     fn can_rebuild(&self) -> bool {
         false
     }

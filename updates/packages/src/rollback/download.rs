@@ -15,7 +15,6 @@ use crate::prepare::cache::{cached_paths, paths_in};
 use crate::prepare::store::{self, Sizes};
 use crate::{Downgrader, PackageManager, PackageTransaction};
 
-/// Returns the download sizes of the `builds` that a repository offers.
 pub(super) async fn offered_sizes(
     host: &Machine,
     downgrader: &dyn Downgrader,

@@ -31,7 +31,6 @@ pub(super) struct Record {
     pub kernel: String,
     /// The boot in which the update was installed.
     pub installed_in: Option<BootId>,
-    /// The configuration before the update.
     pub config: HostConfig,
     /// The builds that the package manager could not unpack or configure.
     pub failed: BTreeSet<PackageName>,

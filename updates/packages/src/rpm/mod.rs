@@ -225,7 +225,6 @@ pub(crate) async fn save_recovery_files(
     Ok(())
 }
 
-/// Removes the package files that [`save_recovery_files`] saved.
 pub(crate) async fn remove_recovery_files(host: &Machine) -> Result<()> {
     let out = host
         .run_monitored(&["rm", "-rf", RECOVERY_DIRECTORY])

@@ -70,7 +70,6 @@ pub(super) async fn fill_catalog(
     Ok(transaction)
 }
 
-/// Returns the builds that provide any of the capability names.
 pub(super) async fn providers(host: &Machine, names: &BTreeSet<String>) -> Result<Builds> {
     if names.is_empty() {
         return Ok(Builds::new());

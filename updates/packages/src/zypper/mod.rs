@@ -16,7 +16,6 @@ use crate::rpm::listing::catalog::{Advisories, Fixes};
 use crate::rpm::{package_name, remove_recovery_files, save_recovery_files};
 use crate::{PackageChange, PackageTransaction, RebootStatus, UnreachableRepository};
 
-/// zypper, used by SUSE distributions.
 pub(crate) struct Zypper;
 
 /// The zypper exit codes for a solver failure (4) and an unknown package name (104). See zypper(8),
@@ -163,7 +162,6 @@ fn is_success(out: &CommandOutput) -> bool {
         .is_some_and(|code| SUCCESS_EXIT_CODES.contains(&code))
 }
 
-/// Lists the security versions in the patches that the host needs.
 async fn list_security_fixes(host: &Machine) -> Result<Fixes> {
     let out = host
         .run_monitored(&zypper_command(&["--no-refresh", "list-patches"]))

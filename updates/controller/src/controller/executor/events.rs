@@ -7,7 +7,6 @@ use updates_api::api::{
 };
 use updates_planner::JobState;
 
-/// An event in the update of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) struct UpdateEvent {
     pub(in super::super) node: String,
@@ -52,7 +51,6 @@ fn count_of(count: usize, noun: &str) -> Option<String> {
     (count > 0).then(|| config::pluralize(count, noun))
 }
 
-/// Describes the contents of a transaction for an Event message.
 fn describe_work(transaction: &UpdateTransaction) -> String {
     if let Some(order) = transaction.describe_operation() {
         return order;
@@ -164,7 +162,6 @@ pub(super) fn health_unknown(
     Some(UpdateEvent::warning(node, "ChecksSkipped", text))
 }
 
-/// Returns the event for versions that are suspect after a failed update.
 pub(in super::super) fn suspect_found(suspect: &Suspect) -> UpdateEvent {
     UpdateEvent {
         node: suspect.node.clone(),
@@ -285,7 +282,6 @@ pub(super) fn update_succeeded(
     Some(UpdateEvent::normal(node, "UpdateSucceeded", text))
 }
 
-/// Returns the event for the versions that an experiment has banned.
 pub(in super::super) fn versions_banned(ban: &Ban) -> UpdateEvent {
     const MAX_LISTED_BANS: usize = 10;
     let bans: Vec<_> = ban.versions.iter().map(ToString::to_string).collect();

@@ -27,12 +27,10 @@ struct NodeCheck {
 }
 
 impl HealthChecks {
-    /// Returns the baseline that was just recorded for a node.
     pub(super) fn baseline(&self, node: &str) -> Option<&Baseline> {
         self.fresh(node)?.baseline.as_ref()
     }
 
-    /// Returns the latest verdict on a node.
     pub(super) fn verdict(&self, node: &str) -> Option<&Verdict> {
         self.fresh(node)?.verdict.as_ref()
     }

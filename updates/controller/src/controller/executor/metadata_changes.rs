@@ -21,7 +21,6 @@ impl MetadataChanges {
         self.labels.is_empty() && self.annotations.is_empty()
     }
 
-    /// Adds the labels and annotations in `metadata` to the changes.
     pub(super) fn with_metadata(mut self, metadata: &NodeMetadata) -> Self {
         let labels = metadata.labels.iter();
         self.labels

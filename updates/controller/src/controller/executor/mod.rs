@@ -106,12 +106,10 @@ pub(super) struct Executor {
     pub(super) notifier: Notifier,
 }
 
-/// The planner's decisions for all nodes.
 #[derive(Debug)]
 pub(super) struct NodeDecisions {
     /// The next step for each node, by node name.
     pub(super) nodes: BTreeMap<String, NextStep>,
-    /// The new rollout status of the node groups and clusters.
     pub(super) standings: RolloutStatuses,
     /// The patch status of each node, by node name.
     pub(super) assessments: BTreeMap<String, node_status::NodeAssessment>,
@@ -288,7 +286,6 @@ fn due_plans(cluster: &ObservedCluster, now: Timestamp) -> BTreeMap<&str, DuePla
         .collect()
 }
 
-/// Returns the upgrade Plan that is due on a node, if any.
 fn due_plan_of(
     cluster: &ObservedCluster,
     name: &str,
@@ -396,7 +393,6 @@ fn is_undrained(cluster: &ObservedCluster, name: &str) -> bool {
 }
 
 impl Executor {
-    /// Creates an executor with empty caches.
     pub(super) fn new(clients: &ClusterClients, sender: Arc<dyn WebhookSender>) -> Self {
         Self {
             clients: clients.clone(),
@@ -856,7 +852,6 @@ fn etcd_expiry(state: &EtcdState, started: Instant, finished: Instant) -> Instan
     }
 }
 
-/// Returns true if a node's next step starts an update.
 fn starts_update(next: &NextStep) -> bool {
     matches!(next, NextStep::Act(PlanAction::Start { .. }))
 }
@@ -904,7 +899,6 @@ struct NodeTransition<'a> {
     /// A client without a short timeout, for requests that wait for admission webhooks.
     patient_client: &'a kube::Client,
     clock: &'a Clock,
-    /// The time of the planner's decision.
     now: Timestamp,
 }
 
@@ -918,7 +912,6 @@ struct TransitionResult {
 }
 
 impl NodeTransition<'_> {
-    /// Returns a copy of the spec of the node's `NodeUpdate` with the given transaction.
     fn spec_with(&self, transaction: Option<UpdateTransaction>) -> NodeUpdateSpec {
         let mut spec = self.node.spec.clone();
         // A second trial continues the drain of the update that the trial replaces.

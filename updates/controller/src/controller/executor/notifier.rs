@@ -26,7 +26,6 @@ const RETRY_DELAY: SignedDuration = SignedDuration::from_mins(15);
 const INVALID_WEBHOOK: &str = "InvalidWebhook";
 const DELIVERY_FAILED: &str = "DeliveryFailed";
 
-/// The state of the webhook, for the status of the `UpdateManager`.
 #[derive(Debug, Clone, Default)]
 pub(in super::super) struct WebhookStatus {
     url_error: Option<String>,
@@ -67,7 +66,6 @@ impl WebhookStatus {
     }
 }
 
-/// The result of a background task.
 enum Finished {
     /// Contains true if the Secret has a URL.
     CheckUrl(Result<bool, String>),
@@ -76,7 +74,6 @@ enum Finished {
     Test(NotificationTest),
 }
 
-/// The sender of the leader's notifications.
 pub(in super::super) struct Notifier {
     client: Client,
     sender: Arc<dyn WebhookSender>,

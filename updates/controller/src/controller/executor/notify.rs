@@ -34,7 +34,6 @@ const RETRY_DELAYS: [Duration; 3] = [
 /// The value of `{{ event }}` for a test notification.
 const TEST_EVENT: &str = "test";
 
-/// The content of a notification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) struct Notification {
     /// The value of the placeholder `{{ event }}`.
@@ -43,13 +42,11 @@ pub(in super::super) struct Notification {
     pub(in super::super) message: String,
 }
 
-/// An HTTP request that delivers a notification.
 #[derive(Debug)]
 pub struct NotifyRequest {
     url: Url,
     headers: Vec<(HeaderName, HeaderValue)>,
     content_type: String,
-    /// The body of the request, which contains the message.
     pub body: String,
 }
 
@@ -139,7 +136,6 @@ impl Notification {
     }
 }
 
-/// Returns the JSON body for a webhook, from the template if a template is configured.
 fn webhook_body(notify: &NotifySettings, update: &Notification) -> String {
     match &notify.template {
         Some(template) => template.render_json(update.values()),
@@ -239,7 +235,6 @@ fn unreachable_failure(e: reqwest::Error) -> DeliveryFailure {
     ))
 }
 
-/// The response body of a notification service.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ServiceResponse {
@@ -265,7 +260,6 @@ fn root_cause(error: &reqwest::Error) -> String {
     cause.to_string()
 }
 
-/// The destination of notifications.
 #[derive(Clone)]
 pub(super) struct Webhook {
     client: Client,
@@ -278,7 +272,6 @@ pub(super) struct Webhook {
 }
 
 impl Webhook {
-    /// Returns the webhook of a spec.
     pub(super) fn of(
         client: &Client,
         sender: &Arc<dyn WebhookSender>,

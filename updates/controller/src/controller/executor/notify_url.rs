@@ -18,7 +18,6 @@ pub(super) struct ServiceRequest {
     body: ServiceBody,
 }
 
-/// The body format that a chat service expects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ServiceBody {
     /// A notification body that is a JSON object. The values are the name of the message field and
@@ -29,7 +28,6 @@ enum ServiceBody {
 }
 
 impl ServiceRequest {
-    /// Returns the content type of the request to the chat service.
     pub(super) fn content_type(&self) -> &str {
         match &self.body {
             ServiceBody::Json(..) => "application/json",
@@ -37,12 +35,10 @@ impl ServiceRequest {
         }
     }
 
-    /// Returns true if the message is the entire body of the request.
     pub(super) fn has_raw_body(&self) -> bool {
         matches!(self.body, ServiceBody::Raw(_))
     }
 
-    /// Returns the body of the request that delivers `message` to the chat service.
     pub(super) fn body(&self, message: &str) -> String {
         match &self.body {
             ServiceBody::Json(field, fields) => {
@@ -77,7 +73,6 @@ fn malformed_error(service: &str) -> String {
     format!("does not match the shoutrrr URL format for {service}")
 }
 
-/// The components of a shoutrrr service URL.
 struct ServiceUrl<'u> {
     url: &'u Url,
     user: String,
@@ -152,7 +147,6 @@ impl<'u> ServiceUrl<'u> {
         Some(request)
     }
 
-    /// Builds the request for a Slack webhook from the three parts of the webhook token.
     fn slack_webhook(parts: &[&str], user: Option<&str>) -> Option<ServiceRequest> {
         let [a, b, c] = parts else { return None };
         let url = format!("https://hooks.slack.com/services/{a}/{b}/{c}");
@@ -217,7 +211,6 @@ impl<'u> ServiceUrl<'u> {
     }
 }
 
-/// Decodes the percent-encoding of a URL component.
 fn percent_decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }

@@ -24,7 +24,6 @@ fn transaction(phase: &str) -> UpdateTransaction {
     serde_json::from_value(object).unwrap()
 }
 
-/// Returns a transaction that has a period for each of `changes`.
 fn transaction_after(changes: &[Change], phase: &str) -> UpdateTransaction {
     let mut t = transaction(phase);
     t.periods = changes

@@ -70,7 +70,6 @@ impl TableLayout {
     }
 }
 
-/// Returns the tables of updates in progress and pending updates.
 pub(super) fn activity_tables(cluster: &ObservedCluster, now: Timestamp) -> Vec<PageTable> {
     vec![updating_table(cluster, now), waiting_table(cluster)]
 }

@@ -68,7 +68,6 @@ impl<'a> Dependency<'a> {
         })
     }
 
-    /// Returns the capability names that can satisfy the dependency.
     pub(super) fn names(&self) -> impl Iterator<Item = &'a str> {
         self.alternatives.iter().flatten().copied().map(name_of)
     }

@@ -53,7 +53,6 @@ impl Advisories {
 
 pub(crate) type Builds = BTreeMap<PackageName, Metadata>;
 
-/// The metadata of an installed or available build.
 #[derive(Debug, Default)]
 pub(crate) struct Metadata {
     pub published: Option<Timestamp>,

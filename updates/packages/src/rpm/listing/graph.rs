@@ -198,7 +198,6 @@ impl<'a> Graph<'a> {
         names
     }
 
-    /// Returns the needs of an offered build.
     pub(super) fn needs(&self, new: Build<'a>) -> Vec<Need<'a>> {
         let mut needs: Vec<_> = self
             .unmet(new)
