@@ -21,7 +21,6 @@ use crate::{K3sHost, paths};
 
 /// The directory in which libcni caches one file for each network interface of a pod.
 const CACHE: &str = "/var/lib/cni/results";
-/// The default directory of CNI plugins.
 const DEFAULT_PLUGINS: &str = "/opt/cni/bin";
 const PLUGIN: &str = "portmap";
 /// The iptables chain in the table `nat` that contains the hostPort rules. Each rule has the ID of
@@ -229,7 +228,6 @@ struct PluginCapabilities {
     port_mappings: bool,
 }
 
-/// The result of a successful CNI call.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct CniResult {
@@ -257,7 +255,6 @@ struct CniAddress {
     address: Option<String>,
 }
 
-/// The output of a failed CNI call.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct CniError {
@@ -424,7 +421,6 @@ impl PortmapCall {
 /// container runtime, so the step writes nothing to the journal.
 #[derive(Debug, Clone)]
 pub struct HostPortsStep {
-    /// The host on which the pods run.
     pub k3s: K3sHost,
 }
 

@@ -114,28 +114,23 @@ pub enum Destination {
     LocalServer {
         /// The only trusted CAs.
         roots: Vec<Certificate>,
-        /// The timeout for the entire request.
         timeout: Duration,
     },
     /// A public host with the files of a k3s release.
     Releases {
         /// If true, plain HTTP is refused, also after a redirect.
         https_only: bool,
-        /// The proxy of the host.
         proxy: HttpProxy,
     },
     /// A mirror of the k3s releases. Redirects are followed only within the origin of the request.
     Mirror {
-        /// If true, plain HTTP is refused.
         https_only: bool,
         /// The CAs that are trusted in addition to the system's CAs.
         cluster_cas: Vec<Certificate>,
-        /// The proxy of the host.
         proxy: HttpProxy,
     },
 }
 
-/// Returns a client with the settings for `destination`.
 pub(crate) fn for_destination(destination: Destination) -> Result<Client, HttpError> {
     let server = || direct_builder(SERVER_TIMEOUT);
     let unverified_server = || server().tls_danger_accept_invalid_certs(true);
@@ -174,7 +169,6 @@ impl From<reqwest::Error> for HttpError {
     }
 }
 
-/// An HTTP request for a [`Connector`](crate::Connector).
 #[must_use]
 pub struct HttpRequest {
     head: http::request::Builder,

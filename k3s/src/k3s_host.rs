@@ -39,7 +39,6 @@ impl K3sHost {
         Self::new(Machine::at(root.as_ref()), Arc::new(NetworkConnector))
     }
 
-    /// Returns this host for a dry run. See [`Machine::for_dry_run`].
     #[must_use]
     pub fn for_dry_run(&self) -> Self {
         Self {
@@ -152,7 +151,6 @@ impl K3sHost {
         copy
     }
 
-    /// Returns the machine on which k3s runs.
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
@@ -175,7 +173,6 @@ impl K3sHost {
             .unwrap_or_else(|| Arc::new(Installation::managed(role)))
     }
 
-    /// Returns true if the installation is [`Origin::Adopted`].
     pub fn is_adopted(&self) -> bool {
         self.installation()
             .is_some_and(|installation| installation.origin == Origin::Adopted)

@@ -35,7 +35,6 @@ pub(crate) const CREATED_BY_K3S: [&str; 16] = [
     "/etc/systemd/logind.conf.d/99-kubelet.conf",
 ];
 
-/// Returns the data directory of k3s.
 pub fn data(k3s: &K3sHost) -> PathBuf {
     k3s.installation()
         .map_or_else(|| DEFAULT_DATA.into(), |own| own.data_dir.clone())
@@ -94,7 +93,6 @@ pub fn agent_token(k3s: &K3sHost) -> PathBuf {
     data(k3s).join("server/agent-token")
 }
 
-/// Returns the directory with a server's certificates.
 pub fn server_certificates(k3s: &K3sHost) -> PathBuf {
     data(k3s).join("server/tls")
 }
@@ -140,7 +138,6 @@ pub fn ca(k3s: &K3sHost, role: Role) -> PathBuf {
     }
 }
 
-/// Returns the kubeconfig with which a host in `role` queries the API.
 pub fn kubeconfig(k3s: &K3sHost, role: Role) -> PathBuf {
     match role {
         Role::Server => KUBECONFIG.into(),

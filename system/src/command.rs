@@ -41,14 +41,12 @@ pub fn child_command(binary: &str) -> Command {
 pub struct CommandOutput {
     /// The exit code, or `None` if a signal terminated the process.
     pub code: Option<i32>,
-    /// The text that the command wrote to standard output.
     pub stdout: String,
     /// The text that the command wrote to standard error.
     pub stderr: String,
 }
 
 impl CommandOutput {
-    /// Returns true if the command exited with 0.
     pub fn success(&self) -> bool {
         self.code == Some(0)
     }
@@ -98,7 +96,6 @@ pub trait Commands: Send + Sync {
         output
     }
 
-    /// Returns the path of a binary in `PATH`.
     fn which(&self, name: &OsStr) -> Option<PathBuf>;
 }
 

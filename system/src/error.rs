@@ -37,7 +37,6 @@ pub enum ErrorReason {
     HostUnreachable,
     /// The SSH host key is unknown. The last line of the hint is the `known_hosts` entry for the key.
     UnknownHostKey,
-    /// The host belongs to another cluster.
     OtherCluster,
     /// The request changes a setting that is fixed for the life of the cluster.
     ImmutableSetting,
@@ -47,7 +46,6 @@ pub enum ErrorReason {
     RolledBack,
     /// The cluster has registered the name of the node with another k3s node password.
     NodePasswordRejected,
-    /// The cluster has no `UpdateManager`.
     UpdatesNotEnabled,
 }
 
@@ -81,11 +79,9 @@ pub struct Error {
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
-/// A `Result` whose error type defaults to this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// Creates an error of kind [`ErrorKind::Failed`], for an operation that failed.
     pub fn failed(message: impl Into<String>) -> Self {
         Self {
             kind: ErrorKind::Failed,
@@ -97,7 +93,6 @@ impl Error {
         }
     }
 
-    /// Creates an error of kind [`ErrorKind::Invalid`], for invalid input.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self {
             kind: ErrorKind::Invalid,
@@ -105,7 +100,6 @@ impl Error {
         }
     }
 
-    /// Creates an error of kind [`ErrorKind::Refused`], for an unsafe operation.
     pub fn refused(message: impl Into<String>) -> Self {
         Self {
             kind: ErrorKind::Refused,
@@ -128,7 +122,6 @@ impl Error {
         self
     }
 
-    /// Returns true if the machine-readable [`ErrorReason`] of the error equals `reason`.
     pub fn is(&self, reason: ErrorReason) -> bool {
         self.reason == Some(reason)
     }
@@ -171,7 +164,6 @@ impl Error {
         self
     }
 
-    /// Sets the source error that caused this error.
     #[must_use]
     pub fn because(mut self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         self.source = Some(source.into());

@@ -17,7 +17,6 @@ pub struct StateChange {
 }
 
 impl StateChange {
-    /// Creates a [`StateChange`] with a description and no diff.
     pub fn new(description: impl Into<String>) -> Self {
         Self {
             description: description.into(),
@@ -26,13 +25,11 @@ impl StateChange {
     }
 }
 
-/// The result of running a step on a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepOutcome {
     /// The host already had the desired state.
     Unchanged,
-    /// The step changed the host.
     Changed,
     /// A dry run found that the step would change the host.
     WouldChange,
@@ -44,34 +41,27 @@ pub enum StepOutcome {
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum RunEvent {
     StepStarted {
-        /// The name of the step that has started.
         step: String,
         /// The position of the step in the run, starting at 1.
         index: usize,
-        /// The total number of steps in the run.
         total: usize,
     },
     /// A step is waiting for a condition. The message is shown until the next event.
     Waiting {
-        /// The name of the step that is waiting.
         step: String,
         /// A description of the unmet condition for the user.
         message: String,
     },
-    /// A step has finished.
     StepDone {
-        /// The name of the step that has finished.
         step: String,
         /// The result of the finished step: unchanged, changed, would change, or failed.
         outcome: StepOutcome,
         /// The changes that the step applied, or would apply in a dry run.
         changes: Vec<StateChange>,
-        /// The duration of the step in milliseconds.
         duration_ms: u64,
     },
     /// A warning for the user that does not stop the run.
     Warning {
-        /// The text of the warning for the user.
         message: String,
         /// Advice on how to resolve the warning.
         #[serde(default, skip_serializing_if = "Option::is_none")]

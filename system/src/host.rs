@@ -16,14 +16,12 @@ use crate::{
 /// The host on which steps run, with the resources that steps need.
 #[derive(Debug)]
 pub struct Host {
-    /// The journal of the changes that smartup made to this host.
     pub journal: Journal,
     /// The previous files of a configuration change that is not verified yet.
     pub checkpoint: Checkpoint,
     machine: Machine,
     /// The facts about the host at the start of the run.
     pub facts: HostFacts,
-    /// The reporter for progress events.
     pub reporter: EventReporter,
     /// A cancellation token that is canceled when the user interrupts the run. The current step
     /// finishes or stops waiting, and no further step starts.
@@ -41,7 +39,6 @@ impl Deref for Host {
 }
 
 impl Host {
-    /// The directory of smartup's persistent state.
     pub const STATE: &'static str = "/var/lib/smartup";
     /// The directory of the binaries that were uploaded to this host, each named `NAME-SHA256`.
     /// Only root can access the directory. `/tmp` is unsuitable because it may be mounted `noexec`.
@@ -111,7 +108,6 @@ impl Host {
         }
     }
 
-    /// Reports the condition that a step is waiting for.
     pub fn report_waiting(&self, step: &str, message: impl Into<String>) {
         self.waiter().report_waiting(step, message);
     }

@@ -35,38 +35,26 @@ impl OptionSyntax {
 pub enum HostOption {
     /// The `--endpoint` option: the load balancer or DNS name that replaces the VIP.
     Endpoint,
-    /// The `--firewall` option: the firewall mode of the host.
     Firewall,
     /// The `--ignore` option: the preflight checks whose failures do not stop the run.
     Ignore,
-    /// The `--interface` option: the network interface of the VIP and the pod network.
     Interface,
-    /// The `--k3s-arg` option: an additional flag for k3s.
     K3sArg,
-    /// The `--k3s-mirror` option: the mirror from which k3s releases are downloaded.
     K3sMirror,
-    /// The `--k3s-binary` option: the path of a k3s binary to install.
     K3sPath,
-    /// The `--k3s-version` option: the k3s release to download.
     K3sVersion,
-    /// The `--node-ip` option: the IP address of the node.
     NodeIp,
-    /// The `--port` option: the port of the Kubernetes API.
     Port,
-    /// The `--router-id` option: the VRRP router ID.
     RouterId,
-    /// The `--runtime` option: the container runtime of the host.
     Runtime,
     /// The `--timeout` option: the maximum time to wait for the host to become ready.
     Timeout,
-    /// The `--token-file` option: the path of the file that contains the server token.
     TokenFile,
     /// The `--unicast-peer` option, which enables unicast VRRP.
     Unicast,
 }
 
 impl HostOption {
-    /// Formats the option without a value.
     pub fn name(self, syntax: OptionSyntax) -> String {
         self.render(syntax, None)
     }

@@ -8,7 +8,6 @@ use crate::{Error, ErrorKind, HostOption, OptionSyntax};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckVerdict {
-    /// The preflight check passed.
     Ok,
     /// The preflight check found a problem that does not stop the run.
     Warn,
@@ -20,21 +19,17 @@ pub enum CheckVerdict {
 /// The result of one preflight check, with a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreflightFinding {
-    /// The check that produced this finding.
     pub check: PreflightCheck,
-    /// The verdict of the preflight check: passed, warning or failed.
     pub verdict: CheckVerdict,
     /// The error kind of a failed preflight check, which determines the exit code. Meaningful only
     /// if the verdict is [`CheckVerdict::Fail`].
     pub kind: ErrorKind,
-    /// The message that describes the finding to the user.
     pub message: String,
     /// Advice on how to resolve the problem that the preflight check found, if any.
     pub hint: Option<String>,
 }
 
 impl PreflightFinding {
-    /// Creates a finding for a check that passed.
     pub fn ok(check: PreflightCheck, message: impl Into<String>) -> Self {
         Self {
             check,
@@ -60,7 +55,6 @@ impl PreflightFinding {
         }
     }
 
-    /// Creates a failed finding with the kind, message and hint of `error`.
     pub fn fail(check: PreflightCheck, error: &Error) -> Self {
         Self {
             check,

@@ -10,7 +10,6 @@ use regex::Regex;
 
 use crate::{Context as _, Result};
 
-/// The placeholder that replaces a secret.
 const REDACTED: &str = "(redacted)";
 /// The minimum length in bytes of a secret that is redacted wherever the value occurs. A shorter
 /// value also occurs inside harmless words, and the gaps in those words would reveal the value. A

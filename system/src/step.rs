@@ -20,7 +20,6 @@ use crate::{Error, Host, Result, RunEvent, StateChange, StepOutcome, audit_chang
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepState {
-    /// The host already has the desired state.
     InSync,
     /// The host needs the listed changes to reach the desired state. The list is never empty.
     Drifted(Vec<StateChange>),
@@ -36,7 +35,6 @@ impl StepState {
         }
     }
 
-    /// Returns `Drifted` with a single change.
     pub fn drifted(description: impl Into<String>) -> Self {
         Self::Drifted(vec![StateChange::new(description)])
     }
@@ -87,12 +85,10 @@ pub trait Step {
     }
 }
 
-/// An ordered list of steps.
 #[derive(Default)]
 pub struct StepPlan(pub Vec<Box<dyn Step>>);
 
 impl StepPlan {
-    /// Adds a step at the end of the plan.
     pub fn push(&mut self, step: impl Step + 'static) {
         self.0.push(Box::new(step));
     }
@@ -103,7 +99,6 @@ impl StepPlan {
     }
 }
 
-/// The mode that determines whether a run changes the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunMode {
     /// Only checks each step, and does not change the host.
@@ -134,7 +129,6 @@ pub struct StepRun<'a> {
 }
 
 impl<'a> StepRun<'a> {
-    /// Starts a run of `total` steps.
     pub fn new(host: &'a Host, mode: RunMode, total: usize) -> Self {
         Self {
             host,
@@ -158,7 +152,6 @@ impl<'a> StepRun<'a> {
         }
     }
 
-    /// Returns the summary of the steps that have completed so far.
     pub fn summary(&self) -> RunSummary {
         self.summary
     }

@@ -34,7 +34,6 @@ impl<T> ProbeResult<T> {
 pub struct Waiter {
     /// The machine on which smartup runs, which can be a workstation.
     pub machine: Machine,
-    /// The reporter for progress events.
     pub reporter: EventReporter,
     /// A token that is canceled when the user interrupts the run.
     pub stop: CancellationToken,
@@ -51,7 +50,6 @@ impl Deref for Waiter {
 }
 
 impl Waiter {
-    /// Reports the condition that a step is waiting for.
     pub fn report_waiting(&self, step: &str, message: impl Into<String>) {
         self.reporter.report(RunEvent::Waiting {
             step: step.to_owned(),

@@ -22,7 +22,6 @@ use serde_json::{Value, json};
 /// callback returns `None`, the request is handled normally.
 type Hook = Box<dyn FnMut(&mut Objects, &ApiRequest) -> Option<(u16, Value)> + Send>;
 
-/// A request that the fake API server has received.
 #[derive(Debug, Clone)]
 pub struct ApiRequest {
     /// The HTTP method of the request that the fake API server received, in uppercase.
@@ -36,7 +35,6 @@ pub struct ApiRequest {
 }
 
 impl ApiRequest {
-    /// Reads an HTTP request of a Kubernetes client.
     pub async fn read(request: Request<Body>) -> Self {
         let (head, body) = request.into_parts();
         let body = body.collect_bytes().await.unwrap();
@@ -68,7 +66,6 @@ pub struct Objects {
     version: u64,
 }
 
-/// One version of an object.
 #[derive(Clone)]
 struct Stored {
     value: Value,
@@ -92,7 +89,6 @@ impl Stored {
     }
 }
 
-/// The state of a watch request.
 pub struct Watch {
     prefix: String,
     selectors: Selectors,
@@ -356,7 +352,6 @@ impl Selectors {
     }
 }
 
-/// Returns true if a request specifies a value that differs from the stored value.
 fn is_mismatch(requested: &Value, stored: &Value) -> bool {
     !requested.is_null() && requested != stored
 }

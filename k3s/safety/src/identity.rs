@@ -59,7 +59,6 @@ pub struct Datastore {
     pub exists: bool,
 }
 
-/// The outcome of the last start of k3s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LastStart {
     /// k3s became ready.

@@ -29,10 +29,8 @@ impl<'de> Deserialize<'de> for MemberId {
     }
 }
 
-/// An entry in the member list of etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// The ID of the etcd member.
     pub id: MemberId,
     /// The member name, which k3s forms from the hostname and eight hexadecimal digits. Empty until
     /// the member has started for the first time.
@@ -50,9 +48,7 @@ pub struct Member {
 /// The status that an etcd member reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberHealth {
-    /// The ID of the etcd member.
     pub id: MemberId,
-    /// The etcd version that the member runs.
     pub version: String,
     /// The size of the database on disk, in bytes.
     pub db_size: u64,
@@ -61,9 +57,7 @@ pub struct MemberHealth {
     /// The ID of the etcd leader according to the reporting member. `None` if the member has no
     /// leader.
     pub leader: Option<MemberId>,
-    /// The current Raft index that the etcd member reports.
     pub raft_index: u64,
-    /// True if the member is a learner (non-voting member).
     pub learner: bool,
     /// The alarms and other errors that the member reports, for example `NOSPACE`.
     pub errors: Vec<String>,
@@ -72,15 +66,12 @@ pub struct MemberHealth {
 /// An etcd member and the result of its health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberState {
-    /// The ID of the etcd member.
     pub id: MemberId,
     /// The name of the etcd member. Empty until the member has started for the first time.
     pub name: String,
     /// The host part of the etcd member's first peer URL. An IPv6 address keeps its brackets.
     pub address: String,
-    /// True if the member is a learner (non-voting member).
     pub learner: bool,
-    /// True if the etcd member reports itself as the leader.
     pub leader: bool,
     /// The status that the etcd member reported about itself. `None` if the member did not respond.
     #[serde(skip_serializing_if = "Option::is_none")]

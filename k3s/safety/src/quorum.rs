@@ -180,7 +180,6 @@ pub enum EtcdView<'a> {
     },
 }
 
-/// The purpose for which a server stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopPurpose {
     /// A restart of a working k3s, or a permanent stop.

@@ -7,7 +7,6 @@ use system::{Error, Result};
 /// A voting etcd member on another server.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    /// The name of the member.
     pub name: String,
     /// True if the member responded. A member with an alarm or without a leader is still running.
     pub responds: bool,
@@ -20,7 +19,6 @@ pub struct Peer {
 pub enum OtherMembers {
     /// No other member responds, and the old cluster has no quorum without this server.
     Stopped,
-    /// The members with these names respond.
     Running(Vec<String>),
     /// A member can be running, but the state of the other members is unknown for this reason.
     Unknown(String),

@@ -71,7 +71,6 @@ pub async fn reported_settings(
         .map_err(|e| e.within(format!("cannot read the k3s settings of the Node {node}")))
 }
 
-/// Returns the directory that contains the drop-ins of a config file.
 pub(crate) fn drop_in_directory(config_file: &Path) -> PathBuf {
     let mut directory = config_file.as_os_str().to_owned();
     directory.push(".d");

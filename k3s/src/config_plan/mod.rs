@@ -56,7 +56,6 @@ pub(crate) struct ConfigPlan {
 }
 
 impl HostConfig {
-    /// Reads the current k3s configuration of this host for `role`.
     pub(crate) fn read(k3s: &K3sHost, role: Role) -> Result<Self> {
         let installation = Installation::clone(&k3s.of_role(role));
         let path = installation.drop_in(DropIn::Config);

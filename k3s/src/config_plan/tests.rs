@@ -8,7 +8,6 @@ use super::*;
 use crate::ClusterNetwork;
 use crate::settings::desired::tests::{config, settings};
 
-/// Returns a managed host with this `K3S_EXTRA_FLAGS` and this config.yaml.
 fn managed(role: Role, flags: &str, config_file: &str) -> HostConfig {
     let installation = Installation::managed(role);
     let mut env_file = EnvFile::default();

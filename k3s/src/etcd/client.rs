@@ -40,7 +40,6 @@ const RECONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// the node's address.
 pub const CLIENT_PORT: u16 = 2379;
 
-/// The result of removing a member from etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberRemoval {
     /// This request removed the member from the etcd cluster.

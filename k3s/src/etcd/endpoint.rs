@@ -24,10 +24,8 @@ pub trait EtcdEndpoint: Send + Sync {
     async fn change(&self, change: EtcdChange) -> Result<(), EtcdError>;
 }
 
-/// A change of the etcd cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EtcdChange {
-    /// Promotes a learner to a voting member.
     Promote(MemberId),
     /// Removes a member permanently.
     Remove(MemberId),
@@ -39,7 +37,6 @@ pub enum EtcdChange {
     DeleteKey(String),
 }
 
-/// The response of an etcd member to a status request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdStatus {
     /// The version, the leader and the alarms that the member reports.
@@ -56,9 +53,7 @@ pub struct EtcdStatus {
 pub struct EtcdCredentials {
     /// The CA certificate that signs the certificates of the members.
     pub ca: String,
-    /// The client certificate.
     pub certificate: String,
-    /// The private key of the client certificate.
     pub key: String,
 }
 
@@ -139,7 +134,6 @@ pub enum EtcdError {
     Refused {
         /// The client URL of the etcd member that rejected the request.
         url: String,
-        /// The error message from etcd.
         reason: String,
     },
 }

@@ -37,7 +37,6 @@ impl FromStr for SnapshotName {
     }
 }
 
-/// Returns true if the character is allowed in a snapshot name.
 fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || "._-".contains(c)
 }
@@ -56,12 +55,9 @@ impl From<SnapshotName> for String {
     }
 }
 
-/// An etcd snapshot file on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EtcdSnapshot {
-    /// The file name of the snapshot.
     pub name: String,
-    /// The path of the snapshot file.
     pub path: PathBuf,
     /// The size of the snapshot file in bytes.
     pub size: u64,

@@ -18,7 +18,6 @@ use system::{
 use crate::http_client::{Destination, HttpError, HttpProxy, HttpRequest};
 use crate::{K3sHost, host_binary, paths};
 
-/// The base URL of the official k3s releases.
 const OFFICIAL_RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
 
 /// Returns the path of the k3s binary after the installation from `source`.
@@ -154,13 +153,9 @@ pub async fn version_of(machine: &Machine, binary: &Path) -> Option<K3sVersion> 
         .ok()
 }
 
-/// The step that installs the k3s binary.
 pub struct BinaryStep {
-    /// The host on which the binary is installed.
     pub k3s: K3sHost,
-    /// The source of the k3s binary.
     pub source: K3sSource,
-    /// The systemd unit that runs the k3s binary.
     pub unit: String,
 }
 
@@ -255,7 +250,6 @@ pub fn checksum_of(list: &str, name: &str) -> Option<String> {
     })
 }
 
-/// Returns the CA certificates of this host's cluster.
 fn cluster_cas(k3s: &K3sHost) -> Vec<Certificate> {
     let found = [paths::server_ca(k3s), paths::agent_ca(k3s)].map(|path| k3s.fs.read(path));
     let bundles = found.iter().flatten();
@@ -457,7 +451,6 @@ impl ReleaseClient<'_> {
     }
 }
 
-/// Returns the URL that `response` redirects to, if any.
 fn redirect_target(response: &Response) -> Option<Url> {
     if !response.status().is_redirection() {
         return None;
@@ -479,7 +472,6 @@ mod tests {
 
     const FOUND: &str = "200 OK";
 
-    /// Returns a CA, and a TLS acceptor with a certificate that the CA has signed.
     fn test_ca() -> (Certificate, TlsAcceptor) {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut params = CertificateParams::default();

@@ -22,7 +22,6 @@ const SETTINGS: [&str; 2] = ["shutdownGracePeriod", "GracefulNodeShutdown"];
 /// with some combinations, such as `shutdownGracePeriod` with `shutdownGracePeriodByPodPriority`.
 pub(crate) struct GracefulShutdownStep {
     pub k3s: K3sHost,
-    /// The name of the k3s unit.
     pub unit: String,
     /// The values of the k3s setting `kubelet-arg`.
     pub kubelet_args: Vec<String>,

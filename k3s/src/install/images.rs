@@ -15,7 +15,6 @@ use crate::{K3sHost, paths};
 /// The sources of container images for this host, as specified in cluster.yaml.
 #[derive(Debug, Clone, Default)]
 pub struct ImageSources {
-    /// The image archives to import from the disk of this host.
     pub archives: Vec<ImageArchive>,
     /// The registry mirrors and their credentials. `None` restores the state from before smartup
     /// wrote `registries.yaml`.

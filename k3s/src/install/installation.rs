@@ -50,7 +50,6 @@ pub struct Installation {
     pub role: Role,
     /// The full name of the systemd unit that runs k3s, for example `k3s.service`.
     pub unit: String,
-    /// The path of the k3s binary that the unit runs.
     pub binary: PathBuf,
     /// The data directory of k3s. The default is `/var/lib/rancher/k3s`.
     pub data_dir: PathBuf,
@@ -207,7 +206,6 @@ mod tests {
 
     use super::*;
 
-    /// Returns an installation whose files are all in `directory`.
     fn installation(directory: &Path) -> Installation {
         let config_file = directory.join("config.yaml");
         Installation {

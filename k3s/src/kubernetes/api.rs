@@ -17,7 +17,6 @@ use crate::secrets::shared_files::{SharedFiles, parse_secrets};
 pub struct JoinTarget {
     /// The API address of the cluster to join: the VIP or the endpoint.
     pub api: ApiAddress,
-    /// The TCP port of the Kubernetes API.
     pub port: TcpPort,
     /// The token with which this host authenticates to the cluster.
     pub token: JoinToken,

@@ -15,7 +15,6 @@ use crate::{ApiUsage, K3sHost, paths};
 pub struct ClusterApi {
     /// The shared address of the Kubernetes API: the VIP or the endpoint.
     pub address: ApiAddress,
-    /// The TCP port on which the servers serve the Kubernetes API.
     pub server_port: TcpPort,
 }
 

@@ -50,12 +50,10 @@ pub async fn delete_node_with_password(host: &Host, client: &Client, node: &str)
     .await
 }
 
-/// The result of a request to delete a Node.
 #[derive(Debug, PartialEq, Eq)]
 pub struct NodeDeletion {
     /// True if the Node or the node password existed.
     pub found: bool,
-    /// The finalizers that still block the deletion of the Node.
     pub finalizers: Vec<String>,
 }
 
@@ -112,7 +110,6 @@ pub async fn delete_node_password(client: &Client, node: &str) -> Result<bool> {
     }
 }
 
-/// Returns the error for a failed deletion of the object that `description` describes.
 fn deletion_error(description: &str, e: &kube::Error) -> Error {
     Error::failed(format!(
         "cannot delete {description}: {}",

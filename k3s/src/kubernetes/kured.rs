@@ -20,12 +20,10 @@ impl Kured {
     /// The pod label with which the operator keeps kured from rebooting a node during a pilot.
     pub const BLOCKING_LABEL: &str = "smartup/blocks-reboot";
 
-    /// Returns true if this kured can interfere with the operator.
     pub fn conflicts(&self, is_pilot: bool) -> bool {
         !is_pilot || !self.has_blocking_selector || self.locks_while_blocked
     }
 
-    /// Returns a message that describes the risk.
     pub fn describe(&self) -> String {
         format!(
             "kured runs in DaemonSet {}/{}, and can reboot a node while smartup updates another node",
@@ -33,7 +31,6 @@ impl Kured {
         )
     }
 
-    /// Returns the remedy.
     pub fn hint(&self, is_pilot: bool) -> String {
         if is_pilot && self.locks_while_blocked {
             return "for the pilot, upgrade kured to 1.14 or later, because kured 1.13 would keep \

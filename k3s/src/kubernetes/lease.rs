@@ -47,7 +47,6 @@ pub struct LeaseHolder {
     pub operation: String,
 }
 
-/// The namespace and name of a Lease.
 #[derive(Debug, Clone, Display)]
 #[display("{namespace}/{name}")]
 struct LeaseKey {
@@ -56,7 +55,6 @@ struct LeaseKey {
 }
 
 impl LeaseKey {
-    /// Returns the key of the Lease that serializes cluster operations.
     fn operations() -> Self {
         Self {
             namespace: "kube-system".into(),
@@ -241,9 +239,7 @@ struct Contender {
     holder: String,
 }
 
-/// The result of an attempt to acquire a Lease.
 enum ContendResult {
-    /// The candidate has acquired the Lease.
     Acquired(ClusterLease),
     /// Another candidate wrote the Lease first. The next attempt observes the new holder.
     Conflict,
@@ -262,7 +258,6 @@ impl Contender {
         }
     }
 
-    /// Acquires the Lease if the Lease is free or has expired.
     async fn try_acquire(&self, observer: &mut LeaseWatch) -> Result<ContendResult, kube::Error> {
         let Self { api, key, holder } = self;
         let found = api.get_opt(&key.name).await?;
@@ -504,7 +499,6 @@ impl ClusterLease {
         }
     }
 
-    /// Stops the renewal and releases the Lease.
     pub async fn release(mut self) {
         self.released = true;
         self.renewing.abort();

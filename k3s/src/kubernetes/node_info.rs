@@ -43,7 +43,6 @@ pub struct NodeInfo {
     /// True for a witness, which is a server that runs only etcd.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
-    /// The status of the node's Ready condition.
     pub ready: Readiness,
     /// The message of the node's Ready condition. `None` if the node is Ready or the condition has
     /// no message.
@@ -53,7 +52,6 @@ pub struct NodeInfo {
     pub version: String,
     /// The first `InternalIP` address of the node. Empty if the node reports no such address.
     pub address: String,
-    /// True if the node is marked as unschedulable.
     pub cordoned: bool,
     /// True if the node has labels or taints that came from cluster.yaml. Always false after
     /// deserialization.
@@ -62,7 +60,6 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Returns true if the Ready condition is `True`.
     pub fn is_ready(&self) -> bool {
         self.ready == Readiness::Ready
     }
@@ -77,7 +74,6 @@ impl NodeInfo {
         self.is_ready() || self.awaits_cni()
     }
 
-    /// Summarizes a Node object.
     pub fn from_node(node: &Node) -> Self {
         let labels = node.metadata.labels.as_ref();
         let role = labels.map_or(Role::Agent, Role::of_node);

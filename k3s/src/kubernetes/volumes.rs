@@ -59,7 +59,6 @@ fn is_only_on(volume: &PersistentVolume, name: &str, nodes: &[Node]) -> bool {
     selected == [name]
 }
 
-/// Returns true if any term of the node selector selects `node`.
 pub(super) fn is_selected(selector: &NodeSelector, node: &Node) -> bool {
     let mut terms = selector.node_selector_terms.iter();
     terms.any(|term| selects(term, node))
@@ -83,7 +82,6 @@ fn selects(term: &NodeSelectorTerm, node: &Node) -> bool {
             .all(|rule| is_met(rule, name.filter(|_| rule.key == NAME_FIELD)))
 }
 
-/// Returns true if the value of a label or field meets the requirement.
 fn is_met(rule: &NodeSelectorRequirement, value: Option<&String>) -> bool {
     let values = rule.values.as_deref().unwrap_or_default();
     let is_listed = value.is_some_and(|value| values.contains(value));

@@ -11,7 +11,6 @@ use tower::layer::layer_fn;
 use tower::util::BoxService;
 use tower::{BoxError, Service};
 
-/// The type of the default HTTP service of a `kube` client.
 type HttpService = BoxService<Request<Body>, Response<Box<DynBody>>, BoxError>;
 
 /// Adds a layer that logs each completed write request at debug level. The event contains the

@@ -36,7 +36,6 @@ const MOUNTS: [&str; 3] = ["/run/k3s", KUBELET, "/run/flannel"];
 /// The path prefix of the network namespaces that the CNI plugins mount.
 const CNI_NETNS_PREFIX: &str = "/run/netns/cni-";
 
-/// The subdirectories that k3s creates in the data directory.
 pub(crate) const DIRECTORIES: [&str; 4] = ["agent", "data", "server", "storage"];
 
 /// The nested directories that users move to other storage. Parents precede their children.
@@ -95,7 +94,6 @@ impl MountTable {
             .collect())
     }
 
-    /// Returns true if the canonical `path` is a mount point.
     pub(crate) fn is_mounted(&self, path: &Path) -> bool {
         self.mounts.iter().any(|mount| Path::new(mount) == path)
     }

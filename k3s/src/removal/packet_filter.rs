@@ -12,14 +12,12 @@ const CHAIN_PREFIXES: [&str; 3] = ["KUBE-", "CNI-", "FLANNEL-"];
 /// The word in a rule comment that identifies a flannel rule in a built-in chain.
 const FLANNEL_COMMENT: &str = "flannel";
 
-/// The timeout for listing or changing the iptables rules.
 const IPTABLES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of attempts to remove the iptables rules of k3s. Another process may change
 /// the same rules concurrently.
 const MAX_ATTEMPTS: usize = 3;
 
-/// The input file for `iptables-restore`.
 const REMOVAL_FILE: &str = "/run/smartup-iptables-removal";
 
 /// The script to which the bundled iptables commands of k3s link until their first use.

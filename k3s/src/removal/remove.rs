@@ -21,7 +21,6 @@ use crate::removal::packet_filter::remove_rules;
 /// The time that the processes of the pods have to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The network interfaces that k3s creates.
 const LINKS: [&str; 6] = [
     "cni0",
     "flannel.1",
@@ -452,7 +451,6 @@ async fn kill_pods(machine: &Machine) -> Result<()> {
     }
 }
 
-/// Removes the Docker containers that the kubelet created.
 async fn remove_docker_pods(machine: &Machine) -> Result<()> {
     if machine.which("docker").is_none() || !machine.fs.exists("/run/docker.sock")? {
         return Ok(());
@@ -493,7 +491,6 @@ struct ProcessInfo {
 }
 
 impl ProcessInfo {
-    /// Returns true if the process is a shim of the containerd of k3s.
     fn is_pod_shim(&self) -> bool {
         self.command.contains("containerd-shim") && self.command.contains("/run/k3s/")
     }

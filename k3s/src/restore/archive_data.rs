@@ -17,7 +17,6 @@ const IDENTITY: [&str; 5] = ["tls", "cred", "token", "node-token", "agent-token"
 /// cluster. The data is moved, not deleted. With the old data in place, etcd would rejoin the old
 /// cluster.
 pub struct ArchiveDataStep {
-    /// The k3s installation of the host.
     pub k3s: K3sHost,
     /// If true, the server's certificates, credentials and tokens are also archived, because the
     /// restored cluster has a different identity.

@@ -55,9 +55,7 @@ pub fn check_server_flag(k3s: &K3sHost) -> Result<()> {
 /// this server a single-member cluster with the data of a snapshot. k3s itself moves the old etcd
 /// data to another directory.
 pub struct ClusterResetStep {
-    /// The k3s installation of the host.
     pub k3s: K3sHost,
-    /// The path of the snapshot file to restore.
     pub snapshot: PathBuf,
     /// True if the snapshot has encrypted Secrets. Such a snapshot also contains the encryption
     /// key.

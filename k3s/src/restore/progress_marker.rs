@@ -6,18 +6,15 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use system::{Context as _, Error, Host, Machine, Result, Step, StepState};
 
-/// The progress of a snapshot restore on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreMarker {
     /// The start time of the restore on this host, in seconds since the Unix epoch. The name of the
     /// archive directory contains this time.
     pub started_at: i64,
-    /// The stage that the restore has reached on this host.
     #[serde(flatten)]
     pub stage: RestoreStage,
 }
 
-/// The stage of a snapshot restore on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "stage", rename_all = "snake_case")]
 pub enum RestoreStage {
@@ -31,11 +28,11 @@ pub enum RestoreStage {
     Rejoined,
     /// This server is restoring the snapshot. The k3s cluster reset may already be running.
     Restoring {
-        /// The path of the snapshot that is being restored.
         snapshot: PathBuf,
     },
-    /// The snapshot has been restored on this server.
-    Restored { snapshot: PathBuf },
+    Restored {
+        snapshot: PathBuf,
+    },
 }
 
 impl RestoreMarker {

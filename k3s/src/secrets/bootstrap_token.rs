@@ -13,7 +13,6 @@ use crate::{K3sHost, describe_api_error, host_binary};
 
 /// Description that identifies the bootstrap tokens that smartup creates.
 const DESCRIPTION: &str = "smartup token create";
-/// Type of the Secrets in `kube-system` that store bootstrap tokens.
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 /// The lifetime of a new bootstrap token, as a Go duration. kubeadm also uses 24 hours.
 const LIFETIME: &str = "24h";

@@ -16,10 +16,8 @@ use crate::{K3sHost, paths};
 /// days (90 days before May 2025). Only a restart triggers a renewal (k3s issue 10865).
 const RENEWAL_THRESHOLD: SignedDuration = SignedDuration::from_hours(80 * 24);
 
-/// A certificate on disk and its validity period.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredCertificate {
-    /// The path of the file that contains the certificate.
     pub file: PathBuf,
     /// The start of the certificate's validity period. k3s copies this time from the CA
     /// certificate.

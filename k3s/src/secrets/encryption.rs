@@ -69,12 +69,10 @@ fn writes_with_key(config: &[u8]) -> Result<bool> {
     Ok(first.is_some_and(|provider| !provider.contains_key("identity")))
 }
 
-/// A summary of the Secrets that are stored in etcd.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoredSecrets {
     /// The total number of Secrets in etcd, whether encrypted or not.
     pub count: usize,
-    /// The number of Secrets that etcd stores unencrypted.
     pub plain: usize,
 }
 

@@ -78,7 +78,6 @@ impl SharedFiles {
         Some(Self::parse(files))
     }
 
-    /// Returns true if `key` is the private key of the server CA in this bootstrap data.
     pub(crate) fn has_server_ca_key(&self, key: &[u8]) -> bool {
         self.read("ServerCAKey")
             .is_some_and(|stored| !stored.is_empty() && stored.trim_ascii() == key.trim_ascii())

@@ -22,7 +22,6 @@ pub struct StartFailure {
 }
 
 impl StartFailure {
-    /// Returns the error for the failed start of `unit`.
     pub(crate) fn into_error(self, unit: &str) -> Error {
         let error =
             Error::failed(format!("{unit} failed to start: {}", self.message)).hint(self.fix);

@@ -68,7 +68,6 @@ pub(crate) struct ApiStep {
 /// kubeconfig on an agent node.
 pub(crate) struct NodeStep {
     pub(crate) k3s: K3sHost,
-    /// The k3s role of this host.
     pub(crate) role: Role,
     /// The k3s version that the node must report. `None` accepts any version.
     pub(crate) version: Option<K3sVersion>,
@@ -89,7 +88,6 @@ fn has_started(node: &Node, external_cni: bool) -> bool {
     info.is_ready() || (external_cni && info.awaits_cni() && !has_run_flannel(node))
 }
 
-/// The result of reading the Node of this host.
 enum NodeLookup {
     /// The Node of this host was found. Contains the Node and the client that read the Node.
     Found(Box<Node>, Client),

@@ -4,15 +4,12 @@ use system::{HostOption, OptionSyntax};
 
 use crate::K3sFlags;
 
-/// The kubelet argument that allows cgroup v1.
 const ALLOW_V1_ARG: &str = "fail-cgroupv1=false";
 
-/// Returns true if `flags` allow the kubelet to run with cgroup v1.
 pub(crate) fn allows_v1(flags: &K3sFlags) -> bool {
     flags.values("--kubelet-arg").any(|arg| arg == ALLOW_V1_ARG)
 }
 
-/// Returns the hint for a kubelet that refuses cgroup v1.
 pub(crate) fn cgroup_v1_hint(syntax: OptionSyntax) -> String {
     format!(
         "boot the host with systemd.unified_cgroup_hierarchy=1, or run {} with {}",

@@ -12,9 +12,7 @@ use serde::Deserialize;
 /// The network settings of a cluster, as specified by the flags of the servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterNetwork {
-    /// The pod and service CIDRs.
     pub cidrs: Vec<IpNet>,
-    /// The optional node-to-node services that the cluster uses.
     pub services: BTreeSet<NodeService>,
 }
 

@@ -16,7 +16,6 @@ const MISSING_CNI: [&str; 2] = ["NetworkPluginNotReady", "cni plugin not initial
 /// The prefix of the annotations that flannel adds to every Node on which it has run.
 const FLANNEL_ANNOTATIONS: &str = "flannel.alpha.coreos.com/";
 
-/// True if the message of a Ready condition reports a missing CNI plugin.
 pub(crate) fn reports_missing_cni(message: &str) -> bool {
     MISSING_CNI.iter().any(|part| message.contains(part))
 }
@@ -53,7 +52,6 @@ fn configured_in(machine: &Machine, directory: &Path) -> Option<Cni> {
         .find_map(|path| Cni::named_in(&machine.fs.read_to_string(path).ok()?))
 }
 
-/// True if flannel has annotated the Node.
 pub(crate) fn has_run_flannel(node: &Node) -> bool {
     let mut annotations = node.metadata.annotations.iter().flatten();
     annotations.any(|(key, _)| key.starts_with(FLANNEL_ANNOTATIONS))

@@ -21,11 +21,9 @@ pub(crate) const ENCRYPTION: &str = "secrets-encryption";
 /// [`default_cidrs`].
 pub(crate) const CIDR_KEYS: [&str; 2] = ["cluster-cidr", "service-cidr"];
 
-/// The desired k3s settings of this host.
 #[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct K3sSettings {
-    /// The k3s role of this host.
     pub role: Role,
     /// True for a witness, which is a server that runs only etcd.
     pub witness: bool,
@@ -33,20 +31,16 @@ pub struct K3sSettings {
     pub first: bool,
     /// The VIP or the endpoint of the cluster.
     pub api: ApiAddress,
-    /// The port of the Kubernetes API on the servers.
     pub port: TcpPort,
-    /// The IP address of this node.
     pub node_ip: IpAddr,
     /// The network interface that flannel uses for pod traffic.
     pub interface: InterfaceName,
-    /// The sources of the container images for this host.
     pub images: ImageSources,
     /// The join token. On the first server, the token is only the password, without a CA hash.
     pub token: JoinToken,
     /// The agent token for a server that does not have the token yet. `None` keeps the current
     /// value.
     pub agent_token: Option<JoinToken>,
-    /// The settings of the host, such as the container runtime.
     pub host: HostSettings,
     /// The etcd heartbeat interval and election timeout of a server. `None` keeps the current
     /// values or the k3s defaults.
@@ -227,7 +221,6 @@ pub(crate) mod tests {
         }
     }
 
-    /// Converts space-separated k3s flags to a config.
     pub(crate) fn config(flags: &str) -> K3sConfig {
         let words = flags.split_whitespace();
         let args: Vec<config::K3sArg> = words.map(|flag| flag.parse().unwrap()).collect();

@@ -36,7 +36,6 @@ pub struct EnvFile {
 }
 
 impl EnvFile {
-    /// Parses the content of an environment file.
     pub fn parse(text: &str) -> Self {
         // systemd also treats each '\r' as the end of a line.
         let lines = text.lines().map(|line| line.trim_end_matches('\r'));
@@ -74,14 +73,12 @@ impl EnvFile {
         step
     }
 
-    /// Returns the k3s flags in `K3S_EXTRA_FLAGS`.
     pub fn flags(&self) -> K3sFlags {
         self.get(FLAGS)
             .map(|flags| K3sFlags::parse(&flags))
             .unwrap_or_default()
     }
 
-    /// Sets `K3S_EXTRA_FLAGS` to the given k3s flags.
     pub fn set_flags(&mut self, flags: &K3sFlags) {
         self.set(FLAGS, &flags.to_string());
     }
@@ -146,7 +143,6 @@ impl EnvFile {
         self.entries.retain(|entry| value_of(entry, key).is_none());
     }
 
-    /// Returns the content of the environment file.
     pub fn text(&self) -> String {
         self.entries
             .iter()

@@ -163,7 +163,6 @@ impl K3sFlags {
         )
     }
 
-    /// Enables or disables encryption of Secrets in etcd.
     pub fn set_secrets_encryption(&mut self, on: bool) {
         if self.secrets_encryption().unwrap_or(false) == on {
             return;
@@ -177,7 +176,6 @@ impl K3sFlags {
         self.0.iter().any(|f| self::flag_name(f) == name)
     }
 
-    /// Returns true if no flags are set.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

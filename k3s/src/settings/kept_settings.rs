@@ -58,7 +58,6 @@ impl KeptSetting {
         self.set(&mut config, "true", &installation.sources(k3s)?, &path)
     }
 
-    /// Returns the hint for a setting that smartup cannot change.
     pub fn hint(self) -> String {
         format!(
             "move the setting to the config.yaml of k3s, and write the key as `{self}`. If you \

@@ -39,17 +39,12 @@ use crate::{K3sFlags, K3sHost, effective_settings, paths};
 /// The target version of a k3s upgrade, and the host settings that the upgrade requires.
 #[derive(Debug, Clone)]
 pub struct K3sUpgrade {
-    /// The k3s installation of the host.
     pub k3s: K3sHost,
-    /// The role of the node: server or agent.
     pub role: Role,
-    /// The IP address of the node.
     pub node_ip: IpAddr,
     /// The VIP or the endpoint of the cluster.
     pub api: ClusterApi,
-    /// The source of the new k3s binary.
     pub source: K3sSource,
-    /// The k3s version to upgrade to.
     pub version: K3sVersion,
 }
 
@@ -276,7 +271,6 @@ impl K3sUpgrade {
         verification
     }
 
-    /// Checks that the new k3s binary supports all flags that are configured on this host.
     async fn check_flags_supported(&self, binary: &Path) -> Result<()> {
         let flags = effective_settings(&self.k3s, self.role)?.flags();
         let mut removed = unknown_flags(&self.k3s, binary, self.role, &flags).await?;
@@ -348,7 +342,6 @@ impl K3sUpgrade {
         StartStep::new(&self.k3s, self.role, self.node_ip, true)
     }
 
-    /// Returns the steps that install the new binary and restart k3s.
     pub fn replace_plan(&self) -> StepPlan {
         let mut plan = StepPlan::default();
         plan.push(ReplaceStep {

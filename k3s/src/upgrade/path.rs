@@ -80,7 +80,6 @@ pub fn plan_upgrade_path(
     Ok(path)
 }
 
-/// Returns the oldest k3s version among the nodes with `role`, or `None` if no node has that role.
 fn oldest_version(nodes: &[RunningNode], role: Role) -> Option<&K3sVersion> {
     let of_role = nodes.iter().filter(|n| n.role == role);
     of_role.map(|n| &n.version).min()

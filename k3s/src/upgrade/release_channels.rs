@@ -14,7 +14,6 @@ use crate::http_client::{self, Destination, HttpError, HttpRequest};
 /// each report behind a firewall that drops the request.
 const HOST_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The k3s release channels, each with its newest release.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ReleaseChannels {
     data: Vec<ReleaseChannel>,

@@ -17,9 +17,7 @@ use crate::etcd::client::MemberState;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningNode {
     pub name: String,
-    /// The k3s role of the node.
     pub role: Role,
-    /// The k3s version that the node runs.
     pub version: K3sVersion,
 }
 

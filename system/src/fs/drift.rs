@@ -13,7 +13,6 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FileDrift {
-    /// The file has the content that smartup wrote.
     Unchanged,
     /// The file was modified after smartup wrote it.
     Modified,
@@ -24,7 +23,6 @@ pub enum FileDrift {
 /// A file that smartup wrote, and whether the file has changed since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrittenFile {
-    /// The path of the file that smartup wrote.
     pub path: PathBuf,
     /// The state of the file compared with the content that smartup last wrote: unchanged, modified
     /// or missing.

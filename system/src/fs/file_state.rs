@@ -10,11 +10,8 @@ pub struct FileState {
     /// The content of the file. The journal stores the content as base64.
     #[serde(with = "base64_bytes")]
     pub content: Vec<u8>,
-    /// The permission bits of the file.
     pub mode: u32,
-    /// The user ID of the file's owner.
     pub uid: u32,
-    /// The group ID of the file.
     pub gid: u32,
     /// The target, if the path is a symbolic link. The other fields then describe the linked file.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -13,7 +13,6 @@ use crate::{Error, FileState, Host, Result, StateChange, Step, StepState, os::se
 /// `None` if the file does not exist.
 pub type Edit = Box<dyn Fn(Option<&str>) -> Result<String>>;
 
-/// The desired content of a file.
 pub enum FileContent {
     /// The file must contain exactly these bytes.
     Exactly(Vec<u8>),
@@ -24,11 +23,8 @@ pub enum FileContent {
 
 /// A step that ensures the content, the mode and the owner of a file.
 pub struct FileStep {
-    /// The path of the file that the step manages.
     pub path: PathBuf,
-    /// The desired content of the file.
     pub content: FileContent,
-    /// The desired permission bits of the file.
     pub mode: u32,
     /// The desired user ID and group ID of the file. `None` requires the user root and accepts any
     /// group.
@@ -106,7 +102,6 @@ impl FileStep {
         }
     }
 
-    /// Returns the change that the file needs, or `None` if `current` matches the desired state.
     fn find_drift(&self, current: Option<&FileState>, desired: &[u8]) -> Option<StateChange> {
         let path = self.path.display();
         match current {

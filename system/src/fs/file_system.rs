@@ -10,7 +10,6 @@ use rustix::process::{getegid, geteuid};
 
 use crate::resolve_in;
 
-/// The kind of an access to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// The access reads content, metadata or directory entries.
@@ -87,7 +86,6 @@ impl FileSystem {
         self
     }
 
-    /// Returns the real path of the host's root directory.
     pub fn root(&self) -> &Path {
         self.root.as_deref().unwrap_or(Path::new("/"))
     }
@@ -169,12 +167,10 @@ impl FileSystem {
         File::open(self.real_path(&parent))?.sync_all()
     }
 
-    /// Reads an entire file.
     pub fn read(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         fs::read(self.path_for_read(path)?)
     }
 
-    /// Reads an entire file as UTF-8.
     pub fn read_to_string(&self, path: impl AsRef<Path>) -> io::Result<String> {
         fs::read_to_string(self.path_for_read(path)?)
     }
@@ -184,7 +180,6 @@ impl FileSystem {
         fs::write(self.path_for_write(path)?, content)
     }
 
-    /// Opens a file for reading.
     pub fn open(&self, path: impl AsRef<Path>) -> io::Result<File> {
         File::open(self.path_for_read(path)?)
     }
@@ -204,7 +199,6 @@ impl FileSystem {
         fs::symlink_metadata(self.entry_for(Access::Read, path)?)
     }
 
-    /// Returns the target of a symbolic link.
     pub fn read_link(&self, path: impl AsRef<Path>) -> io::Result<PathBuf> {
         fs::read_link(self.entry_for(Access::Read, path)?)
     }
@@ -226,7 +220,6 @@ impl FileSystem {
         fs::create_dir(self.entry_for(Access::Change, path)?)
     }
 
-    /// Creates a directory and its missing parents.
     pub fn create_dir_all(&self, path: impl AsRef<Path>) -> io::Result<()> {
         fs::create_dir_all(self.path_for_write(path)?)
     }
@@ -237,7 +230,6 @@ impl FileSystem {
         DirBuilder::new().recursive(true).mode(0o700).create(real)
     }
 
-    /// Removes an empty directory.
     pub fn remove_dir(&self, path: impl AsRef<Path>) -> io::Result<()> {
         fs::remove_dir(self.entry_for(Access::Change, path)?)
     }
@@ -276,12 +268,10 @@ impl FileSystem {
         )
     }
 
-    /// Creates the symbolic link `link`, which points to `target`.
     pub fn symlink(&self, target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result<()> {
         std::os::unix::fs::symlink(target, self.entry_for(Access::Change, link)?)
     }
 
-    /// Sets the permission bits of a file.
     pub fn set_permissions(&self, path: impl AsRef<Path>, mode: Permissions) -> io::Result<()> {
         fs::set_permissions(self.path_for_write(path)?, mode)
     }

@@ -232,7 +232,6 @@ impl FileSystem {
         self.sync_parent(target)
     }
 
-    /// Copies a file atomically.
     pub(crate) fn copy_atomically(
         &self,
         source: &Path,

@@ -11,7 +11,6 @@ use crate::{FileState, Host, JournalEntry, Result, Step, StepState, UndoRecord};
 /// A step that restores the original state of a file that smartup no longer manages. The step does
 /// not change a file that was edited after smartup wrote it.
 pub struct RestoreFileStep {
-    /// The path of the file to restore to its original state.
     pub path: PathBuf,
     /// The systemd unit to restart or reload when the file changes.
     pub read_by: String,

@@ -10,7 +10,6 @@ use crate::fs::checksum::sha256_hex;
 use crate::fs::files::temporary_path;
 use crate::{Context as _, Error, FileState, FileSystem, Result};
 
-/// The previous state of one file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SavedFile {
     /// The state before the first change, or `None` if the file did not exist.

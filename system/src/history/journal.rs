@@ -18,7 +18,6 @@ use crate::{Context as _, Error, FileState, Machine, Result};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum UndoRecord {
-    /// The undo record for a file that smartup wrote or removed.
     File {
         /// The path of the file that smartup wrote or removed.
         path: PathBuf,
@@ -47,9 +46,7 @@ pub enum UndoRecord {
         /// that points elsewhere.
         target: PathBuf,
     },
-    /// The undo record for a directory that smartup created.
     Directory {
-        /// The path of the directory that smartup created.
         path: PathBuf,
     },
     /// The undo record for a systemd unit that smartup enabled or started.
@@ -69,12 +66,10 @@ pub enum UndoRecord {
         /// The previous value of the sysctl, or the empty string if the sysctl did not exist.
         before: String,
     },
-    /// The undo record for a kernel module that smartup loaded.
     Module {
         /// The name of the kernel module that smartup loaded.
         module: String,
     },
-    /// The undo record for an OS package that smartup installed.
     Package {
         /// The name of the OS package that smartup installed.
         package: String,

@@ -29,7 +29,6 @@ pub struct UndoOptions {
 }
 
 impl UndoOptions {
-    /// Returns true if [`Self::keep`] or [`Self::keep_unit`] exempts this record from the undo.
     pub fn keeps(&self, record: &UndoRecord) -> bool {
         match record {
             UndoRecord::File { path, .. } | UndoRecord::Installed { path, .. } => {
@@ -157,7 +156,6 @@ fn has_installed(entries: &[JournalEntry], path: &Path, sum: &str) -> bool {
     })
 }
 
-/// Returns true if smartup wrote this content to the file.
 fn has_written(entries: &[JournalEntry], path: &Path, file: &FileState) -> bool {
     let sum = sha256_hex(&file.content);
     entries.iter().any(|e| match &e.undo {

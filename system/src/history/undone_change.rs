@@ -1,10 +1,8 @@
 //! The report on an attempt to revert a change.
 
-/// The outcome of an attempt to revert a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UndoOutcome {
-    /// The change was reverted.
     Reverted,
     /// The change was already reverted, or was never applied.
     Unchanged,
@@ -23,7 +21,6 @@ pub struct UndoneChange {
 }
 
 impl UndoneChange {
-    /// Returns the report for a change that was reverted.
     pub fn reverted(description: impl Into<String>) -> Self {
         Self {
             description: description.into(),
@@ -39,7 +36,6 @@ impl UndoneChange {
         }
     }
 
-    /// Returns the report for a change that remains in place.
     pub fn left_in_place(description: impl Into<String>) -> Self {
         Self {
             description: description.into(),

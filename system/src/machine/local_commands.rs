@@ -10,7 +10,6 @@ use super::monitored;
 use crate::command::{MAX_HOOK_OUTPUT, MAX_OUTPUT, run};
 use crate::{CommandOutput, CommandProgress, Commands, Result};
 
-/// Runs commands as children of this process.
 pub(crate) struct LocalCommands;
 
 #[async_trait]

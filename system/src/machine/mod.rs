@@ -31,7 +31,6 @@ use progress::{CommandProgress, ProgressMark};
 pub struct Machine {
     /// The files of the host, including `/proc` and `/sys`.
     pub fs: FileSystem,
-    /// The service manager of the host.
     pub systemd: Systemd,
     /// The syntax in which the hints of this run name host options. The default is flags.
     pub syntax: OptionSyntax,
@@ -53,7 +52,6 @@ impl fmt::Debug for Machine {
 }
 
 impl Machine {
-    /// Assembles a machine from its interfaces.
     pub fn new(
         fs: FileSystem,
         services: Arc<dyn ServiceManager>,
@@ -117,7 +115,6 @@ impl Machine {
         Self { commands, ..self }
     }
 
-    /// Returns this machine with a new connection to systemd. See [`Systemd::reconnected`].
     #[must_use]
     pub fn reconnected(&self) -> Self {
         Self {
@@ -215,7 +212,6 @@ impl Machine {
         self.os.kernel_build()
     }
 
-    /// Returns true if the effective user of this process is root.
     pub fn is_root(&self) -> bool {
         self.os.is_root()
     }

@@ -26,11 +26,8 @@ const DISCARD_PORT: u16 = 9;
 #[async_trait]
 pub trait Os: Send + Sync {
     fn hostname(&self) -> String;
-    /// Returns the release of the running kernel.
     fn kernel_release(&self) -> String;
-    /// Returns the build string of the running kernel.
     fn kernel_build(&self) -> String;
-    /// Returns true if this process runs as root.
     fn is_root(&self) -> bool;
     /// Returns the time of the wall clock.
     fn now(&self) -> jiff::Timestamp;
@@ -42,11 +39,9 @@ pub trait Os: Send + Sync {
     /// Writes all modified files to their disks.
     fn sync_disks(&self);
     fn process_id(&self) -> u32;
-    /// Returns an environment variable of this process.
     fn env_var(&self, name: &str) -> Option<String>;
     /// Returns the host path of the running binary.
     fn current_exe(&self) -> io::Result<PathBuf>;
-    /// Opens the running binary.
     fn open_current_exe(&self) -> io::Result<File>;
     /// Returns the size in bytes of the file system of `real_path`.
     fn capacity(&self, real_path: &Path) -> io::Result<u64>;
@@ -54,7 +49,6 @@ pub trait Os: Send + Sync {
     fn total_memory(&self) -> io::Result<u64>;
     /// Returns the available bytes at `real_path`, which includes the host's root directory.
     fn free_space(&self, real_path: &Path) -> io::Result<u64>;
-    /// Returns true if the file system of `real_path` is mounted read-only.
     fn is_read_only(&self, real_path: &Path) -> io::Result<bool>;
     /// Opens and closes a TCP connection, without a timeout.
     async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()>;
@@ -79,7 +73,6 @@ pub trait Os: Send + Sync {
         filter: PacketFilter,
         work: PacketWork,
     ) -> io::Result<()>;
-    /// Returns the source address of the route to `destination`.
     fn source_address(&self, destination: IpAddr) -> io::Result<IpAddr>;
     /// Kills a process if the process exists.
     fn kill_process(&self, pid: u32) -> io::Result<()>;

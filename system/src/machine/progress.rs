@@ -46,7 +46,6 @@ impl ProgressMark {
 #[derive(Debug, Clone, Default)]
 pub struct CommandProgress {
     state: Arc<ProgressState>,
-    /// True if the output of the command is recorded.
     is_recording: bool,
 }
 
@@ -71,12 +70,10 @@ impl CommandProgress {
         self.state.leader.store(0, Ordering::Relaxed);
     }
 
-    /// Records that a command has printed a line.
     pub fn line_read(&self) {
         self.state.lines.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns a clone that also records the output of its commands.
     pub(crate) fn recording(&self) -> Self {
         Self {
             is_recording: true,

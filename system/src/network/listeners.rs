@@ -19,7 +19,6 @@ pub struct Listener {
     /// The local address of the listening socket. The unspecified address stands for all addresses
     /// of the host.
     pub address: IpAddr,
-    /// The local port of the listening socket.
     pub port: u16,
     /// The transport protocol of the listening socket: TCP or UDP.
     pub protocol: PortProtocol,

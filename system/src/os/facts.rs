@@ -9,7 +9,6 @@ use serde::Deserialize;
 use crate::network::routes::{Family, Route, default_interface, parse_routes};
 use crate::{Context as _, Error, Machine, PackageInstaller, Result};
 
-/// The SELinux mode of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeLinux {
     /// SELinux is disabled or not installed.
@@ -20,7 +19,6 @@ pub enum SeLinux {
     Enforcing,
 }
 
-/// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkLink {
     pub name: InterfaceName,
@@ -36,7 +34,6 @@ pub struct NetworkLink {
 /// Facts about a host: interfaces, routes, memory, SELinux.
 #[derive(Debug, Clone)]
 pub struct HostFacts {
-    /// All network interfaces of the host.
     pub links: Vec<NetworkLink>,
     /// The interfaces of the IPv4 default route and the IPv6 default route, in that order. `None`
     /// if the IP family has no default route.
@@ -45,7 +42,6 @@ pub struct HostFacts {
     pub routes: Vec<Route>,
     /// The total memory of the host in bytes.
     pub memory: u64,
-    /// The current SELinux mode.
     pub selinux: SeLinux,
     /// The package manager, or `None` if no supported package manager was found.
     pub manager: Option<PackageInstaller>,
@@ -97,14 +93,12 @@ impl HostFacts {
         })
     }
 
-    /// Returns true if the address is assigned to an interface of this host.
     pub fn has_address(&self, addr: IpAddr) -> bool {
         self.links
             .iter()
             .any(|l| l.addrs.iter().any(|a| a.addr() == addr))
     }
 
-    /// Returns true if the host has a default route for the IP family of `address`.
     pub fn has_default_route(&self, address: IpAddr) -> bool {
         self.default_routes[usize::from(address.is_ipv6())].is_some()
     }

@@ -11,7 +11,6 @@ use crate::{Context as _, Error, Host, Machine, Result, StateChange, Step, StepS
 /// `/etc/modules-load.d` loads the modules at boot.
 #[derive(Debug, Clone)]
 pub struct ModulesStep {
-    /// The names of the kernel modules to load.
     pub modules: Vec<String>,
 }
 

@@ -9,7 +9,6 @@ use crate::{CommandOutput, Error, Machine, Result};
 /// The locations of os-release(5). The first readable file applies.
 pub const OS_RELEASE_PATHS: [&str; 2] = ["/etc/os-release", "/usr/lib/os-release"];
 
-/// The native package manager of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PackageInstaller {
     /// APT, on Debian and Ubuntu.

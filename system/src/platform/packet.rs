@@ -11,7 +11,6 @@ pub type BpfInstruction = (u16, u8, u8, u32);
 /// A function that uses a packet socket. The function can block.
 pub type PacketWork = Box<dyn FnOnce(&dyn PacketSocket) + Send>;
 
-/// The packets that a packet socket receives.
 #[derive(Debug, Clone)]
 pub struct PacketFilter {
     /// The Ethernet protocol, for example `ETH_P_ARP`.
@@ -22,10 +21,8 @@ pub struct PacketFilter {
     pub group: Option<IpAddr>,
 }
 
-/// A received packet and the MAC address of the sender.
 #[derive(Debug, Clone)]
 pub struct ReceivedPacket {
-    /// The MAC address of the sender.
     pub from: [u8; 6],
     /// The bytes of the packet, starting at the network-layer header.
     pub packet: Vec<u8>,

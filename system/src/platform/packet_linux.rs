@@ -27,7 +27,6 @@ struct LinuxSocket {
     _member: Option<Socket>,
 }
 
-/// Opens a packet socket on `interface`.
 pub(crate) fn open_packet_socket(
     interface: &str,
     filter: &PacketFilter,

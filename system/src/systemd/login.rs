@@ -98,7 +98,6 @@ async fn login(bus: &Connection) -> Result<LoginProxy<'_>> {
         .context("cannot connect to logind")
 }
 
-/// Requests a reboot from the logind on `bus`.
 pub(super) async fn request_reboot(bus: &Connection) -> Result<()> {
     // Root needs no interactive authorization.
     let requested = login(bus).await?.reboot(false).await;

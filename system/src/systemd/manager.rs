@@ -18,7 +18,6 @@ pub enum UnitAction {
     Restart,
     /// Restarts the unit only if the unit is running.
     TryRestart,
-    /// Makes the unit reload its configuration.
     Reload,
     /// Resets the failed state. Succeeds for any unit.
     ResetFailed,
@@ -28,7 +27,6 @@ pub enum UnitAction {
     Disable,
     /// Prevents every start of the unit.
     Mask,
-    /// Reverts [`Self::Mask`].
     Unmask,
     /// Sends the signal with this number to the main process.
     Kill(i32),
@@ -76,10 +74,8 @@ pub trait ServiceManager: Send + Sync {
     /// Returns the unit of a process, or `None` if the process belongs to no unit or has exited.
     async fn unit_of_process(&self, process: u32) -> Result<Option<String>>;
 
-    /// Returns the subset of `names` for which a unit exists.
     async fn existing_units(&self, names: &[&str]) -> Result<Vec<String>>;
 
-    /// Requests a change of a unit.
     async fn request(&self, unit: &str, action: UnitAction) -> Result<()>;
 
     /// Reloads all unit files, like `systemctl daemon-reload`.
@@ -99,7 +95,6 @@ pub trait ServiceManager: Send + Sync {
         unset: &[&str],
     ) -> Result<()>;
 
-    /// Returns true if the service has `Type=oneshot`.
     async fn is_oneshot(&self, service: &str) -> Result<bool>;
 
     /// Returns true if a socket unit that activates the service is listening. A socket-activated
@@ -135,7 +130,6 @@ pub trait ServiceManager: Send + Sync {
         None
     }
 
-    /// Returns [`UnitState::active`].
     async fn active_state(&self, name: &str) -> Result<ActiveState> {
         Ok(self.unit_state(name).await?.active)
     }
@@ -146,12 +140,10 @@ pub trait ServiceManager: Send + Sync {
     /// `activating`. An active unit with a queued stop or restart job is `deactivating`.
     async fn active_states(&self, names: &[&str]) -> Result<Vec<ActiveState>>;
 
-    /// Returns [`UnitState::fragment`].
     async fn unit_file(&self, name: &str) -> Result<Option<PathBuf>> {
         Ok(self.unit_state(name).await?.fragment)
     }
 
-    /// Returns [`UnitState::file`].
     async fn unit_file_state(&self, name: &str) -> Result<UnitFileState> {
         Ok(self.unit_state(name).await?.file)
     }

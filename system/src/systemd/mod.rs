@@ -38,12 +38,9 @@ impl fmt::Debug for Systemd {
     }
 }
 
-/// The state of a unit, as reported by systemd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnitState {
-    /// The load state of the systemd unit.
     pub load: LoadState,
-    /// The active state of the systemd unit.
     pub active: ActiveState,
     /// The sub state of the systemd unit, such as `running` or `auto-restart`.
     pub sub: String,
@@ -64,7 +61,6 @@ pub struct UnitState {
 /// The time since an active systemd unit was last started, and since the unit became active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnitUptime {
-    /// The time since systemd started the unit.
     pub since_start: Duration,
     /// The time since the unit reported that it is ready.
     pub since_active: Duration,

@@ -8,13 +8,10 @@ use strum::{Display, EnumString};
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum ActiveState {
-    /// The unit has started.
     Active,
-    /// The unit is active, and is reloading its configuration.
     Reloading,
     /// The unit is starting, or is waiting for an automatic restart.
     Activating,
-    /// The unit is stopping.
     Deactivating,
     /// The unit is stopped, or does not exist.
     Inactive,
@@ -44,11 +41,8 @@ impl ActiveState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum LoadState {
-    /// systemd has loaded the unit.
     Loaded,
-    /// The unit does not exist.
     NotFound,
-    /// The unit is masked.
     Masked,
     /// Any other state, such as `bad-setting`.
     Other,
@@ -58,13 +52,11 @@ pub enum LoadState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum UnitFileState {
-    /// The unit is enabled permanently.
     Enabled,
     /// The unit is enabled until the next boot.
     EnabledRuntime,
     /// The unit has no `[Install]` section, so the unit cannot be enabled or disabled.
     Static,
-    /// The name is an alias of another unit.
     Alias,
     /// The unit file is a symbolic link to a file outside the search path.
     Linked,

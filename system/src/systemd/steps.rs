@@ -14,9 +14,7 @@ use crate::{
 /// The action that a running unit needs after one of its configuration files changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnChange {
-    /// Restart the unit.
     Restart,
-    /// Reload the unit's configuration.
     Reload,
 }
 
@@ -167,7 +165,6 @@ impl Step for UnitStep {
 /// configuration. The step does nothing if the unit is not active.
 #[derive(Debug, Clone)]
 pub struct ReloadUnitStep {
-    /// The full name of the systemd unit to reload.
     pub unit: String,
 }
 
@@ -210,12 +207,10 @@ impl Step for ReloadUnitStep {
 pub struct LoadDropInsStep(Vec<(String, PathBuf)>);
 
 impl LoadDropInsStep {
-    /// Creates the step for the drop-in of `unit` at `path`.
     pub fn new(unit: &str, path: impl Into<PathBuf>) -> Self {
         Self(Vec::new()).with(unit, path)
     }
 
-    /// Adds the drop-in of another unit.
     #[must_use]
     pub fn with(mut self, unit: &str, path: impl Into<PathBuf>) -> Self {
         self.0.push((unit.to_owned(), path.into()));

@@ -3,7 +3,6 @@
 use config::Role;
 use system::{Error, Result};
 
-/// The properties of a Node that a removal depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Node<'a> {
     pub name: &'a str,
@@ -52,7 +51,6 @@ pub enum Liveness {
 pub struct Selection {
     /// The Node to delete, if the Node still exists.
     pub node: Option<usize>,
-    /// The etcd member to remove, if any.
     pub member: Option<usize>,
     /// Another Node of the same host, which stays in the cluster. The host must not be reset.
     pub successor: Option<usize>,

@@ -21,7 +21,6 @@ use crate::kubernetes::api_error::describe_api_error;
 /// The maximum number of concurrent dry runs. An admission webhook may take seconds per request.
 const MAX_CONCURRENT_DRY_RUNS: usize = 8;
 
-/// The result of [`check_replacements`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Admission {
     /// One message for each workload whose new pod the API rejects. The message names the policy.

@@ -12,10 +12,8 @@ use crate::kubernetes::node_patch::patch_node;
 /// The annotation on a node that smartup has cordoned. The value is the reason for the cordon.
 pub const CORDON: &str = "smartup/cordoned";
 
-/// Owner of the cordon on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CordonOwner {
-    /// The node is not cordoned.
     None,
     /// smartup cordoned the node, either in this run or in a run that exited before uncordoning the
     /// node.
@@ -25,7 +23,6 @@ pub enum CordonOwner {
 }
 
 impl CordonOwner {
-    /// Returns the owner of the cordon on `node`.
     pub fn of_node(node: &Node) -> Self {
         let unschedulable = node
             .spec

@@ -24,7 +24,6 @@ const MAX_CONCURRENT_NODES: usize = 8;
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DrainForecast {
-    /// The name of the drained node.
     pub node: String,
     /// One message for each obstacle that remains until a person removes it.
     pub lasting_blockers: Vec<String>,

@@ -49,13 +49,11 @@ pub use pod_filter::{
 pub use quota::parse_quantity;
 pub use surge::exclusive_claim;
 
-/// The options for [`drain_node`].
 #[derive(Debug, Clone)]
 pub struct DrainOptions {
     /// Time after which the drain fails. Each pod may use its full termination grace period, which
     /// is 30 seconds by default.
     pub timeout: Duration,
-    /// The rules that select the pods to evict.
     pub rules: DrainRules,
     /// The reason for the drain, which is stored in the Node annotation `smartup/cordoned`
     /// ([`CORDON`]).
@@ -64,7 +62,6 @@ pub struct DrainOptions {
     pub stop: CancellationToken,
 }
 
-/// The result of a successful drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainResult {
     /// The owner of the cordon on the drained node. Use [`uncordon_for`] to remove smartup's
@@ -72,7 +69,6 @@ pub struct DrainResult {
     pub cordon: CordonOwner,
     /// The pods that were evicted and have terminated.
     pub evicted: BTreeSet<PodName>,
-    /// The pods that the drain skipped and left on the node, each with the reason.
     pub skipped: Vec<(PodName, SkipReason)>,
 }
 
@@ -83,7 +79,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_EVICTIONS: usize = 8;
 /// The maximum number of pods that an error or progress message of a drain lists.
 const MAX_LISTED_PODS: usize = 5;
-/// The message for [`DrainObstacles::is_admission_unchecked`].
 pub const ADMISSION_UNCHECKED: &str =
     "no permission to check whether the API would admit the replacements of the pods";
 
@@ -398,7 +393,6 @@ enum PodSource {
 /// The progress of a node drain after one round of evictions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrainProgress {
-    /// The pods that the drain skips and leaves on the node, each with the reason.
     pub skipped: Vec<(PodName, SkipReason)>,
     /// One message for each pod whose eviction is blocked by a `PodDisruptionBudget`.
     pub budget_blocked: Vec<String>,
@@ -1010,7 +1004,6 @@ impl DrainSession {
         Ok(progress)
     }
 
-    /// Records the pods that a round waits for.
     fn report_waits(
         &mut self,
         refused: &[&Pod],
@@ -1145,7 +1138,6 @@ async fn evict_pod(
     client.request::<Status>(request).await.map(drop)
 }
 
-/// The API's response to an eviction request.
 #[derive(Debug, PartialEq)]
 enum EvictionResponse {
     Evicted,

@@ -48,7 +48,6 @@ impl EvictionOrder {
         self.stage(pod) < Stage::Pinned
     }
 
-    /// Returns true if the eviction of `pod` starts an outage of its application.
     pub(super) fn starts_outage(&self, pod: &Pod) -> bool {
         self.pinned.contains(&PodName::of_pod(pod))
     }

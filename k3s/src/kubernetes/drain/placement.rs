@@ -113,7 +113,6 @@ pub async fn may_move_to(client: &Client, pod: &Pod, node: &Node) -> kube::Resul
             .all(|volume| is_selected(volume, node)))
 }
 
-/// Returns the node affinity of each bound volume of a pod.
 async fn volume_selectors(client: &Client, pod: &Pod) -> kube::Result<Vec<NodeSelector>> {
     let namespace = PodName::of_pod(pod).namespace;
     let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);

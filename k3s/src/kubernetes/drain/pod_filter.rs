@@ -19,7 +19,6 @@ pub(super) const RELEASED_FROM: &str = "smartup/released-from";
 #[display("{namespace}/{name}")]
 pub struct PodName {
     pub namespace: String,
-    /// Name of the pod within its namespace.
     pub name: String,
 }
 
@@ -185,14 +184,12 @@ pub(super) struct DrainPlan<'a> {
     pub(super) evict: Vec<&'a Pod>,
     /// The pods that are already terminating. The drain only waits for these pods.
     pub(super) terminating: Vec<&'a Pod>,
-    /// The pods that the drain skips and leaves on the node, each with the reason.
     pub(super) skipped: Vec<(PodName, SkipReason)>,
     /// The pods that block the drain, because the rules allow neither to evict nor to skip these
     /// pods.
     pub(super) blocked: Vec<(PodName, DrainBlocker)>,
 }
 
-/// The key of the taint that Kubernetes sets on a cordoned node.
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 
 impl<'a> DrainPlan<'a> {
@@ -299,7 +296,6 @@ pub fn is_pod_finished(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-/// Returns the pod's controller, or `None` if the pod has no controller.
 pub fn controller_of(pod: &Pod) -> Option<&OwnerReference> {
     let mut owners = pod.owner_references().iter();
     owners.find(|owner| owner.controller == Some(true))
@@ -370,12 +366,10 @@ pub(super) fn may_serve_other_pods(pod: &Pod) -> bool {
     has_custom_owner && volumes.all(|v| v.persistent_volume_claim.is_none())
 }
 
-/// Returns true if the pod's `Ready` condition is `True`.
 pub fn pod_reports_ready(pod: &Pod) -> bool {
     pod_ready_condition(pod).is_some_and(|condition| condition.status == "True")
 }
 
-/// Returns the pod's `Ready` condition, if the pod has one.
 pub fn pod_ready_condition(pod: &Pod) -> Option<&PodCondition> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|c| c.type_ == "Ready")
@@ -390,7 +384,6 @@ fn tolerates_a_cordon(t: &Toleration) -> bool {
     tolerates(t, &cordon)
 }
 
-/// Returns true if the toleration `t` matches `taint`.
 pub(super) fn tolerates(t: &Toleration, taint: &Taint) -> bool {
     let [key, value, effect, taint_value] =
         [&t.key, &t.value, &t.effect, &taint.value].map(|s| s.as_deref().unwrap_or_default());

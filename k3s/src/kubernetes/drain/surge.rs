@@ -88,7 +88,6 @@ impl Surge {
     }
 }
 
-/// Returns the name of the `ReplicaSet` that controls `pod`.
 fn replica_set_of(pod: &Pod) -> Option<&str> {
     let owner = controller_of(pod).filter(|owner| owner.kind == "ReplicaSet")?;
     Some(&owner.name)
@@ -101,7 +100,6 @@ pub(super) fn deployment_of(pod: &Pod) -> Option<&str> {
     (pod.labels().get(TEMPLATE_HASH)? == hash).then_some(name)
 }
 
-/// Returns the hash of the pod template in the name of a `ReplicaSet`.
 fn template_hash(replica_set: &str) -> &str {
     replica_set.rsplit('-').next().unwrap_or(replica_set)
 }

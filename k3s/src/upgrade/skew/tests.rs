@@ -109,7 +109,6 @@ fn an_upgrade_requires_the_minimum_etcd_version_on_all_members() {
     insta::assert_snapshot!(error_message("v1.37.1+k3s1", Some("3.6.12")), @"cannot upgrade to k3s v1.37.1+k3s1: h1 runs etcd 3.5.26, but all servers must first run etcd 3.6.11 or later, because etcd 3.7 is incompatible with older members; upgrade all servers to v1.36.2+k3s1 first");
 }
 
-/// Returns true if the versions of the nodes satisfy the version skew policy.
 fn satisfies_policy(nodes: &[RunningNode]) -> bool {
     let servers: Vec<&K3sVersion> = nodes
         .iter()
