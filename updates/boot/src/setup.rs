@@ -20,11 +20,12 @@ impl Setup {
     /// Returns the reason why a new kernel gets no trial, or `None` if the host has a fallback.
     /// `allow_untested` also accepts a setup that no VM test covers.
     pub fn no_fallback(&self, allow_untested: bool) -> Option<String> {
-        let untested = self.untested.as_ref().filter(|_| !allow_untested);
-        let untested = untested.map(|setup| {
+        if self.obstacle.is_some() || allow_untested {
+            return self.obstacle.clone();
+        }
+        self.untested.as_ref().map(|setup| {
             format!("trial boots are not tested with {setup}, and require `trialBoot: always`")
-        });
-        self.obstacle.clone().or(untested)
+        })
     }
 }
 

@@ -227,7 +227,9 @@ impl NodeDrain {
         if self.ignores_budgets {
             return self.session.advance().await;
         }
-        if let Some(wait) = earlier.resources.filter(|_| !self.has_started) {
+        if !self.has_started
+            && let Some(wait) = earlier.resources
+        {
             return Ok(DrainProgress {
                 budget_blocked: vec![describe_wait(wait)],
                 ..DrainProgress::default()

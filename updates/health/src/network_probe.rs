@@ -261,9 +261,11 @@ mod tests {
         let count = Cell::new(0);
         let attempt = || async {
             let works = works(count.replace(count.get() + 1));
-            works
-                .then_some(())
-                .ok_or_else(|| io::Error::other("refused"))
+            if works {
+                Ok(())
+            } else {
+                Err(io::Error::other("refused"))
+            }
         };
         repeat(attempt).await.is_ok()
     }

@@ -59,9 +59,14 @@ impl<'a> EarlierDrains<'a> {
         let is_rollback = transaction.is_some_and(|t| t.is_isolating() || t.has_rollback());
         let is_requested = transaction.is_some_and(|t| t.request.is_some());
 
-        let failed = nodes
-            .clone()
-            .filter_map(|node| node.disrupted.failed_drain.as_ref());
+        let failed = if is_rollback || is_requested {
+            Vec::new()
+        } else {
+            nodes
+                .clone()
+                .filter_map(|node| node.disrupted.failed_drain.as_ref())
+                .collect()
+        };
         let workloads = nodes.clone().flat_map(|node| &node.disrupted.workloads);
         let resources = nodes.filter_map(|node| node.disrupted.resources.as_ref());
         Self {
@@ -73,7 +78,7 @@ impl<'a> EarlierDrains<'a> {
                 .min_by_key(|wait| wait.deadline.0),
             is_urgent,
             is_rollback,
-            failed: failed.filter(|_| !is_rollback && !is_requested).collect(),
+            failed,
         }
     }
 

@@ -194,19 +194,17 @@ fn evaluate_volume(volume: &DynamicObject, healthy_replicas: usize) -> Vec<Resou
     let robustness = field("robustness");
     let checks: &[&str] = match (state, robustness) {
         (_, "faulted") => &["longhorn-faulted", "longhorn-degraded"],
-        (_, "healthy") | ("detached", _) => &[],
+        (_, "healthy") | ("detached", _) => return Vec::new(),
         _ => &["longhorn-degraded"],
     };
 
     let message = || format!("the volume is {state}, and its robustness is {robustness}");
     let desired = volume.data["spec"]["numberOfReplicas"]
         .as_u64()
-        .filter(|_| !checks.is_empty());
-    let missing = desired
-        .into_iter()
-        .flat_map(|count| 1..=count)
-        .skip(healthy_replicas);
-    let missing = missing.map(|number| format!("longhorn-degraded/replica-{number}"));
+        .unwrap_or(0);
+    let missing = (1..=desired)
+        .skip(healthy_replicas)
+        .map(|number| format!("longhorn-degraded/replica-{number}"));
 
     let checks = checks.iter().map(ToString::to_string).chain(missing);
     checks

@@ -44,9 +44,12 @@ pub async fn remove_leftovers(client: &Client, node: &str, since: Timestamp) -> 
 fn is_leftover(pod: &Pod, since: Timestamp) -> bool {
     let is_replaced = k3s::controller_of(pod).is_some_and(|owner| owner.kind != "StatefulSet");
     let policy = pod.spec.as_ref().and_then(|s| s.restart_policy.as_deref());
-    let Some(status) = pod.status.as_ref().filter(|_| is_pod_finished(pod)) else {
+    let Some(status) = &pod.status else {
         return false;
     };
+    if !is_pod_finished(pod) {
+        return false;
+    }
 
     // The restarted kubelet can report a pod again without the reason.
     let is_from_shutdown = match status.reason.as_deref() {

@@ -184,9 +184,10 @@ impl CronField {
 
 /// Parses a number with one or two digits. No cron field needs more digits.
 fn parse_number(text: &str) -> Option<u8> {
-    text.parse()
-        .ok()
-        .filter(|_| text.len() <= 2 && text.bytes().all(|b| b.is_ascii_digit()))
+    if text.len() > 2 || !text.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 impl CronSchedule {
@@ -278,10 +279,13 @@ impl FromStr for CronSchedule {
         };
 
         // Only a search for an occurrence detects a date that does not exist.
-        let found = schedule.next(Timestamp::UNIX_EPOCH, &TimeZoneName::default());
-        found
-            .map(|_| schedule)
-            .ok_or_else(|| invalid("the specified date does not exist".into()))
+        if schedule
+            .next(Timestamp::UNIX_EPOCH, &TimeZoneName::default())
+            .is_none()
+        {
+            return Err(invalid("the specified date does not exist".into()));
+        }
+        Ok(schedule)
     }
 }
 

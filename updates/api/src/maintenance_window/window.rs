@@ -185,7 +185,9 @@ fn scheduled_gate(windows: &[MaintenanceWindow], now: Timestamp) -> WindowGate {
     let horizon = now
         .saturating_add(SignedDuration::from_hours(24))
         .unwrap_or(Timestamp::MAX);
-    while let Some(next) = open_until(windows, until).filter(|_| until < horizon) {
+    while until < horizon
+        && let Some(next) = open_until(windows, until)
+    {
         until = next;
     }
     WindowGate::Open(until)

@@ -97,9 +97,12 @@ pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
         None => ("Pod".into(), pod.name_any()),
         Some(owner) => {
             // A Deployment names its ReplicaSets after the hash of the pod template.
-            let hash = pod.labels().get("pod-template-hash");
-            let hash = hash.filter(|_| owner.kind == "ReplicaSet");
-            let deployment = hash.and_then(|hash| owner.name.strip_suffix(&format!("-{hash}")));
+            let deployment = match pod.labels().get("pod-template-hash") {
+                Some(hash) if owner.kind == "ReplicaSet" => {
+                    owner.name.strip_suffix(&format!("-{hash}"))
+                }
+                _ => None,
+            };
             match (deployment, owner.api_version.split_once('/')) {
                 (Some(name), _) => ("Deployment".into(), name.into()),
                 (None, None | Some(("apps", _))) => (owner.kind.clone(), owner.name.clone()),

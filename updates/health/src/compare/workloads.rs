@@ -48,7 +48,11 @@ impl PodHistory {
         let record = |pod: &PodState| {
             let before = self.pods.get(&pod.uid);
             let is_restart = before.is_some_and(|b| b.restarts != pod.restarts);
-            let since = before.filter(|_| !is_restart).and_then(|b| b.ready_since);
+            let since = if is_restart {
+                None
+            } else {
+                before.and_then(|b| b.ready_since)
+            };
             let ready_at = pod.unready.is_none().then_some(elapsed);
             let record = PodRecord {
                 restarts: pod.restarts,

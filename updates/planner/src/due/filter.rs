@@ -426,9 +426,12 @@ impl<'a> UpdateFilter<'a> {
 
         // The age is checked first, because the check needs no lookup, and most updates that a
         // slow stage lacks are still within their delay.
-        self.too_new(node, item)
-            .filter(|_| !self.is_host_managed(&item.name, node))
-            .unwrap_or_else(|| self.dependency_permission(item, node))
+        if let Some(delay) = self.too_new(node, item)
+            && !self.is_host_managed(&item.name, node)
+        {
+            return delay;
+        }
+        self.dependency_permission(item, node)
     }
 
     /// Returns the permission to install a package that a due package requires. The age of a
@@ -445,7 +448,10 @@ impl<'a> UpdateFilter<'a> {
                 hold => Some(hold),
             })
             .or_else(|| self.watch_hold(&item.name, node))
-            .or_else(|| node.drain_hold.filter(|_| node.drains_for(item)))
+            .or_else(|| match node.drain_hold {
+                Some(hold) if node.drains_for(item) => Some(hold),
+                _ => None,
+            })
             .unwrap_or(Permission::Yes)
     }
 
@@ -481,9 +487,13 @@ impl<'a> UpdateFilter<'a> {
             return Permission::AfterRequestedFix;
         }
 
-        self.too_new(node, item)
-            .filter(|_| !self.installs_nothing(node))
-            .or_else(|| self.refuses_patch(item.name, node))
+        if let Some(delay) = self.too_new(node, item)
+            && !self.installs_nothing(node)
+        {
+            return delay;
+        }
+
+        self.refuses_patch(item.name, node)
             .or_else(|| self.canary_hold(&Version::Patch(item.name)))
             .or_else(|| node.group.patch_hold(item.name))
             .unwrap_or(Permission::Yes)

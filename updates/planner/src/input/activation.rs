@@ -118,9 +118,11 @@ pub(crate) fn before_outage<'a>(
     node: &NodeInput<'a>,
     spec: &UpdateManagerSpec,
 ) -> Option<(Timestamp, Activation<'a>)> {
-    let since = node
-        .unready_since
-        .filter(|_| !node.ready && node.transaction().is_none())?;
+    if node.ready || node.transaction().is_some() {
+        return None;
+    }
+
+    let since = node.unready_since?;
     let update = of_node(node).into_iter().next()?;
     let was_watched = node.watch().is_some()
         || since.duration_since(update.period.since.0) < spec.health_checks.watch_time.get();

@@ -230,8 +230,10 @@ fn fail_download(
     ));
 
     // Skipped packages must not end the backoff of a blocked drain, which would then repeat at once.
-    let blocked = node.blocked_drain().filter(|b| ctx.now < b.not_before.0);
-    if let Some(blocked) = blocked.filter(|_| failure.reason == Reason::BlockedOnHost) {
+    if failure.reason == Reason::BlockedOnHost
+        && let Some(blocked) = node.blocked_drain()
+        && ctx.now < blocked.not_before.0
+    {
         retry.clone_from(blocked);
     }
 

@@ -51,8 +51,9 @@ pub(crate) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
     let mut observed: Vec<_> = named.chain([ungrouped]).collect();
 
     for (node, harmed) in ctx.input.nodes.iter().zip(harmed) {
-        let group = observed.get_mut(groups.position_of(node.node.labels));
-        if let Some(group) = group.filter(|_| counts_for_group(node, ctx)) {
+        if counts_for_group(node, ctx)
+            && let Some(group) = observed.get_mut(groups.position_of(node.node.labels))
+        {
             group.add_node(node, *harmed, ctx);
         }
     }
@@ -148,7 +149,7 @@ fn observe_cluster(
         let listed = ListedUpdate {
             lacks: state.since.is_none(),
             installed: !state.untested,
-            upstream_state: state.since.map(|_| state),
+            upstream_state: state.since.is_some().then_some(state),
         };
 
         let packages = updates
@@ -329,8 +330,11 @@ impl<'a> GroupObservation<'a> {
             eligibility::needs_reboot(status, scope) && !reboot_delayed && !is_blocked;
 
         // Updates that were due but skipped by the host do not block later groups either.
-        let skipped_attempt = node.spec().and_then(|spec| spec.retry.as_ref());
-        let skipped_attempt = skipped_attempt.filter(|_| eligibility::were_updates_skipped(node));
+        let skipped_attempt = if eligibility::were_updates_skipped(node) {
+            node.spec().and_then(|spec| spec.retry.as_ref())
+        } else {
+            None
+        };
         let could_install = |since: &Time, is_due: &dyn Fn() -> bool| {
             skipped_attempt.is_none_or(|retry| since.0 > retry.failure.at.0 || !is_due())
         };
@@ -434,7 +438,7 @@ impl<'a> GroupObservation<'a> {
         let tracker = UpdateTracker {
             known,
             soak_time: self.soak_time,
-            recovered_at: healthy_since.filter(|_| has_recovered),
+            recovered_at: if has_recovered { healthy_since } else { None },
             has_nodes: self.nodes > 0,
             now,
         };
@@ -472,7 +476,11 @@ impl<'a> GroupObservation<'a> {
         GroupStatus {
             name: self.name.cloned(),
             nodes: self.nodes,
-            healthy_since: healthy_since.filter(|_| !is_unhealthy).map(Time),
+            healthy_since: if is_unhealthy {
+                None
+            } else {
+                healthy_since.map(Time)
+            },
             unhealthy_reason: self.problem.as_ref().map(|problem| problem.reason.clone()),
             reboots: GroupReboots {
                 needed: self.needs_reboot,
@@ -584,9 +592,8 @@ impl<'k> UpdateTracker<'k> {
             return Some(RolloutState { since, untested });
         }
 
-        if let Some(upstream_state) = current
-            .upstream_state
-            .filter(|_| known.untested || known.since.is_none())
+        if (known.untested || known.since.is_none())
+            && let Some(upstream_state) = current.upstream_state
         {
             return Some(upstream_state);
         }
@@ -602,7 +609,7 @@ impl<'k> UpdateTracker<'k> {
             return None;
         }
 
-        let recovered_at = self.recovered_at.filter(|_| !has_soaked);
+        let recovered_at = if has_soaked { None } else { self.recovered_at };
         let since = Some(since).max(recovered_at);
         Some(RolloutState { since, untested })
     }

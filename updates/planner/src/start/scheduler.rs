@@ -196,10 +196,10 @@ pub(crate) fn schedule_updates<'a>(
     let eligibilities: Vec<_> = nodes
         .iter()
         .map(|node| {
-            let status = node
-                .status()
-                .filter(|_| !in_progress.contains_key(node.name()));
-            status.map(|status| {
+            if in_progress.contains_key(node.name()) {
+                return None;
+            }
+            node.status().map(|status| {
                 let scope = ctx.rules.node_scope(node);
                 eligibility::eligibility_of(node, status, scope, ctx.rules)
             })
@@ -559,7 +559,7 @@ fn due_work<'a: 'i, 'i>(
     // An administrator typically suspends updates first, and then rolls back.
     let is_rollback = ctx.input.spec.is_some() && request.is_some_and(|r| r.rollback.is_some());
     let holds = hold_reasons(ctx.input.spec, &node.node, ctx.now);
-    if let Some(hold) = holds.first().filter(|_| !is_rollback) {
+    if !is_rollback && let Some(hold) = holds.first() {
         let end = hold_end(ctx.input.spec, &node.node, ctx.now);
         return Err(Some(WaitReason::until(hold.reason(), end)));
     }
@@ -624,7 +624,7 @@ fn due_work<'a: 'i, 'i>(
     // A Plan also does not wait for packages that the host may skip forever.
     let was_skipped = !only_reboot && eligibility::were_updates_skipped(node);
     let task_goes_first = idle_reason.is_some() || held.is_some() || was_skipped;
-    Ok((status, task.filter(|_| task_goes_first)))
+    Ok((status, if task_goes_first { task } else { None }))
 }
 
 /// Returns the reason why the maintenance windows or the health of the cluster prevent a node from
@@ -689,8 +689,7 @@ fn updates_hold(
     requested: bool,
     ctx: &PlanContext<'_, '_>,
 ) -> Option<WaitReason> {
-    let retry = eligibility::active_backoff(node, status, ctx.rules).filter(|_| !requested);
-    if let Some(retry) = retry {
+    if !requested && let Some(retry) = eligibility::active_backoff(node, status, ctx.rules) {
         let reason = retry.failure.reason.clone();
         return Some(WaitReason::until(reason, Some(retry.not_before.0)));
     }
@@ -823,12 +822,11 @@ impl<'i> StartBudget<'i> {
                 continue;
             }
 
-            let index = match substitute.filter(|_| {
-                candidate.has_vip()
-                    && !self.server
-                    && !matches!(candidate.task, Some(NodeTask::Undo(_)))
-            }) {
-                Some(other) if !started.contains(&other) => {
+            let should_yield = candidate.has_vip()
+                && !self.server
+                && !matches!(candidate.task, Some(NodeTask::Undo(_)));
+            let index = match substitute {
+                Some(other) if should_yield && !started.contains(&other) => {
                     passed_over = Some(index);
                     other
                 }

@@ -59,7 +59,11 @@ impl ActiveUpdate<'_, '_> {
     /// the command.
     fn on_pre_drain_job(&self) -> NextStep {
         let job = self.ctx.spec.hooks.pre_drain_job.as_ref();
-        match job.map_or(&JobState::Done, |_| self.job_state()) {
+        if job.is_none() {
+            return self.next_step(self.transaction.clone());
+        }
+
+        match self.job_state() {
             JobState::Done => self.next_step(self.transaction.clone()),
             JobState::Failed(message) => self.abort_update(Reason::Deferred, message),
             JobState::Running if self.is_past_deadline() => {
@@ -157,8 +161,7 @@ impl ActiveUpdate<'_, '_> {
             .into_iter()
             .flat_map(|o| &o.blockers);
         let permanent = blockers.filter(|b| matches!(b, PodBlocker::Unevictable(_)));
-        if let Some((reason, message)) = PodBlocker::summarize(permanent).filter(|_| !force_reboot)
-        {
+        if !force_reboot && let Some((reason, message)) = PodBlocker::summarize(permanent) {
             return self.abort_update(reason, &message);
         }
 

@@ -926,7 +926,9 @@ fn a_request_precedes_updates_and_drains_only_for_a_reboot() {
         }]);
         let nodes = ["h1", "h2"].map(|name| {
             let mut host = host(name, &lacks(&[]));
-            if let Some(status) = host.update.status.as_mut().filter(|_| name == node) {
+            if name == node
+                && let Some(status) = &mut host.update.status
+            {
                 status.history = serde_json::from_value(run.clone()).unwrap();
             }
             Host {

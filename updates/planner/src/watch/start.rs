@@ -31,7 +31,9 @@ pub(crate) fn after_transaction(
     });
     let Some((first, subject, length)) = subject_of(node, t, ctx) else {
         return previous.map(|mut watch| {
-            watch.hold.take_if(|_| t.late_failure().is_some());
+            if t.late_failure().is_some() {
+                watch.hold = None;
+            }
             watch
         });
     };

@@ -180,10 +180,9 @@ fn a_stateless_pod_of_another_namespace_excuses_no_crash() {
         let result = first_result(|_| {
             let mut other = NewPod::new("search", stage);
             other.before.owner.namespace = "other".into();
-            other
-                .state
-                .node
-                .take_if(|_| stage == StartStage::Unavailable);
+            if stage == StartStage::Unavailable {
+                other.state.node = None;
+            }
             vec![NewPod::new("app", StartStage::Crashing), other]
         });
         assert_eq!(result, (Progress::Failed, 120), "{stage:?}");

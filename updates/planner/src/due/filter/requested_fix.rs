@@ -31,7 +31,7 @@ impl<'a> RequestedFix<'a> {
         let lookup = status.fix.as_ref().filter(|l| l.request == request.at);
         let may_lack_fix = lookup.is_none_or(|lookup| available.any(|item| lookup.selects(item)));
         may_lack_fix.then(|| Self {
-            released: lookup.filter(|_| request.install),
+            released: if request.install { lookup } else { None },
             holds_others: spec.transaction.is_none(),
         })
     }

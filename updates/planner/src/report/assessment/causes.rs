@@ -268,6 +268,10 @@ impl Assessor<'_> {
         let overdue: Vec<_> = waits
             .filter(|wait| wait.is_overdue(self.rules.now))
             .collect();
+        if overdue.is_empty() {
+            return None;
+        }
+
         let has_failed = self.plan.is_calm
             && self.input.standings.canary.suspects.is_empty()
             && overdue.iter().any(|wait| !wait.failing.is_empty());
@@ -276,11 +280,10 @@ impl Assessor<'_> {
             .find_map(|wait| self.connection(wait))
             .unwrap_or_default();
         let messages: Vec<_> = overdue.iter().map(|wait| wait.message.as_str()).collect();
-        let workloads = Some(config::shorten_list(&messages, MAX_LISTED, "; "));
 
         let message = format!(
             "not recovered from the drain, so drains that would cause more damage wait: {}",
-            workloads.filter(|_| !messages.is_empty())?
+            config::shorten_list(&messages, MAX_LISTED, "; ")
         );
         Some(Cause {
             remedy: Some(format!(
@@ -362,11 +365,13 @@ impl Assessor<'_> {
     fn cluster_cause(&self, assessment: &NodeAssessment) -> Option<Cause> {
         let reason = assessment.status().reason()?;
         let is_held = matches!(reason, Reason::ClusterUnhealthy | Reason::Deferred);
-        let hold = self.plan.holds.get(self.node.name());
+        let hold = if is_held || !assessment.due_fixes.is_empty() {
+            self.plan.holds.get(self.node.name())
+        } else {
+            None
+        };
 
-        let (cause, grace_period) = match hold
-            .filter(|_| is_held || !assessment.due_fixes.is_empty())
-        {
+        let (cause, grace_period) = match hold {
             // The unavailable nodes have their own causes, which ask for the administrator.
             Some((reason, message)) if self.plan.outages.is_some() => {
                 let remedy = Some("These nodes get no updates until that changes.".into());

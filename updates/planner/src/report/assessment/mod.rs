@@ -427,7 +427,9 @@ impl Assessor<'_> {
             return PatchStatus::Unknown(reason);
         }
 
-        if let Some(requested) = next.filter(|_| self.scope.fix.is_released()) {
+        if self.scope.fix.is_released()
+            && let Some(requested) = next
+        {
             return self.permission_status(requested);
         }
 
@@ -436,9 +438,11 @@ impl Assessor<'_> {
             .into_iter()
             .flat_map(|listing| &listing.blocked);
         let fixes = packages.iter().filter_map(|package| {
-            package
-                .fix
-                .or(package.any.filter(|_| self.has_banned_dependency(package)))
+            if package.fix.is_none() && self.has_banned_dependency(package) {
+                package.any
+            } else {
+                package.fix
+            }
         });
         blocked
             .filter(|blocked| blocked.is_missing())

@@ -143,11 +143,14 @@ impl Assessor<'_> {
         }
 
         // The wait of a queued node ends with the timeout of its download at the latest.
-        let until = status
-            .until()
-            .filter(|_| status.reason() != Some(&Reason::Queued));
-        let until = until.max(self.suspension.as_ref().and_then(PatchStatus::until));
-        let until = until.filter(|until| *until > self.rules.now);
+        let wait_end = if status.reason() == Some(&Reason::Queued) {
+            None
+        } else {
+            status.until()
+        };
+        let until = wait_end
+            .max(self.suspension.as_ref().and_then(PatchStatus::until))
+            .filter(|until| *until > self.rules.now);
         let is_requested = self.rules.is_requested(self.node);
 
         match (

@@ -442,7 +442,10 @@ fn random_releases(dice: &mut Dice) -> Vec<Release> {
         for (package, interval) in intervals {
             if dice.one_in(interval) {
                 let other = releases.iter().rfind(|other| other.package != package);
-                let requires = other.filter(|_| dice.one_in(4)).map(|r| (r.package, r.day));
+                let requires = match other {
+                    Some(other) if dice.one_in(4) => Some((other.package, other.day)),
+                    _ => None,
+                };
                 releases.push(Release {
                     package,
                     day,

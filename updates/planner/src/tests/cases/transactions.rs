@@ -123,11 +123,17 @@ impl Host {
         );
         let t = self.transaction();
         t.periods.push(Period {
-            versions: versions::of_transaction(t)
-                .filter(|_| change != Change::Repair)
-                .collect(),
+            versions: if change == Change::Repair {
+                [].into()
+            } else {
+                versions::of_transaction(t).collect()
+            },
             boot_id,
-            failure: t.failure.clone().filter(|_| t.periods.is_empty()),
+            failure: if t.periods.is_empty() {
+                t.failure.clone()
+            } else {
+                None
+            },
             ..Period::new(name, &t.id, change, t.since.0)
         });
         self
