@@ -18,12 +18,10 @@ pub struct AgeRecipient([u8; 32]);
 impl AgeRecipient {
     const PREFIX: Hrp = Hrp::parse_unchecked("age");
 
-    /// Creates an age recipient from a raw X25519 public key.
     pub fn from_public_key(key: [u8; 32]) -> Self {
         Self(key)
     }
 
-    /// Returns the raw X25519 public key of the recipient.
     pub fn public_key(&self) -> &[u8; 32] {
         &self.0
     }

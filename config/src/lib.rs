@@ -69,7 +69,6 @@ pub struct InvalidInput {
     pub subject: &'static str,
     /// The invalid value in quotes, or `(redacted)` for a secret.
     pub value: String,
-    /// The reason why the value is invalid.
     pub reason: String,
 }
 

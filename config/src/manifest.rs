@@ -38,7 +38,6 @@ impl ObjectRef {
         self.api_version.split_once('/').map_or("", |parts| parts.0)
     }
 
-    /// Returns the API version without the group.
     pub fn version(&self) -> &str {
         let parts = self.api_version.split_once('/');
         parts.map_or(&self.api_version, |parts| parts.1)
@@ -70,9 +69,7 @@ impl fmt::Display for ObjectRef {
 /// A Kubernetes object from a manifest. `Debug` does not print the content.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ManifestObject {
-    /// The name and the type of the object.
     pub reference: ObjectRef,
-    /// The whole object.
     pub content: Value,
     /// True for a Secret, and for every object of a manifest with `secret: true`.
     pub secret: bool,

@@ -113,7 +113,6 @@ impl TcpPort {
     /// manual. Upstream k3s uses 6443.
     pub const API: TcpPort = TcpPort(NonZeroU16::new(9443).unwrap());
 
-    /// Returns the port as a number from 1 to 65535.
     pub fn get(self) -> u16 {
         self.0.get()
     }

@@ -36,7 +36,6 @@ pub enum EnvValue {
 pub struct FileSpec {
     /// The path of the local file that smartup copies to the host.
     pub source: PathBuf,
-    /// The absolute destination path of the file on the host.
     pub path: PathBuf,
     /// The owner of the file on the host, in the form `USER:GROUP` with names or numeric IDs.
     /// Defaults to `root:root`.
@@ -47,10 +46,8 @@ pub struct FileSpec {
     pub secret: bool,
 }
 
-/// An environment variable for k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvVariable {
-    /// The value of the environment variable for k3s.
     pub value: SecretText,
     /// True if the value of the environment variable was read from a file. Diffs hide such a value.
     pub secret: bool,
@@ -59,9 +56,7 @@ pub struct EnvVariable {
 /// A file that smartup writes on a host, with its path, content, owner and permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostFile {
-    /// The absolute destination path of the file on the host.
     pub path: PathBuf,
-    /// The text that smartup writes to the file on the host.
     pub content: SecretText,
     /// The owner of the file on the host, in the form `USER:GROUP` with names or numeric IDs.
     pub owner: String,

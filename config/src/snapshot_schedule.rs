@@ -31,7 +31,6 @@ impl SnapshotSchedule {
     pub const DEFAULT_INTERVAL: Timeout = Timeout::TWELVE_HOURS;
     /// The default number of snapshots to retain, which covers two weeks at the default interval.
     pub const DEFAULT_RETENTION: u16 = 28;
-    /// The path of the JSON file that contains the snapshot schedule on a server.
     pub const PATH: &str = "/etc/smartup/snapshots.json";
     /// The path of the file in which a server records the time (RFC 3339) up to which all backup
     /// targets have snapshots. The update agent reports this time.
@@ -63,7 +62,6 @@ pub struct BackupTarget {
     pub region: Option<String>,
 }
 
-/// The URL of a backup target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum BackupUrl {
@@ -81,7 +79,6 @@ pub enum BackupUrl {
     },
     /// A directory on an SSH server: `ssh://USER@HOST:PORT/DIRECTORY`.
     Ssh {
-        /// The user that logs in to the SSH server of the backup target.
         user: SshUser,
         /// The hostname or IP address of the SSH server that stores the backups.
         host: SshHost,

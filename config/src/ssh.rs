@@ -70,13 +70,11 @@ impl FromStr for SshHost {
     }
 }
 
-/// The name of an SSH user.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshUser(String);
 
 impl SshUser {
-    /// Returns the user name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -109,11 +107,9 @@ fn is_plain_word(word: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshDestination {
-    /// The user on the host, if specified.
     pub user: Option<SshUser>,
     /// The hostname, IP address or alias of the host.
     pub host: SshHost,
-    /// The SSH port of the host, if specified.
     pub port: Option<TcpPort>,
 }
 

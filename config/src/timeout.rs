@@ -27,7 +27,6 @@ impl Timeout {
     /// overflows in clock arithmetic.
     const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-    /// Returns the timeout as a `Duration`.
     pub fn get(self) -> Duration {
         self.0
     }

@@ -17,7 +17,6 @@ pub(crate) const RULES_STEP: &str = "firewall rules";
 pub enum Backend {
     /// firewalld, version 0.9 or later.
     Firewalld,
-    /// Uncomplicated Firewall.
     Ufw,
 }
 
@@ -38,10 +37,8 @@ impl Backend {
     }
 }
 
-/// The state of firewalld on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FirewalldStatus {
-    /// The firewalld package is not installed.
     Absent,
     /// The firewalld unit is active or starting.
     Running,

@@ -30,7 +30,6 @@ pub(crate) fn find_binary(machine: &Machine, name: &str) -> Result<Option<String
     Ok(None)
 }
 
-/// Returns true if the binary [`NFT`] exists.
 pub(crate) fn has_nft(machine: &Machine) -> Result<bool> {
     machine.fs.exists(NFT)
 }

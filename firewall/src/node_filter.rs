@@ -41,7 +41,6 @@ pub struct NodeFilter {
 }
 
 impl NodeFilter {
-    /// The name of the node filter's nftables table.
     pub(crate) const TABLE: &'static str = "smartup_nodes";
     /// The path of the last ruleset that nft accepted. The node daemon's unit loads this file at
     /// boot.

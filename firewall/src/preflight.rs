@@ -78,7 +78,6 @@ fn check_public_ports(rules: &FirewallRules, ssh_ports: &BTreeSet<u16>) -> Resul
 struct HostFirewalls {
     syntax: OptionSyntax,
     firewalld: FirewalldStatus,
-    /// True if ufw is active.
     ufw: bool,
     /// A description of each nftables or iptables rule set, other than firewalld and ufw, that
     /// filters incoming traffic.

@@ -31,21 +31,17 @@ const REGISTRY: u16 = 5001;
 pub struct FirewallRules {
     /// The k3s role of the host: server or agent.
     pub role: Role,
-    /// The port of the Kubernetes API server.
     pub port: TcpPort,
     /// The network interface through which the host reaches the other nodes.
     pub interface: InterfaceName,
     /// The pod and service networks, which can reach every port on a node.
     pub trusted: Vec<IpNet>,
-    /// The optional node-to-node services that the cluster uses.
     pub services: BTreeSet<NodeService>,
-    /// True if the host runs keepalived.
     pub vrrp: bool,
     /// The addresses of the other servers with unicast VRRP. Empty with multicast VRRP.
     pub vrrp_peers: Vec<IpAddr>,
     /// True if the host serves the health endpoint for a load balancer.
     pub health: bool,
-    /// True if the node's address is an IPv6 address.
     pub ipv6: bool,
     /// The CNI plugin that replaces flannel. `None` if the cluster uses flannel, or a plugin whose
     /// ports smartup does not know.

@@ -9,10 +9,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "snake_case")]
 pub enum FirewallRule {
-    /// A firewall rule that allows traffic to a port or a port range.
     #[display("{ports}/{protocol}")]
     Port {
-        /// The destination port or port range that the firewall rule allows.
         ports: PortRange,
         /// The transport protocol that the firewall rule allows: TCP or UDP.
         protocol: PortProtocol,
@@ -66,7 +64,6 @@ pub struct RuleState {
     /// The firewalld zone in which the rule was checked. `None` with ufw, and while firewalld is
     /// stopped.
     pub zone: Option<String>,
-    /// The required firewall rule.
     pub rule: FirewallRule,
     /// True if the rule is currently in effect. `None` if the state is unknown.
     pub runtime: Option<bool>,

@@ -29,7 +29,6 @@ pub(crate) struct ServiceSettings {
 }
 
 impl ServiceSettings {
-    /// Returns the TCP and UDP ports of the service.
     pub fn port_specs(&self) -> impl Iterator<Item = PortSpec> {
         port_specs(self.ports.as_deref())
     }
@@ -65,7 +64,6 @@ impl ActiveZones {
         claiming.cloned().collect()
     }
 
-    /// Returns true if source addresses are bound to `zone`.
     pub fn has_sources(&self, zone: &str) -> bool {
         self.bound_to(zone, "sources").next().is_some()
     }
@@ -85,7 +83,6 @@ impl ActiveZones {
 }
 
 impl ZoneSettings {
-    /// Returns the names of the services that the zone allows.
     pub fn services(&self) -> &[String] {
         self.services.as_deref().unwrap_or_default()
     }
@@ -166,7 +163,6 @@ pub(crate) fn parse_network(source: &str) -> Option<IpNet> {
         .or_else(|| source.parse().ok().map(|ip: std::net::IpAddr| ip.into()))
 }
 
-/// Returns true if two networks have an address in common.
 fn networks_overlap(a: &IpNet, b: &IpNet) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }

@@ -47,7 +47,6 @@ pub struct Membership {
     /// The recorded k3s settings that must be the same on all servers. `None` on an agent node.
     #[serde(deserialize_with = "Option::deserialize")]
     pub cluster_settings: Option<ClusterSettings>,
-    /// The IP address of this node.
     pub node_ip: IpAddr,
     /// The settings of this host. The interface is recorded only in [`Self::interface`].
     pub settings: HostSettings,
@@ -56,7 +55,6 @@ pub struct Membership {
     pub cni: Option<Cni>,
     /// The CIDRs of the pod and service networks.
     pub networks: Vec<IpNet>,
-    /// The optional node-to-node services that this cluster uses.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<NodeService>,
     /// The VRRP settings. `None` on a host that does not run keepalived.
@@ -69,7 +67,6 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Returns the path of `membership.json`.
     pub(crate) fn path() -> PathBuf {
         Path::new(Host::STATE).join("membership.json")
     }
@@ -161,7 +158,6 @@ impl Membership {
         self.api_url() == ApiHost::Ip(self.node_ip).url(self.port)
     }
 
-    /// Returns true if the cluster has a VIP, and this host has that address.
     pub fn holds_vip(&self, facts: &HostFacts) -> bool {
         self.vip().is_some_and(|vip| facts.has_address(vip.addr()))
     }
@@ -227,7 +223,6 @@ impl Membership {
         self.services.contains(&NodeService::ExternalCni)
     }
 
-    /// Returns the CIDRs and the node-to-node services of the cluster network.
     pub fn network(&self) -> ClusterNetwork {
         ClusterNetwork {
             cidrs: self.networks.clone(),

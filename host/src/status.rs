@@ -52,7 +52,6 @@ impl StatusReport {
         (is_agent, lacks_members, lacks_nodes, self.host.witness)
     }
 
-    /// True if the API is reachable through the VIP or the endpoint.
     pub fn is_api_reachable(&self) -> bool {
         self.api.reachable
     }
@@ -157,7 +156,6 @@ struct VipState {
 #[derive(Debug, Serialize, Deserialize)]
 struct ApiState {
     url: String,
-    /// True if the API responds at `url`.
     reachable: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -314,7 +312,6 @@ pub fn render_status(report: &StatusReport) -> String {
     )
 }
 
-/// Formats the status of the cluster, as the reporting host sees the cluster.
 pub fn format_cluster(report: &StatusReport) -> String {
     let StatusReport {
         vip,

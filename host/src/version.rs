@@ -24,7 +24,6 @@ pub fn set_build(name: &'static str) {
     BUILD.get_or_init(|| name);
 }
 
-/// A build of smartup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Build<'a> {
     /// The semantic version, for example `0.1.0` or `0.2.0-rc.1`.
@@ -34,7 +33,6 @@ pub struct Build<'a> {
 }
 
 impl<'a> Build<'a> {
-    /// Returns the build of this binary.
     pub fn own() -> Self {
         Self::parse(BUILD.get().copied().unwrap_or(TEST_BUILD))
     }

@@ -15,13 +15,11 @@ use crate::version::KeepalivedRelease;
 /// The keepalived settings of a server that can hold the VIP.
 #[derive(Debug, Clone)]
 pub struct KeepalivedSettings {
-    /// The virtual IP (VIP) with its prefix length.
     pub vip: IpNet,
     /// The network interface to which keepalived assigns the VIP.
     pub interface: InterfaceName,
     /// The address of this node on the interface of the VIP.
     pub node: IpAddr,
-    /// The port of the Kubernetes API server.
     pub port: TcpPort,
     /// The VRRP settings, which must be the same on all servers.
     pub vrrp: VrrpSettings,
@@ -114,7 +112,6 @@ impl KeepalivedSettings {
         .map_err(Error::from)
     }
 
-    /// Returns true if the configuration contains a VRRP password.
     pub(crate) fn has_password(&self) -> bool {
         matches!(self.vrrp.version, VrrpVersion::V2(_))
     }
@@ -142,7 +139,6 @@ impl KeepalivedSettings {
     }
 }
 
-/// Returns the value of `RuntimeDirectory=` for [`paths::STATE_DIRECTORY`].
 fn runtime_directory() -> &'static str {
     paths::STATE_DIRECTORY.trim_start_matches("/run/")
 }

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use config::{AdvertInterval, AuthPass, RouterId, VrrpSettings, VrrpVersion};
 
-/// The classification of an existing keepalived configuration.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ExistingConfig {
     /// The existing keepalived configuration is empty, or contains only comments.
@@ -143,7 +142,6 @@ pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
     })
 }
 
-/// Returns the word after the first occurrence of `key`.
 fn word_after<'t>(words: &[&'t str], key: &str) -> Option<&'t str> {
     words
         .iter()
@@ -178,7 +176,6 @@ fn split_words(text: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Returns the addresses in all `virtual_ipaddress` blocks.
 fn virtual_addresses<'a>(words: &[&'a str]) -> Vec<&'a str> {
     let mut found = Vec::new();
     let mut inside = false;

@@ -168,7 +168,6 @@ fn pick_neighbour(json: &str, vip: IpAddr, mac: MacAddress) -> Result<Option<IpA
     Ok(addresses.filter(|a| *a != vip && !is_link_local(*a)).min())
 }
 
-/// Returns true if `address` is a link-local IPv6 address.
 fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(a) if a.is_unicast_link_local())
 }

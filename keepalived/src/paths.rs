@@ -1,6 +1,5 @@
 //! Paths of keepalived's files.
 
-/// The configuration file of keepalived.
 pub const CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// The script with which keepalived checks the health of the API server. The SELinux policy of
 /// Fedora and RHEL runs the scripts in this directory unconfined. In any other directory, the
@@ -11,9 +10,7 @@ pub const CHECK: &str = "/usr/libexec/keepalived/check_apiserver.sh";
 pub const CLUSTER_CA: &str = "/var/lib/smartup/server-ca.crt";
 /// The iproute2 file that registers the protocol number with which keepalived labels the VIP.
 pub const ADDRESS_PROTOCOL: &str = "/etc/iproute2/rt_addrprotos.d/keepalived.conf";
-/// The systemd unit of keepalived.
 pub const UNIT: &str = "keepalived.service";
-/// The drop-in that adds smartup's settings to the systemd unit of keepalived.
 pub const DROP_IN: &str = "/etc/systemd/system/keepalived.service.d/10-smartup.conf";
 /// The runtime directory that contains keepalived's state file, track files and heartbeat file. The
 /// SELinux policy assigns a directory with this name to keepalived.

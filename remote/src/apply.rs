@@ -19,16 +19,13 @@ use crate::upload::LocalFile;
 /// session of `smartup plan` uses this time to remove its uploaded files.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A host together with the job to run on the host.
 pub struct HostWork {
     /// The host's entry in cluster.yaml.
     pub listed: ListedHost,
     pub target: SshTarget,
-    /// The job to run on the host.
     pub job: JobRequest,
     /// The files that the host can request, keyed by SHA-256 checksum.
     pub files: BTreeMap<String, LocalFile>,
-    /// The mode of the command.
     pub mode: RunMode,
 }
 
@@ -36,11 +33,8 @@ pub struct HostWork {
 pub enum HostActivity<'a> {
     /// The host reported an event, such as a completed step or a warning.
     Event(&'a RunEvent),
-    /// A file is being uploaded to the host.
     Sending {
-        /// A description of the file that is being uploaded.
         file_kind: &'static str,
-        /// The upload progress in percent.
         percent: u64,
     },
     /// The host has passed its checks, and has compared its state with the desired state.
@@ -48,7 +42,6 @@ pub enum HostActivity<'a> {
         /// The number of steps that would change the host.
         pending: usize,
     },
-    /// The work on the host has finished with this outcome.
     Ended(&'a HostOutcome),
 }
 

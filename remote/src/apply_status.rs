@@ -25,7 +25,6 @@ pub struct ApplyStatus {
     pub since: Timestamp,
 }
 
-/// The state of a change to cluster.yaml.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]

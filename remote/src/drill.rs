@@ -24,7 +24,6 @@ use config::Role;
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, IntoStaticStr, VariantArray};
 
-/// A fault that a drill injects on a server.
 #[derive(
     Debug,
     Clone,
@@ -41,7 +40,6 @@ use strum::{Display, EnumString, IntoStaticStr, VariantArray};
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum DrillFault {
-    /// The drill fault that stops keepalived on the server.
     StopKeepalived,
     /// The drill fault that kills the main process of k3s.
     KillK3s,
@@ -49,7 +47,6 @@ pub enum DrillFault {
     FreezeK3s,
     /// The drill fault that takes down the network interface of the node.
     LinkDown,
-    /// The drill fault that reboots the host.
     Reboot,
 }
 
@@ -57,7 +54,6 @@ impl DrillFault {
     /// All faults, ordered from the least to the most disruptive.
     pub const ALL: &'static [Self] = Self::VARIANTS;
 
-    /// Returns the name of the fault as written on the command line.
     pub fn name(self) -> &'static str {
         self.into()
     }
@@ -75,7 +71,6 @@ pub enum DrillOrder {
     Time,
     /// Requests a health check of the host during a failover drill.
     CheckHost,
-    /// Requests a health check of the cluster from a server.
     CheckCluster,
     /// Acquires the cluster's lease before a fault is injected.
     AcquireLease {
@@ -84,7 +79,6 @@ pub enum DrillOrder {
     },
     /// Renews the cluster's lease and verifies that the drill still holds the lease.
     RenewLease,
-    /// Releases the cluster's lease that the failover drill holds.
     ReleaseLease,
     /// Starts or stops probing the API through the VIP or the endpoint.
     ProbeApi {
@@ -100,10 +94,8 @@ pub enum DrillOrder {
     ListUnready,
     /// Arms the automatic recovery from a fault, and then injects the fault.
     InjectFault {
-        /// The fault that the failover drill injects on the host.
         fault: DrillFault,
     },
-    /// Reverts the injected fault.
     Restore,
 }
 
@@ -111,14 +103,12 @@ pub enum DrillOrder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "drill", rename_all = "snake_case")]
 pub enum DrillReply {
-    /// The host is ready for the drill and reports its identity.
     Ready(ParticipantInfo),
     /// The current time on the host's monotonic clock, in reply to [`DrillOrder::Time`].
     Time {
         /// The time on the host's monotonic clock, in microseconds.
         us: i64,
     },
-    /// The host has gained or lost the VIP.
     VipChanged {
         /// The time at which the host observed that it gained or lost the VIP, in microseconds on
         /// the host's monotonic clock.
@@ -195,11 +185,8 @@ pub enum ProbedService {
 /// The identity of a host that participates in a failover drill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParticipantInfo {
-    /// The Kubernetes node name of the host.
     pub name: String,
-    /// The role of the node: server or agent.
     pub role: Role,
-    /// The IP address of the node.
     pub address: IpAddr,
     /// The boot ID of the host, which changes with each boot.
     pub boot: String,

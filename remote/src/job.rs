@@ -17,7 +17,6 @@ pub struct JobRequest {
     pub cluster: Option<ClusterIdentity>,
     /// If true, the host runs the checks of the job, and returns a description of its changes.
     pub dry_run: bool,
-    /// The parameters of the job.
     pub input: Payload,
     /// True if the host also sends its debug log to the control side.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -55,7 +54,6 @@ impl fmt::Debug for Payload {
     }
 }
 
-/// The values that distinguish a cluster from other clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
     /// The VIP or the host part of the endpoint, which identifies the cluster until the CA is known.

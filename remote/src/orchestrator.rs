@@ -38,10 +38,8 @@ use crate::rolling::position;
 /// Index of a host in the list given to `Orchestrator::new`.
 pub type HostId = usize;
 
-/// A host as listed in cluster.yaml.
 #[derive(Debug, Clone)]
 pub struct ListedHost {
-    /// The name of the host in cluster.yaml.
     pub name: String,
     /// The role of the host in cluster.yaml: server or agent. A witness counts as a server.
     pub role: Role,
@@ -60,30 +58,23 @@ impl ListedHost {
     }
 }
 
-/// A message from the orchestrator to one host.
 #[derive(Debug, Clone)]
 pub struct HostOrder {
-    /// The host that receives the order.
     pub host: HostId,
-    /// The message to send to the host.
     pub message: ToNode,
 }
 
-/// The outcome of a run for one host.
 #[derive(Debug)]
 pub enum HostOutcome {
     /// The host already had the desired state.
     Unchanged,
     /// In plan mode, the host differs from the desired state and would be changed.
     WouldChange,
-    /// The host was changed.
     Changed,
     /// The host is not listed in cluster.yaml and was removed from the cluster. The strings
     /// describe the actions that were taken.
     Removed(Vec<String>),
-    /// The work on the host failed.
     Failed {
-        /// The error with which the work on the host failed.
         error: Error,
         /// True if the state of the host is unknown, because the connection was lost during a
         /// change.
@@ -112,7 +103,6 @@ impl HostOutcome {
     }
 }
 
-/// The results of an `apply` or an `upgrade`, for the report.
 #[derive(Debug)]
 pub struct RunResults<'a> {
     /// The result of each selected host. The result is `None` if the host has not finished.
@@ -134,7 +124,6 @@ impl RunResults<'_> {
         (self.has_started || has_changed) && !self.all_succeeded()
     }
 
-    /// Returns true if every host succeeded.
     pub fn all_succeeded(&self) -> bool {
         let mut hosts = self.hosts.iter();
         hosts.all(|(_, _, outcome)| outcome.is_some_and(HostOutcome::is_success))
@@ -239,7 +228,6 @@ impl HostProgress {
         self.is_pending() && self.is_server()
     }
 
-    /// Returns true if the host is a selected agent node.
     fn is_selected_agent(&self) -> bool {
         self.listed.selected && !self.is_server()
     }
@@ -267,7 +255,6 @@ impl HostProgress {
         self.state.as_ref()?.name.as_ref()
     }
 
-    /// Returns true if the host has reported that it holds the VIP.
     fn holds_vip(&self) -> bool {
         self.state.as_ref().is_some_and(|state| state.holds_vip)
     }
@@ -288,7 +275,6 @@ impl HostProgress {
         self.listed.runs_api() && member.is_some_and(|m| m.ca.is_some() && m.lacks_vip_san)
     }
 
-    /// Returns true if the host has reported `name` as its node name.
     fn has_host_name(&self, name: &str) -> bool {
         self.node_name().is_some_and(|own| own.as_str() == name)
     }
@@ -413,7 +399,6 @@ impl Orchestrator {
         self
     }
 
-    /// Processes a message from a host, and returns the resulting orders.
     pub fn handle_message(&mut self, host: HostId, message: &FromNode) -> Vec<HostOrder> {
         let plan = self.plan;
         let Some(host_progress) = self.progress.get_mut(host) else {
@@ -587,7 +572,6 @@ impl Orchestrator {
         self.selected_hosts().find_map(HostProgress::moves_from)
     }
 
-    /// Returns the node name that a host reported.
     pub fn node_name(&self, host: HostId) -> Option<&NodeName> {
         self.progress.get(host)?.node_name()
     }
@@ -612,7 +596,6 @@ impl Orchestrator {
             .collect()
     }
 
-    /// Returns true if the host has reported that it belongs to a cluster.
     pub fn is_member(&self, host: HostId) -> bool {
         let host = self.progress.get(host);
         host.is_some_and(|host| host.cluster_ca().is_some())
@@ -1374,7 +1357,6 @@ impl Orchestrator {
             .filter(|(_, s)| s.is_server())
     }
 
-    /// Returns the addresses that the listed servers and witnesses have reported.
     fn server_addresses(&self) -> Vec<IpAddr> {
         self.listed_servers()
             .filter_map(|(_, s)| s.state.as_ref()?.address)

@@ -86,7 +86,6 @@ pub enum ToNode {
         /// The join token, as `smartup token create` prints it.
         token: WireSecret,
     },
-    /// Requests the join tokens of the cluster from a server.
     GetJoinTokens {
         /// The addresses of all listed servers, as in [`HostPlacement::servers`].
         servers: Vec<IpAddr>,
@@ -98,7 +97,6 @@ pub enum ToNode {
         /// The ports of other hosts to which this host must try to connect.
         at: Vec<PortProbe>,
     },
-    /// A request that belongs to a failover drill.
     Drill(drill::DrillOrder),
     /// Stops the job after the step in progress.
     Stop,
@@ -110,7 +108,6 @@ pub enum ToNode {
 pub struct DoctorJob {
     /// The names of the checks to run. An empty list selects all checks.
     pub only: Vec<String>,
-    /// The options that cluster.yaml specifies for the host.
     pub options: HostOptions,
     /// The password with which the temporary listeners of the host respond to port probes. If
     /// `None`, the host opens no listeners.
@@ -123,29 +120,23 @@ pub struct DoctorJob {
 pub struct HostPort {
     /// The number of the port that must be reachable from other hosts.
     pub port: u16,
-    /// The transport protocol of the port: TCP or UDP.
     pub transport: PortProtocol,
 }
 
 /// A request to test whether a port of another host is reachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortProbe {
-    /// The IP address and port to probe.
     pub at: SocketAddr,
-    /// The transport protocol of the port probe: TCP or UDP.
     pub transport: PortProtocol,
     /// True if the port probe succeeds only when a temporary smartup listener responds with the
     /// password. If false, an accepted connection is sufficient.
     pub smartup: bool,
 }
 
-/// The result of a [`PortProbe`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PortProbeResult {
-    /// The port probe succeeded, so the port is reachable.
     Open,
-    /// The target host refused the connection of the port probe.
     Refused,
     /// A router or a firewall reported that the target host or network is unreachable.
     Unreachable,
@@ -161,7 +152,6 @@ pub enum PortProbeResult {
 /// checks need.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HostExamination {
-    /// The findings of the checks that ran on the host.
     pub findings: Payload,
     /// The cluster membership of the host. `None` if the host is not a cluster member.
     pub member: Option<ClusterMember>,
@@ -169,7 +159,6 @@ pub struct HostExamination {
     pub cluster: Option<(ApiAddress, TcpPort)>,
     /// The pod and service networks.
     pub networks: Vec<Subnet>,
-    /// True if the host currently holds the VIP.
     pub holds_vip: bool,
     /// The IP address of the node. `None` if the host has no suitable address.
     pub address: Option<IpAddr>,
@@ -193,7 +182,6 @@ pub struct SetupJob {
     /// The build ID of the smartup binary that sends the job. A host refuses another build, because
     /// the setup imports the operator's image.
     pub build: String,
-    /// The options that cluster.yaml specifies for the host.
     #[serde(flatten)]
     pub options: HostOptions,
     /// The VRRP password, which selects VRRPv2. `None` for agent nodes and for VRRPv3.
@@ -210,7 +198,6 @@ pub struct SetupJob {
     /// The schedule by which a server uploads etcd snapshots to backup targets. `None` disables the
     /// uploads.
     pub snapshot_schedule: Option<ScheduleWire>,
-    /// The preflight checks whose failure is ignored.
     pub ignore: Vec<PreflightCheck>,
     /// The maximum time that the setup waits for the host to become ready, in seconds.
     pub timeout_s: u64,
@@ -223,7 +210,6 @@ pub struct SetupJob {
 /// An archive of container images. The control side uploads the archive if the host lacks the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageArchiveWire {
-    /// The path of the container image archive on the host.
     pub path: PathBuf,
     /// The SHA-256 checksum of the container image archive, in hexadecimal.
     pub sha256: String,
@@ -263,7 +249,6 @@ pub struct VrrpWire {
 }
 
 impl VrrpWire {
-    /// Converts VRRP settings to the serializable form.
     pub fn from_settings(vrrp: &VrrpSettings) -> Self {
         let auth_pass = match &vrrp.version {
             VrrpVersion::V2(pass) => Some(WireSecret(pass.expose().to_owned())),
@@ -334,9 +319,7 @@ pub enum FromNode {
         /// The SHA-256 checksum of the missing file, in hexadecimal.
         sha256: String,
     },
-    /// A progress event of the running job.
     Event {
-        /// The event to report to the user.
         event: RunEvent,
     },
     /// A log record of the node, if the job request enables forwarding. The session logs the record
@@ -358,7 +341,6 @@ pub enum FromNode {
     Joined(JoinTokens),
     /// The server cannot issue join tokens, for the given reason.
     NoJoinTokens(WireFailure),
-    /// The diagnostic checks of the host are complete.
     Examined(Box<HostExamination>),
     /// The message with the current time of the host, in response to [`ToNode::Clock`].
     Clock {
@@ -370,14 +352,11 @@ pub enum FromNode {
         /// The results of the probes, in the order of the request.
         answers: Vec<PortProbeResult>,
     },
-    /// A response that belongs to a failover drill.
     Drill(drill::DrillReply),
-    /// The job succeeded.
     Done {
         /// The output of the job. The format depends on the job type.
         result: Payload,
     },
-    /// The job failed.
     Failed(WireFailure),
 }
 
@@ -385,7 +364,6 @@ pub enum FromNode {
 /// its servers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterDescription {
-    /// The port of the Kubernetes API.
     pub port: TcpPort,
     /// The cluster's nodes, servers first.
     pub nodes: Vec<DescribedNode>,
@@ -394,23 +372,19 @@ pub struct ClusterDescription {
     pub env: BTreeMap<String, EnvVariable>,
     /// True if keepalived on the described server already serves the VIP with unicast VRRP.
     pub unicast: bool,
-    /// True if the described server has a registries.yaml.
     pub has_registries: bool,
     /// One warning for each other tool that reboots the nodes.
     pub other_tools: Vec<String>,
 }
 
-/// A node in a [`ClusterDescription`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DescribedNode {
     pub name: String,
-    /// The k3s role of the node: server or agent.
     pub role: Role,
     /// True for a server that runs etcd but no API server.
     pub witness: bool,
     /// The first internal IP address of the Node. Empty if the Node has no such address.
     pub address: String,
-    /// True if the container runtime is Docker.
     pub docker: bool,
     /// The k3s settings from the annotations of the Node, without secret keys and unknown keys.
     pub config: K3sConfig,
@@ -459,7 +433,6 @@ pub struct SetupSurvey {
     pub changed: usize,
     /// The number of steps for which the host already has the desired state.
     pub unchanged: usize,
-    /// True if the host needs a join token to continue.
     pub needs_join_token: bool,
     /// True if k3s must be upgraded before the host is set up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -480,34 +453,26 @@ pub struct SetupSurvey {
 pub enum NodeImpact {
     /// k3s is not active, or an interrupted run has left a change that is not verified.
     Repair,
-    /// k3s restarts.
     Restart,
-    /// k3s keeps running.
     Live,
 }
 
-/// A node of the cluster, as reported by the Kubernetes API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
     pub name: String,
-    /// The k3s role of the node: server or agent.
     pub role: Role,
-    /// The IP address of the node.
     pub address: String,
     /// True if the node has labels or taints that were applied from cluster.yaml.
     pub has_attributes: bool,
 }
 
-/// The join tokens of a cluster for both roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokens {
     pub server: WireSecret,
-    /// The join token for agent nodes.
     pub agent: WireSecret,
 }
 
 impl JoinTokens {
-    /// Returns the join token for `role`.
     pub fn for_role(&self, role: Role) -> &WireSecret {
         if role == Role::Server {
             &self.server
@@ -531,7 +496,6 @@ impl JoinTokens {
     }
 }
 
-/// The administrator's kubeconfig and the address of the API.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct KubeconfigResponse {
     /// The kubeconfig as written by k3s, which is intended for use on the server itself.
@@ -547,7 +511,6 @@ pub struct KubeconfigResponse {
 /// The serializable form of [`system::Error`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireFailure {
-    /// The category of the error.
     pub kind: ErrorKind,
     /// The error message, which describes what failed and why.
     pub message: String,

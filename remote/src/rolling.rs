@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 pub trait RollingHost {
     /// Returns the name that identifies the host in the error messages of a rollout.
     fn name(&self) -> &str;
-    /// Returns the role of the host in the cluster: server or agent.
     fn role(&self) -> Role;
     fn holds_vip(&self) -> bool;
 }

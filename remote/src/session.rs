@@ -200,12 +200,10 @@ async fn send_file(
     .await
 }
 
-/// A running `smartup node` process.
 struct StartedNode {
     process: RemoteProcess,
     stdin: RemoteStdin,
     output: NodeOutput,
-    /// The first message that the node sent.
     first: FromNode,
     /// The smartup binary that this session uploaded, or `None` if the host already had the binary.
     uploaded: Option<LocalFile>,

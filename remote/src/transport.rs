@@ -18,7 +18,6 @@ pub trait JobTransport: Send + Sync {
     /// its current step.
     fn run(&self, target: SshTarget, session: Session) -> BoxFuture<'static, ()>;
 
-    /// Checks that the host accepts a connection.
     fn check_reachable<'a>(&'a self, target: &'a SshTarget) -> BoxFuture<'a, Result<()>>;
 
     /// Copies `file` to [`LocalFile::remote_path`] on the host.
@@ -28,7 +27,6 @@ pub trait JobTransport: Send + Sync {
         file: &'a LocalFile,
     ) -> BoxFuture<'a, Result<()>>;
 
-    /// Removes an uploaded file from the host.
     fn remove_upload<'a>(
         &'a self,
         target: &'a SshTarget,
@@ -41,7 +39,6 @@ pub trait JobTransport: Send + Sync {
 
 /// A job, with the channels for the messages to and from its host.
 pub struct Session {
-    /// The job that the host runs.
     pub request: JobRequest,
     /// The files that the host can request, keyed by SHA-256 checksum.
     pub files: BTreeMap<String, LocalFile>,
@@ -49,7 +46,6 @@ pub struct Session {
     pub mode: RunMode,
     /// The messages for the host. Closing the channel stops the job after its current step.
     pub orders: UnboundedReceiver<ToNode>,
-    /// The function that receives the events of the session.
     pub on_input: Box<dyn Fn(SessionInput) + Send + Sync>,
 }
 
@@ -61,10 +57,8 @@ pub enum SessionInput {
     Sending {
         /// The kind of the uploaded file, for example `k3s`.
         file_kind: &'static str,
-        /// The upload progress, in percent.
         percent: u64,
     },
-    /// The node sent a message.
     Message(FromNode),
     /// The session failed to start, or was interrupted before the node reported a result.
     Lost(Error),

@@ -13,22 +13,16 @@ use tokio::io::AsyncWriteExt as _;
 use crate::printable::printable;
 use crate::ssh::{CommandExit, SshConnection};
 
-/// The directory for uploaded files on the host.
 const UPLOAD_DIR: &str = Host::BIN_DIR;
 
 /// The exit code of the upload script for a checksum mismatch.
 const EXIT_CHECKSUM_MISMATCH: u32 = 90;
 
-/// The kind of a file that is uploaded to a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// An upload of the smartup binary.
     Smartup,
-    /// An upload of the k3s binary.
     K3s,
-    /// An upload of an etcd snapshot.
     Snapshot,
-    /// An upload of an archive of container images.
     Images,
 }
 
@@ -55,7 +49,6 @@ pub struct LocalFile {
     /// The kind of the file to upload: the smartup binary, the k3s binary, an etcd snapshot or an
     /// image archive.
     pub kind: FileKind,
-    /// The path of the file on the local machine.
     pub path: PathBuf,
     /// The SHA-256 checksum of the file to upload, in hexadecimal.
     pub sha256: String,
@@ -108,7 +101,6 @@ struct Platform {
 }
 
 impl Platform {
-    /// The platform of the running binary.
     const CURRENT: Self = Self {
         is_linux: system::platform::IS_LINUX,
         arch: std::env::consts::ARCH,
@@ -257,7 +249,6 @@ fn require_elf(path: &Path) -> Result<()> {
     )
 }
 
-/// Reads the size and the checksum of a smartup binary.
 fn read_binary(path: &Path) -> Result<LocalFile> {
     LocalFile::read(path, FileKind::Smartup)
 }

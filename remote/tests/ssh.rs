@@ -21,7 +21,6 @@ use sshd::{Agent, Sshd, certify, keygen, output, run};
 use system::{Error, ErrorKind};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Formats an error and the hint as shown to the user.
 fn format_error(e: &Error) -> String {
     format!(
         "{}\nhint: {}",

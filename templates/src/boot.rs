@@ -69,7 +69,6 @@ pub struct GrubOverride<'a> {
 }
 
 impl GrubOverride<'_> {
-    /// Renders the GRUB commands.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "boot/custom.cfg",
@@ -91,7 +90,6 @@ pub struct KernelHook<'a> {
 }
 
 impl KernelHook<'_> {
-    /// Renders the shell script.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "boot/kernel-hook.sh",

@@ -10,9 +10,7 @@ pub const UNIT: &str = "smartup-node.service";
 /// The template context of the systemd unit that runs the node daemon.
 #[derive(Debug, Serialize)]
 pub struct DaemonUnit<'a> {
-    /// The path of the installed smartup binary.
     pub binary: &'a str,
-    /// The path of the `nft` binary.
     pub nft: &'a str,
     /// The path of the node filter's saved nftables ruleset, which the unit loads at its start.
     pub saved_rules: &'a str,
@@ -24,7 +22,6 @@ pub struct DaemonUnit<'a> {
 }
 
 impl DaemonUnit<'_> {
-    /// Renders the systemd unit file of the node daemon.
     pub fn render(&self) -> Result<String, RenderError> {
         let text = include_str!("../daemon/node.service.tera");
         render_template("daemon/node.service", text, self)

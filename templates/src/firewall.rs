@@ -10,7 +10,6 @@ use crate::{RenderError, render_template};
 /// ports.
 #[derive(Debug, Serialize)]
 pub struct NodeFilterRules<'a> {
-    /// The name of the node filter's nftables table.
     pub table: &'a str,
     /// The IPv4 addresses of the cluster's nodes, which can reach the restricted ports.
     pub nodes4: Vec<IpAddr>,

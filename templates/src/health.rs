@@ -28,12 +28,10 @@ impl WithdrawalDropIn<'_> {
 /// servers whenever k3s is stopped.
 #[derive(Debug, Serialize)]
 pub struct HandoverDropIn<'a> {
-    /// The path of the smartup binary that performs the handover.
     pub binary: &'a str,
 }
 
 impl HandoverDropIn<'_> {
-    /// Renders the drop-in for the k3s unit.
     pub fn render(&self) -> Result<String, RenderError> {
         let text = include_str!("../health/handover.conf.tera");
         render_template("health/handover.conf", text, self)

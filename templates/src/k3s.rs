@@ -9,16 +9,13 @@ use crate::{RenderError, render_template};
 pub struct K3sUnit<'a> {
     /// The k3s role: `server` or `agent`.
     pub role: &'a str,
-    /// The path of the k3s binary.
     pub binary: &'a str,
     /// The path of the environment file of the k3s systemd unit.
     pub env: &'a str,
-    /// True if k3s uses Docker as the container runtime.
     pub docker: bool,
 }
 
 impl K3sUnit<'_> {
-    /// Renders the systemd unit file of k3s.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "k3s/unit.service",
@@ -49,7 +46,6 @@ impl NetworkManagerDropIn {
 pub struct KubeletShutdown {}
 
 impl KubeletShutdown {
-    /// Renders the drop-in for the kubelet.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "k3s/kubelet-shutdown.conf",
@@ -67,7 +63,6 @@ pub struct DataGuard<'a> {
 }
 
 impl DataGuard<'_> {
-    /// Renders the drop-in for the k3s unit.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "k3s/data-guard.conf",

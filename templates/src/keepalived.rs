@@ -4,7 +4,6 @@ use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// The keepalived configuration of a server.
 #[derive(Debug, Clone, Serialize)]
 pub struct KeepalivedConfig<'a> {
     /// The keyword that declares a track file: `track_file`, or `vrrp_track_file` up to keepalived
@@ -26,7 +25,6 @@ pub struct KeepalivedConfig<'a> {
     pub check_script: &'a str,
     /// The network interface that carries the VIP and the VRRP advertisements.
     pub interface: &'a str,
-    /// The VRRP virtual router ID.
     pub router_id: u8,
     /// The VRRP priority, from 1 to 254.
     pub priority: u8,
@@ -43,12 +41,10 @@ pub struct KeepalivedConfig<'a> {
     pub unicast_peers: &'a [String],
     /// The VIP with its prefix length, for example `10.0.0.10/24`.
     pub vip: &'a str,
-    /// True if the VIP is an IPv6 address.
     pub ipv6: bool,
 }
 
 impl KeepalivedConfig<'_> {
-    /// Renders `keepalived.conf`.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "keepalived/keepalived.conf",
@@ -103,7 +99,6 @@ pub struct KeepalivedDropIn<'a> {
 }
 
 impl KeepalivedDropIn<'_> {
-    /// Renders the systemd drop-in for the keepalived unit.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "keepalived/keepalived.service.conf",

@@ -26,12 +26,10 @@ impl KernelModules<'_> {
     }
 }
 
-/// A sysctl key with its value.
 #[derive(Debug, Serialize)]
 pub struct SysctlSetting<'a> {
     /// The sysctl key, for example `net.ipv4.ip_forward`.
     pub key: &'a str,
-    /// The value to assign to the sysctl.
     pub value: &'a str,
 }
 

@@ -27,7 +27,6 @@ pub struct RenderError {
     source: Box<tera::Error>,
 }
 
-/// Renders one template with its context.
 fn render_template(
     name: &'static str,
     text: &str,

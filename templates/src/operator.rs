@@ -7,7 +7,6 @@ use crate::{RenderError, render_template};
 /// The template context of the systemd unit that watches an unverified update on the host.
 #[derive(Debug, Serialize)]
 pub struct GuardService<'a> {
-    /// The path of the smartup binary on the host.
     pub binary: &'a str,
 }
 
@@ -44,13 +43,10 @@ impl<'a> OptionalPart<'a> {
 pub struct ManifestTemplate<'a> {
     /// The operator's version, which distinguishes builds.
     pub version: &'a str,
-    /// Namespace of the operator.
     pub namespace: &'a str,
-    /// The API group of the custom resources.
     pub group: &'a str,
     /// The operator's CRDs, each as YAML without a trailing newline.
     pub crds: &'a [String],
-    /// The names of the operator's CRDs.
     pub crd_names: &'a [String],
     /// The name of the Job that completes when the operator is ready.
     pub job: &'a str,
@@ -58,7 +54,6 @@ pub struct ManifestTemplate<'a> {
     pub lease: &'a str,
     /// The port on which the operator serves probes and metrics.
     pub port: u16,
-    /// The reference of the operator's container image.
     pub image: &'a str,
     /// The image pull policy: `Never` or `IfNotPresent`.
     pub pull_policy: &'a str,
@@ -83,7 +78,6 @@ pub struct ManifestTemplate<'a> {
 pub struct PlansTemplate<'a> {
     /// The version of smartup that generates the objects for upgrade Plans.
     pub version: &'a str,
-    /// The namespace of the upgrade Plans.
     pub namespace: &'a str,
     /// The `Plan` CRD, as YAML without a trailing newline.
     pub definition: &'a str,
@@ -94,9 +88,7 @@ pub struct PlansTemplate<'a> {
 pub struct ChartTemplate<'a> {
     /// The version of smartup, which is also the `version` and the `appVersion` of the Helm chart.
     pub version: &'a str,
-    /// Namespace of the operator.
     pub namespace: &'a str,
-    /// The API group of the custom resources.
     pub group: &'a str,
     /// The default of the Helm chart value `image.repository`.
     pub repository: &'a str,

@@ -17,7 +17,6 @@ pub struct BackupService<'a> {
 }
 
 impl BackupService<'_> {
-    /// Renders the systemd service unit for etcd backups.
     pub fn render(&self) -> Result<String, RenderError> {
         let text = include_str!("../snapshot/backup.service.tera");
         render_template("snapshot/backup.service", text, self)
@@ -29,7 +28,6 @@ impl BackupService<'_> {
 pub struct BackupTimer {}
 
 impl BackupTimer {
-    /// Renders the systemd timer unit for etcd backups.
     pub fn render(&self) -> Result<String, RenderError> {
         let text = include_str!("../snapshot/backup.timer.tera");
         render_template("snapshot/backup.timer", text, self)

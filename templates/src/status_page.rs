@@ -5,31 +5,24 @@ use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
-/// The style sheet of the status page, `page.css`.
 pub const STYLE: &str = include_str!("../status_page/page.css");
-/// The script that auto-refreshes the status page, `page.js`.
 pub const SCRIPT: &str = include_str!("../status_page/page.js");
 
-/// The content of the status page.
 #[derive(Debug, Serialize)]
 pub struct StatusPage {
     /// The formatted time at which the status page was generated.
     pub generated_at: String,
-    /// The name of the cluster.
     pub cluster: String,
     /// The answer to the question whether the cluster is patched.
     pub verdict: PageVerdict,
-    /// The cards of the health overview at the top of the status page.
     pub cards: Vec<HealthCard>,
     /// The tables of current activity, shown above the maintenance windows.
     pub activity: Vec<PageTable>,
-    /// The timeline of maintenance windows.
     pub timeline: WindowTimeline,
     /// The inventory and history tables, shown below the maintenance windows.
     pub inventory: Vec<PageTable>,
 }
 
-/// The verdict at the top of the status page.
 #[derive(Debug, Serialize)]
 pub struct PageVerdict {
     /// `Critical` if an administrator must act.
@@ -61,7 +54,6 @@ pub enum Severity {
 pub struct HealthCard {
     /// The name of the part of the cluster that the card describes.
     pub title: &'static str,
-    /// The severity of the state that the health card reports.
     pub severity: Severity,
     /// A summary in a few words of the state that the health card reports.
     pub headline: String,
@@ -74,9 +66,7 @@ pub struct HealthCard {
 pub struct PageTable {
     /// The HTML anchor of the table's section on the status page.
     pub id: &'static str,
-    /// The heading of the table's section on the status page.
     pub title: &'static str,
-    /// The column headings of the table on the status page.
     pub columns: Vec<&'static str>,
     /// The rows of the table on the status page, with one cell per column. The first cell is the
     /// row header.
@@ -121,7 +111,6 @@ pub struct WindowBar {
 }
 
 impl StatusPage {
-    /// Renders the status page as HTML.
     pub fn render(&self) -> Result<String, RenderError> {
         render_template(
             "page.html",

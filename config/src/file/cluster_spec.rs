@@ -182,7 +182,6 @@ pub struct ClusterSpec {
     /// True if Secrets are encrypted in etcd. If `None`, a new cluster enables encryption, and an
     /// existing cluster keeps its setting.
     pub secrets_encryption: Option<bool>,
-    /// The cluster-wide availability settings.
     pub availability: AvailabilityOptions,
     /// The age public keys for encrypting the server tokens that are saved with etcd snapshots. If
     /// the list is empty, the tokens are not encrypted.

@@ -64,7 +64,6 @@ impl ConfigValue for FirewallSettings {
 }
 
 impl FirewallSettings {
-    /// Returns the requested firewall mode, or else the default mode.
     pub fn mode(&self) -> FirewallMode {
         self.mode.unwrap_or_default()
     }

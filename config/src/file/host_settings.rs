@@ -28,7 +28,6 @@ merged_keys! {
 }
 
 impl HostSettings {
-    /// Returns true if k3s runs the pods with Docker.
     pub fn uses_docker(&self) -> bool {
         self.runtime == Some(ContainerRuntime::Docker)
     }

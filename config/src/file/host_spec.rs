@@ -133,9 +133,7 @@ pub struct HostSpec {
     pub node_ip: Option<IpAddr>,
     /// The fingerprint of the only SSH host key that smartup accepts from this host, if pinned.
     pub host_key: Option<HostKeyFingerprint>,
-    /// SSH settings for this host.
     pub ssh: SshSpec,
-    /// The settings that smartup passes unchanged to the host.
     pub settings: HostSettings,
     /// The source of the host's k3s binary: a release to download, a file, or the binary that is
     /// already installed.

@@ -209,7 +209,6 @@ impl Scope {
     }
 }
 
-/// An entry of `k3s.config`.
 struct ConfigEntry {
     key: String,
     /// True if the key of the `k3s.config` entry ends in `+`, so that the items are appended to the

@@ -131,7 +131,6 @@ pub(super) trait KeyGroup: Default {
     /// the default of its key, so that the reader can continue and report all errors.
     fn read_keys(reader: &mut ValueReader<'_>, table: &mut YamlTable) -> Self;
 
-    /// Adds the keys of this key group to the JSON schema of a mapping.
     fn describe_keys(mapping: &mut Value);
 }
 
@@ -149,7 +148,6 @@ pub(super) fn read_mapping<K: KeyGroup>(
     Some(keys)
 }
 
-/// Returns the JSON schema of a mapping that accepts only the keys `K`.
 pub(super) fn mapping_schema<K: KeyGroup>() -> Value {
     let mut mapping = json!({ "type": "object", "additionalProperties": false });
     set_description(&mut mapping, K::DOC);
@@ -157,7 +155,6 @@ pub(super) fn mapping_schema<K: KeyGroup>() -> Value {
     mapping
 }
 
-/// Marks the key `name` as required in the JSON schema of a mapping.
 pub(super) fn mark_required(mapping: &mut Value, name: &str) {
     if let Some(Value::Array(names)) = mapping.get_mut("required") {
         names.push(name.into());
@@ -201,7 +198,6 @@ pub(super) fn optional<T: Default>(name: &'static str) -> Key<T> {
     with_default(name, T::default())
 }
 
-/// Declares an optional key with the given default.
 pub(super) fn with_default<T>(name: &'static str, default: T) -> Key<T> {
     Key {
         name,

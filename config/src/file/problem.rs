@@ -180,7 +180,6 @@ const SENSITIVE_SETTINGS: [&str; 9] = [
     "_proxy",
 ];
 
-/// Returns true if the name of the key indicates a secret value.
 pub(super) fn is_secret_key_name(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     SECRET_KEY_SUFFIXES.iter().any(|s| key.ends_with(s))

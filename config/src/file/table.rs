@@ -48,7 +48,6 @@ impl ValueReader<'_> {
         self.report_with_hint(at, message, "set a value, or remove the key");
     }
 
-    /// Reports that the mapping `parent` has a key that is not one of `known`.
     pub fn report_unknown_key(&mut self, key: &YamlKey, parent: &str, known: &[&str]) {
         let file_key = format!("{}File", key.name);
         let hint = if is_secret_key_name(&key.name) {
@@ -334,7 +333,6 @@ pub(super) fn parse_item<T, E: Display>(
     }
 }
 
-/// Parses `true` or `false`.
 pub(super) fn parse_flag(text: &str) -> Result<bool, String> {
     text.parse()
         .map_err(|_| format!("invalid value '{text}': must be true or false"))

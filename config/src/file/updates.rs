@@ -34,7 +34,6 @@ pub struct UpdatesRules {
 }
 
 impl UpdatesRules {
-    /// Returns the JSON schema of the `updates` key.
     pub(super) fn key_schema(&self) -> Value {
         let mut schema = self.schema.clone();
         forbid_unknown_keys(&mut schema);

@@ -24,7 +24,6 @@ pub(super) trait ConfigValue: Sized {
     /// `reader`, and returns `None` if no usable value remains.
     fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self>;
 
-    /// Returns the JSON schema of the type, as a JSON object.
     fn schema() -> Value;
 }
 
@@ -138,12 +137,10 @@ impl ConfigValue for BTreeMap<LabelKey, LabelValue> {
     }
 }
 
-/// Returns the schema of a non-empty string.
 pub(super) fn text_schema() -> Value {
     json!({ "type": "string", "minLength": 1 })
 }
 
-/// Returns the schema of a string, a number or a boolean.
 pub(super) fn any_scalar_schema() -> Value {
     json!({
         "description": "A single value. Numbers and booleans are converted to strings.",
@@ -160,7 +157,6 @@ pub(super) fn variable_schema() -> Value {
     json!({ "type": "string", "pattern": r"\$\{" })
 }
 
-/// Returns the schema of a value that is one of `choices`.
 pub(super) fn choice_schema<T: Serialize>(choices: &[T]) -> Value {
     or_variable(&json!({ "enum": choices }))
 }

@@ -13,7 +13,6 @@ use crate::k3s_keys::{canonical, is_address_list, is_list, splits_at_commas};
 pub enum K3sValue {
     /// The single value of a k3s setting that is not a list.
     One(String),
-    /// The items of a k3s setting that is a list.
     List(Vec<String>),
 }
 
@@ -49,7 +48,6 @@ impl K3sConfig {
         config
     }
 
-    /// Returns the value of the k3s setting `key`, or `None` if the setting is unset.
     pub fn get(&self, key: &str) -> Option<&K3sValue> {
         self.0.get(canonical(key))
     }
@@ -127,7 +125,6 @@ impl K3sConfig {
         self.0.iter().map(|(key, value)| (key.as_str(), value))
     }
 
-    /// Returns true if the config contains no k3s setting.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -15,7 +15,6 @@ use crate::{InvalidInput, check_setting, k3s_keys};
 pub struct K3sMirror(String);
 
 impl K3sMirror {
-    /// Returns the URL as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -48,7 +47,6 @@ impl FromStr for K3sMirror {
 pub struct K3sArg(String);
 
 impl K3sArg {
-    /// Returns the flag as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }

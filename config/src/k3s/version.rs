@@ -121,7 +121,6 @@ impl VersionParts {
 }
 
 impl K3sVersion {
-    /// Returns the version as the original string.
     pub fn as_str(&self) -> &str {
         &self.text
     }

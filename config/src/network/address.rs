@@ -30,7 +30,6 @@ impl Vip {
         self.addr
     }
 
-    /// Returns the VIP without a prefix length.
     #[must_use]
     pub fn without_prefix(self) -> Self {
         Self {

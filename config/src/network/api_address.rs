@@ -55,7 +55,6 @@ string_serde!(DnsName);
 pub enum ApiHost {
     /// An IPv4 or IPv6 address as the host part of the Kubernetes API's URL.
     Ip(IpAddr),
-    /// A DNS name as the host part of the Kubernetes API's URL.
     Name(DnsName),
 }
 

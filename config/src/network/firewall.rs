@@ -75,9 +75,7 @@ pub struct AllowedPort {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
 pub enum Cni {
-    /// The Cilium CNI plugin.
     Cilium,
-    /// The Calico CNI plugin.
     Calico,
 }
 

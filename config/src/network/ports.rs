@@ -20,7 +20,6 @@ pub struct PortRange {
 }
 
 impl PortRange {
-    /// Returns the range that contains only `port`.
     pub fn single(port: u16) -> Self {
         Self {
             first: port,
@@ -28,7 +27,6 @@ impl PortRange {
         }
     }
 
-    /// Returns true if this range contains every port of `other`.
     pub fn covers(self, other: Self) -> bool {
         self.first <= other.first && other.last <= self.last
     }
@@ -80,18 +78,14 @@ impl From<PortRange> for String {
     }
 }
 
-/// The transport protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PortProtocol {
-    /// The port uses TCP.
     Tcp,
-    /// The port uses UDP.
     Udp,
 }
 
 impl PortProtocol {
-    /// Returns `tcp` or `udp`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -113,9 +107,7 @@ impl fmt::Display for PortProtocol {
 #[serde(try_from = "String", into = "String")]
 #[display("{ports}/{protocol}")]
 pub struct PortSpec {
-    /// The port number or the port range, without the protocol.
     pub ports: PortRange,
-    /// The transport protocol of the ports: TCP or UDP.
     pub protocol: PortProtocol,
 }
 

@@ -32,7 +32,6 @@ impl RouterId {
         Self(byte)
     }
 
-    /// Returns the router ID as a number from 1 to 255.
     pub fn get(self) -> u8 {
         self.0
     }
@@ -94,7 +93,6 @@ impl VrrpPriority {
         Self(low)
     }
 
-    /// Returns the VRRP priority as a number from 2 to 254.
     pub fn get(self) -> u8 {
         self.0
     }
@@ -113,12 +111,10 @@ impl AdvertInterval {
     /// An advertisement interval of 1 s, which is the minimum for VRRPv2.
     pub const SECOND: Self = Self(100);
 
-    /// Returns the advertisement interval in centiseconds.
     pub fn centiseconds(self) -> u16 {
         self.0
     }
 
-    /// Returns the advertisement interval as a `Duration`.
     pub fn as_duration(self) -> Duration {
         Duration::from_millis(u64::from(self.0) * 10)
     }
@@ -195,9 +191,7 @@ impl VrrpVersion {
 pub struct VrrpSettings {
     /// The VRRP version, including the password for version 2.
     pub version: VrrpVersion,
-    /// The VRRP virtual router ID, from 1 to 255.
     pub router_id: RouterId,
-    /// The interval between VRRP advertisements.
     pub advert_interval: AdvertInterval,
     /// The addresses of the servers as VRRP unicast peers, for networks without multicast. An empty
     /// list selects multicast.

@@ -20,7 +20,6 @@ use crate::restrictions::{Restriction, of_rich_rule, rich_rule_service};
 use crate::settings::{ActiveZones, ServiceSettings, Services, ZoneSettings};
 use crate::{FirewallRule, PortProtocol, PortRange, RuleState};
 
-/// The systemd unit of firewalld.
 pub(crate) const UNIT: &str = "firewalld.service";
 const CONFIG: &str = "/etc/firewalld/firewalld.conf";
 /// The nftables table of firewalld, in the family `inet`.
@@ -121,7 +120,6 @@ pub(crate) enum ConfigTarget {
     Permanent,
 }
 
-/// Whether a firewall rule is added or removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RuleAction {
     Add,
@@ -341,7 +339,6 @@ impl<'a> Firewalld<'a> {
         Ok(found)
     }
 
-    /// Reads the definitions of the firewalld services that the zones refer to.
     async fn read_services(&self, zones: &BTreeMap<&str, ZoneState>) -> Result<Services> {
         let mut names = BTreeSet::new();
         for settings in zones.values().flat_map(|z| [&z.runtime, &z.permanent]) {

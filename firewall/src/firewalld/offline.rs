@@ -14,7 +14,6 @@ use crate::hints::suggest_no_firewall;
 const BINARY: &str = "firewall-offline-cmd";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns true if firewalld is installed.
 pub(crate) fn is_installed(machine: &Machine) -> Result<bool> {
     Ok(find_binary(machine, "firewalld")?.is_some())
 }

@@ -44,7 +44,6 @@ impl OmittedRules {
         self.0.iter().any(|(omitted, _)| omitted == rule)
     }
 
-    /// Reports a warning for each omitted rule.
     pub fn warn(&self, reporter: &EventReporter) {
         for (rule, origin) in &self.0 {
             reporter.warn(
@@ -65,7 +64,6 @@ fn attribute<'a>(rich_rule: &'a str, name: &str) -> Option<&'a str> {
     rest.split('"').next()
 }
 
-/// Returns the name of the service that a rich rule refers to.
 pub(crate) fn rich_rule_service(rich_rule: &str) -> Option<&str> {
     attribute(rich_rule, "service name")
 }

@@ -72,7 +72,6 @@ pub(crate) fn check_ipv6(machine: &Machine, rules: &FirewallRules) -> Result<()>
     )
 }
 
-/// Runs ufw with the arguments in `line`, and returns its output.
 pub(crate) async fn run_ufw(machine: &Machine, line: &str) -> Result<String> {
     let binary = find_binary(machine, "ufw")?.unwrap_or_else(|| "ufw".to_owned());
     let args: Vec<&str> = line.split(' ').collect();

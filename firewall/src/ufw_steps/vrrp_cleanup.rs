@@ -44,7 +44,6 @@ fn outdated_rules<'a>(
     outdated
 }
 
-/// The step that deletes the [`outdated_rules`].
 struct VrrpCleanupStep {
     rules: FirewallRules,
 }

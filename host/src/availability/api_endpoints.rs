@@ -22,7 +22,6 @@ impl ApiEndpoints {
             .map_err(|e| api_failure("cannot read the endpoints of the kubernetes Service", &e))
     }
 
-    /// Returns the API servers whose address is not in `excluded`.
     pub(super) fn servers_except(&self, excluded: &[IpAddr]) -> Vec<SocketAddr> {
         let port = self.0.ports().first().and_then(|port| port.port);
         let port = port.and_then(|port| u16::try_from(port).ok());

@@ -22,7 +22,6 @@ pub(super) struct EndpointSlice {
     pub(super) ports: Option<Vec<EndpointPort>>,
 }
 
-/// A backend of a Service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Endpoint {

@@ -24,7 +24,6 @@ use super::api_endpoints::{ApiEndpoints, etcd_client};
 const RECORD: &str = "/run/smartup-planned-stop.json";
 /// The longest time by which each part of the handover delays the stop.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The timeout for the first request to an API server.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that kube-proxy needs to apply a change. Its `--iptables-min-sync-period` is 1 s.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(1500);
@@ -44,9 +43,7 @@ const LEADER_LEASES: [&str; 5] = [
 /// The facts that the handover needs after the local API server has stopped.
 #[derive(Serialize, Deserialize)]
 struct PlannedStop {
-    /// The name of this server's Node.
     name: String,
-    /// The addresses of this server.
     addresses: Vec<IpAddr>,
     /// The API servers on the other hosts.
     others: Vec<SocketAddr>,

@@ -21,7 +21,6 @@ const DEFAULT: &str = "enabledByDefault";
 /// The data of the `ConfigMap`. A missing key means false.
 type Data = BTreeMap<String, String>;
 
-/// The availability features that are enabled in a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AvailabilitySettings {
     /// True if the servers scale the cluster DNS with the number of nodes.
@@ -65,7 +64,6 @@ fn value<'a>(data: &'a Data, key: &str) -> &'a str {
     data.get(key).map_or("false", String::as_str)
 }
 
-/// The change of the availability settings that a setup requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct SettingsRequest {
     pub(crate) options: AvailabilityOptions,

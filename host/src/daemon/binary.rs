@@ -17,7 +17,6 @@ pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-node";
 /// A step that installs the running binary as [`BINARY_PATH`]. Only the node daemon then needs a
 /// restart, because the other units start a new process for each task.
 pub(crate) struct BinaryStep {
-    /// The path of the running binary.
     own: PathBuf,
 }
 

@@ -7,7 +7,6 @@ use super::finding::DoctorFinding;
 
 const CHECK: &str = "boot-fallback";
 
-/// Returns the finding `boot-fallback`.
 pub(super) async fn check_boot_fallback(machine: &Machine) -> Result<DoctorFinding> {
     let setup = updates_boot::inspect(machine).await?;
     let Some(loader) = setup.loader else {

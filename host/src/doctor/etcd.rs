@@ -199,7 +199,6 @@ fn check_space(k3s: &K3sHost, members: &[MemberState], quota: u64) -> Vec<Doctor
     })
 }
 
-/// Returns the size of a member's database in percent of the quota.
 fn quota_percent(health: &MemberHealth, quota: u64) -> u128 {
     // The multiplication cannot overflow in 128 bits.
     u128::from(health.db_size) * 100 / u128::from(quota.max(1))

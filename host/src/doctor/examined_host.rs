@@ -22,7 +22,6 @@ use crate::setup::{existing_vrrp_settings, generate_token};
 pub struct ExaminedHost {
     /// The facts, the journal and the systemd connection of the host.
     pub host: Host,
-    /// The k3s installation and the connections of the host.
     pub k3s: K3sHost,
     /// The cluster membership that is recorded on the examined host, or `None` if smartup has not
     /// set up the host.

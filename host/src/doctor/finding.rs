@@ -20,7 +20,6 @@ pub enum CheckScope {
 pub struct DoctorCheck {
     /// The name of the check, as used in findings and in `--checks`.
     pub name: &'static str,
-    /// The part of the system that the check inspects.
     pub scope: CheckScope,
     /// The description of the check for `docs/reference/doctor.md`, in Markdown.
     pub description: &'static str,
@@ -398,7 +397,6 @@ pub const CHECKS: &[DoctorCheck] = &[
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DoctorVerdict {
-    /// The doctor check passed.
     Ok,
     /// The check found a lasting condition that is worth knowing, but is not a problem.
     Note,
@@ -452,7 +450,6 @@ impl DoctorFinding {
         }
     }
 
-    /// Creates a finding for a check that passed.
     pub fn ok(check: &str, message: impl Into<String>) -> Self {
         Self::new(check, DoctorVerdict::Ok, message, None)
     }
@@ -462,12 +459,10 @@ impl DoctorFinding {
         Self::new(check, DoctorVerdict::Note, message, hint)
     }
 
-    /// Creates a warning, with a hint on how to resolve the problem.
     pub fn warn(check: &str, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(check, DoctorVerdict::Warn, message, Some(hint.into()))
     }
 
-    /// Creates a finding for a failed check, with a hint on how to resolve the problem.
     pub fn fail(check: &str, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(check, DoctorVerdict::Fail, message, Some(hint.into()))
     }

@@ -72,7 +72,6 @@ pub(super) fn check_host_ports(syntax: OptionSyntax, lost: &[impl Display]) -> D
     )
 }
 
-/// Returns the finding `health-endpoint` for the result of [`crate::health::probe`].
 pub(super) fn check_health_endpoint(is_ready: Result<bool>) -> DoctorFinding {
     let endpoint = format!("the health endpoint on port {HEALTH_PORT}");
     match is_ready {

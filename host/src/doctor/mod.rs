@@ -74,7 +74,6 @@ enum DoctorProbe {
 }
 
 impl DoctorProbe {
-    /// Returns the names of the checks that the probe covers.
     fn check_names(self) -> &'static [&'static str] {
         match self {
             Self::Host => &[
@@ -513,7 +512,6 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
     Ok(found)
 }
 
-/// Compares the firewall of this host with the rules that the cluster needs.
 async fn firewall_rule_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let mut rules = examined.rules()?;
     if examined.k3s.is_adopted() {
@@ -533,7 +531,6 @@ async fn node_filter_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindi
     Ok(vec![live_state::check_node_filter(is_loaded)])
 }
 
-/// Checks the expiry of the k3s certificates on this host.
 fn certificate_findings(examined: &ExaminedHost) -> Vec<DoctorFinding> {
     let mut directories = vec![k3s::paths::node_certificates(&examined.k3s)];
     if examined.role() == Some(Role::Server) {
@@ -556,7 +553,6 @@ async fn backup_findings(k3s: &K3sHost) -> Result<Vec<DoctorFinding>> {
     Ok(findings.collect())
 }
 
-/// Checks the certificate that the API server on this host presents.
 fn api_certificate_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let m = examined.member()?;
     let at = (m.node_ip, m.port.get()).into();

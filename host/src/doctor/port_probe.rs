@@ -28,7 +28,6 @@ const fn tcp_port(port: u16) -> HostPort {
     }
 }
 
-/// Returns the API port as a TCP port to probe.
 pub fn api_port(port: TcpPort) -> HostPort {
     tcp_port(port.get())
 }
@@ -140,7 +139,6 @@ mod tests {
         [127, first, second, 2].into()
     }
 
-    /// Returns a port that is currently unused.
     async fn free(transport: PortProtocol) -> HostPort {
         let at = (localhost(), 0);
         let port = match transport {

@@ -18,7 +18,6 @@ const CHECK: &str = "redundancy";
 
 /// The objects that the check needs in addition to the pods in kube-system.
 pub(super) struct Components {
-    /// The Deployments in kube-system.
     deployments: Vec<Deployment>,
     nodes: Vec<Arc<Node>>,
     settings: AvailabilitySettings,

@@ -43,7 +43,6 @@ pub(super) fn check_backup_target(
     }
 }
 
-/// Checks that no restore has left its marker on this host.
 pub(super) fn check_restore(marker: Option<&RestoreMarker>) -> DoctorFinding {
     const RESUME: &str =
         "run the same `smartup snapshot restore` command again to finish the restore";

@@ -22,7 +22,6 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Creates a pace that starts at `min_interval`.
     pub(super) fn new(min_interval: Duration) -> Self {
         Self {
             min_interval,
@@ -30,7 +29,6 @@ impl Pace {
         }
     }
 
-    /// Records the latency of a successful request.
     pub(super) fn record(&self, latency: Duration) {
         *self.latency.lock().unwrap_or_else(PoisonError::into_inner) = latency;
     }

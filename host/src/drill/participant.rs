@@ -41,7 +41,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 /// The interval at which a server checks its addresses for the VIP during a drill.
 pub const VIP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A callback that sends a reply to the conductor of the drill.
 type ReplyFn = Arc<dyn Fn(DrillReply) + Send + Sync>;
 
 /// Runs the drill orders from `incoming` until the orders end, and then reverts any fault on this
@@ -107,7 +106,6 @@ fn monotonic_us() -> i64 {
         .saturating_add(t.tv_nsec / 1000)
 }
 
-/// The state of this host during a drill.
 struct DrillParticipant {
     k3s: K3sHost,
     host: Host,
@@ -192,7 +190,6 @@ impl DrillParticipant {
         }))
     }
 
-    /// True if this host holds the VIP at this moment.
     fn holds_vip(&self) -> Result<bool> {
         let Some(vip) = self.member.vip() else {
             return Ok(false);
@@ -201,7 +198,6 @@ impl DrillParticipant {
             .context("cannot list the IP addresses of this host")
     }
 
-    /// Checks the health of this host, and whether this host holds the VIP.
     async fn observe_host(&self) -> Result<HostHealth> {
         let mut problems = Vec::new();
         let holds = self.holds_vip()?;

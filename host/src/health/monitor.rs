@@ -11,7 +11,6 @@ use super::cluster_ca::check_cluster_ca;
 use super::state::{Health, Observation};
 use crate::error_log::ErrorLog;
 
-/// The interval between checks of the API server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for one request to the API server, as in keepalived's check script.
 const API_TIMEOUT: Duration = Duration::from_millis(800);

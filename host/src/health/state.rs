@@ -34,7 +34,6 @@ pub(super) enum Health {
     Suspect {
         /// The time of the first of the consecutive `/readyz` failures.
         since: Instant,
-        /// True if the last observation was [`Observation::Down`].
         was_down: bool,
     },
 }
@@ -63,7 +62,6 @@ impl Health {
         }
     }
 
-    /// Returns true if the server should receive traffic.
     pub(super) fn accepts_traffic(self) -> bool {
         self != Self::Unhealthy
     }

@@ -45,7 +45,6 @@ pub struct CheckPackages {
     pub cves: Vec<CveId>,
 }
 
-/// The result of [`CheckPackages`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PackageCheck {
@@ -93,7 +92,6 @@ impl Job for CheckPackages {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct GetReleases;
 
-/// The result of [`GetReleases`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HostReleases {

@@ -127,7 +127,6 @@ async fn blocked_ports(
         .collect())
 }
 
-/// Returns true if the firewall rule applies to the port.
 fn rule_covers_port(rule: &firewall::FirewallRule, port: HostPort) -> bool {
     match rule {
         firewall::FirewallRule::Port { ports, protocol } => {

@@ -18,7 +18,6 @@ use crate::support::{self, SupportFiles};
 pub struct HostInfo {
     /// The k3s setting `node-name`, or the hostname. `None` if the name is not a valid node name.
     pub node: Option<NodeName>,
-    /// The IP addresses of all network interfaces of the host.
     pub addresses: Vec<IpAddr>,
     /// The host's membership. `None` if smartup has not set up the host.
     pub member: Option<MemberInfo>,
@@ -30,7 +29,6 @@ pub struct HostInfo {
     pub adopted: bool,
 }
 
-/// The membership of a host in a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MemberInfo {
     /// The role with which the host joined the cluster: server or agent.
@@ -39,7 +37,6 @@ pub struct MemberInfo {
     pub node: Option<NodeName>,
     /// The node IP address with which the host joined the cluster.
     pub address: IpAddr,
-    /// True if the host holds the VIP.
     pub holds_vip: bool,
     /// True if the host initialized the cluster.
     pub first: bool,

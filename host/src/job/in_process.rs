@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{JobContext, dispatch};
 
-/// A host on which [`InProcess`] runs a job.
 pub struct InProcessHost {
     /// The host. Each job discovers the k3s installation again.
     pub k3s: K3sHost,

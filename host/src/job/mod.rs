@@ -49,7 +49,6 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An operation on one host.
 pub trait Job: NamedJob + Serialize + DeserializeOwned {
-    /// The type of the value that the job returns on success.
     type Output: Serialize + DeserializeOwned;
 
     /// If true, a host of another cluster also runs the job. Only diagnostic jobs set this value.
@@ -250,7 +249,6 @@ pub struct JobContext {
 }
 
 impl JobContext {
-    /// Creates the context for a job that sends its events to `outgoing`.
     fn connected(
         k3s: K3sHost,
         stop: CancellationToken,

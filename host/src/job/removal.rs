@@ -16,7 +16,6 @@ use crate::removal::reset::{self, ResetMode};
 pub struct ResetHost {
     /// If true, the packages that smartup installed are removed.
     pub packages: bool,
-    /// The mode that states why the host is reset.
     pub mode: ResetMode,
 }
 
@@ -54,9 +53,7 @@ impl Job for LeaveCluster {
 pub struct RemoveNode {
     /// The names and addresses that identify the node to remove.
     pub identifiers: Vec<String>,
-    /// The options that control the node removal, such as the timeout.
     pub options: RemovalOptions,
-    /// The part of the node removal that the job runs.
     pub part: RemovalPart,
 }
 

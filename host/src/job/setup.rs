@@ -258,7 +258,6 @@ pub(super) async fn change_host(
     disruption.end(host, result).await
 }
 
-/// Adds the outcome of the rollback to the error of an adoption.
 fn failed_adoption(error: Error, rollback: Result<()>, unit: &str) -> Error {
     match rollback {
         Ok(()) => error.within("the adoption failed and was rolled back"),

@@ -44,21 +44,16 @@ enum Vrrp {
     Own(Option<WireSecret>, Vec<IpAddr>),
 }
 
-/// The result of [`SetUpHost`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SetupResult {
     pub node: NodeName,
-    /// The IP address of the node.
     pub node_ip: IpAddr,
-    /// The role of the node.
     pub role: Role,
     /// True if this server created the cluster.
     pub first: bool,
-    /// The API address of the cluster.
     pub api: ApiAddress,
     /// The URL at which nodes join.
     pub url: String,
-    /// The numbers of changed and unchanged steps.
     pub steps: RunSummary,
 }
 

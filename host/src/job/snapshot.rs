@@ -16,7 +16,6 @@ use crate::lock::lock_for_changes;
 use crate::restore;
 use crate::snapshot::{self, BackupReport, ListedSnapshot, RestoreResult, RestoreState};
 
-/// The etcd snapshots on a server, with the ID of the server's cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ServerSnapshots {
     /// The ID of the server's cluster in the names of stored snapshots. `None` if k3s has no CA yet.
@@ -67,7 +66,6 @@ impl Job for BackUp {
     }
 }
 
-/// A job that lists the etcd snapshots on the server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListSnapshots;
 
@@ -134,7 +132,6 @@ pub struct RestoreSnapshot {
     /// The addresses of the servers that rejoin. These servers need an admission if the snapshot
     /// lacks their Nodes.
     pub servers: Vec<IpAddr>,
-    /// The time limit for restoring the snapshot on the server.
     pub timeout: Duration,
 }
 

@@ -22,11 +22,9 @@ pub enum UpgradePhase {
     /// Reports the changes that the k3s upgrade would make, and refuses if another smartup run is
     /// in progress on the host.
     Check,
-    /// Upgrades k3s.
     Apply,
 }
 
-/// The result of [`UpgradeK3s`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UpgradeResult {
     /// The name of the node on which the k3s upgrade job ran.
@@ -34,7 +32,6 @@ pub struct UpgradeResult {
     /// The summary of the upgrade steps, including the number of steps that changed or would change
     /// the host.
     pub summary: RunSummary,
-    /// True if the upgrade drains the node.
     pub drains: bool,
     /// The newest snapshot that this server has saved before an upgrade to the version, if any.
     pub snapshot: Option<EtcdSnapshot>,
@@ -48,7 +45,6 @@ pub struct UpgradeK3s {
     pub phase: UpgradePhase,
     /// The host's role in cluster.yaml, or `None` if only this host is upgraded.
     pub role: Option<Role>,
-    /// The source of the k3s binary to upgrade to.
     pub source: K3sSource,
     /// The k3s version to upgrade to, such as `v1.31.2+k3s1`.
     pub version: K3sVersion,

@@ -35,7 +35,6 @@ const REDACTED: [&str; 4] = [
     "/last-applied-configuration",
 ];
 
-/// A renderer for the changes of one run.
 pub(super) struct DiffRenderer {
     redactor: Redactor,
     total_size: usize,

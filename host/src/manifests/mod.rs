@@ -26,7 +26,6 @@ use diff::DiffRenderer;
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(45);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The differences between the manifests and the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestDrift {
     /// One change for each object that is missing, or that was applied with other content.

@@ -29,7 +29,6 @@ const GROUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ApiObjects<'a> {
     /// The run whose deadline limits the retries, and that reports the progress.
     pub host: &'a Waiter,
-    /// The client for the Kubernetes API.
     pub client: Client,
 }
 

@@ -311,7 +311,6 @@ struct ManagerStatus {
     nodes: Vec<ReportedNode>,
 }
 
-/// A node that has reported its update status.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ReportedNode {

@@ -26,7 +26,6 @@ use super::plans::current_namespace;
 use crate::disruption;
 use crate::operator_install::choose_manifest;
 
-/// The result of disabling smart updates.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct DisableResult {
     /// A description of each deleted object, label, taint and cordon.
@@ -38,7 +37,6 @@ pub struct DisableResult {
 
 /// The timeout for deleting all objects of the operator.
 pub const DISABLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The timeout for node updates in progress to finish.
 const UPDATE_FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Uninstalls the operator. `server` is this host, or `None` on a workstation.

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use super::api::Applied;
 use super::manifest::ManifestObject;
 
-/// The result of enabling smart updates.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct EnableResult {
     /// The kind and name of each object that the installation of the operator created or updated.

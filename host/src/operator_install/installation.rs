@@ -115,7 +115,6 @@ fn no_target_warning() -> String {
 /// A planned installation of the operator, which combines the request with the current state of the
 /// cluster.
 pub(super) struct Installation {
-    /// The operator manifest whose objects the installation applies.
     pub manifest: OperatorManifest,
     /// The options with which the operator manifest was rendered.
     pub options: ManifestOptions,

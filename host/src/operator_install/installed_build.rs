@@ -4,7 +4,6 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::{Api, Client, ResourceExt as _};
 use updates_api::names;
 
-/// The label that the operator's manifest sets to the version of the operator.
 const VERSION_LABEL: &str = "app.kubernetes.io/version";
 
 /// Returns the build of the update agents, as `VERSION-ID` or `VERSION`. Returns `None` if smartup's

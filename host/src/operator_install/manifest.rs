@@ -15,7 +15,6 @@ use updates_api::names;
 /// annotation when the default manifest replaces an object.
 const CUSTOM_ANNOTATION: &str = "smartup/custom-manifest";
 
-/// The spec of a workload, such as a Job or a Deployment.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct WorkloadSpec {
@@ -23,7 +22,6 @@ struct WorkloadSpec {
     template: PodTemplate,
 }
 
-/// The pod template of a workload.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct PodTemplate {
@@ -31,7 +29,6 @@ struct PodTemplate {
     spec: PodContainers,
 }
 
-/// The containers in the spec of a pod.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct PodContainers {
@@ -48,7 +45,6 @@ struct ContainerImage {
     image: Option<String>,
 }
 
-/// Returns true if [`OperatorManifest::mark_custom`] has annotated the object.
 pub(super) fn is_marked_custom(object: &DynamicObject) -> bool {
     let annotations = object.metadata.annotations.as_ref();
     annotations.is_some_and(|annotations| annotations.contains_key(CUSTOM_ANNOTATION))
@@ -59,11 +55,9 @@ pub(super) fn is_marked_custom(object: &DynamicObject) -> bool {
 #[display("{} {name}", gvk.kind)]
 pub struct ManifestObject {
     pub gvk: GroupVersionKind,
-    /// The `metadata.name` of the object in the manifest.
     pub name: String,
     /// The value of `metadata.namespace`, or `None` if the manifest does not set the field.
     pub namespace: Option<String>,
-    /// The complete Kubernetes object, as parsed from the manifest.
     pub value: DynamicObject,
 }
 
@@ -114,7 +108,6 @@ impl ManifestObject {
         self.gvk.group == group && self.gvk.kind == kind
     }
 
-    /// Returns true if the object is a `CustomResourceDefinition`.
     pub fn is_crd(&self) -> bool {
         self.is_kind("apiextensions.k8s.io", "CustomResourceDefinition")
     }
@@ -124,7 +117,6 @@ impl ManifestObject {
     }
 }
 
-/// The objects of a manifest, in document order.
 #[derive(Debug, Clone)]
 pub struct OperatorManifest(Vec<ManifestObject>);
 

@@ -10,16 +10,13 @@ use updates_api::names::{NAMESPACE, NOTIFY_SECRET, NOTIFY_URL_KEY};
 
 use super::manifest::ManifestObject;
 
-/// The consequence of a missing URL.
 pub(crate) const NO_TARGET: &str =
     "no notification target is set, so a failed update or a missing fix can go unnoticed";
-/// The remedy for a missing URL.
 pub(crate) const NO_TARGET_HINT: &str = "save the URL of a webhook in a file, and set \
     `updates.notify.urlFile` in cluster.yaml or run `smartup enable-updates --notify FILE`. With \
     Helm, instead run `kubectl -n vz-maintenance-operator create secret generic smartup-notify \
     --from-file=url=FILE`";
 
-/// Returns the Secret with `url`. Without a URL, the object only identifies the Secret.
 pub(super) fn secret_object(url: Option<&SecretText>) -> ManifestObject {
     let gvk = GroupVersionKind::gvk("", "v1", "Secret");
     let url = url.map(|url| ByteString(url.0.clone().into_bytes()));

@@ -60,7 +60,6 @@ pub fn is_applied_by_smartup(meta: &ObjectMeta) -> bool {
     managers.any(|entry| entry.manager.as_deref() == Some(names::FIELD_MANAGER))
 }
 
-/// Returns true if a Secret contains the token of a service account.
 fn is_service_account_token(meta: &ObjectMeta) -> bool {
     meta.annotations
         .as_ref()

@@ -20,7 +20,6 @@ use crate::membership::Membership;
 use crate::removal::reset::{ResetMode, plan_reverts, record_removal, undo_changes};
 use crate::removal::target::{Inventory, Target};
 
-/// The timeout for the steps of a removal that follow the drain.
 pub const POST_DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The time to wait for Kubernetes to mark a dead node as not ready. Detection takes 50 s
@@ -28,7 +27,6 @@ pub const POST_DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// the leader.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Options for the removal of a node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RemovalOptions {
     /// If true, the removal also evicts pods without a controller, and accepts the loss of local
@@ -60,7 +58,6 @@ pub enum RemovalPart {
     Rejoin,
 }
 
-/// The result of [`remove_node`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NodeRemoval {
     /// A description of each change. Empty if the node has already been removed.

@@ -11,7 +11,6 @@ use system::{Context as _, Error, Result};
 use crate::disruption::admin_client;
 use crate::membership::Membership;
 
-/// The error hint for a host that is not a server managed by smartup.
 pub const HINT: &str = "run this command as root on a server that smartup manages. If the cluster \
 was set up with the k3s installer, first run `smartup adopt`. If the cluster was set up manually \
 with keepalived, first run `smartup init --vip VIP` on its first server, which keeps the token and \
@@ -26,7 +25,6 @@ pub(crate) fn issuing_server(k3s: &K3sHost) -> Result<Membership> {
         })
 }
 
-/// Reads a k3s token from a file on this server.
 fn read_token(k3s: &K3sHost, path: &Path) -> Result<JoinToken> {
     let text = k3s
         .fs

@@ -70,7 +70,6 @@ pub struct SetupRequest {
     pub snapshot_schedule: Option<ScheduleWire>,
     /// The k3s version of the cluster that the host joins, or `None` if the version is unknown.
     pub cluster_k3s: Option<K3sVersion>,
-    /// The sources of the k3s container images.
     pub images: ImageSources,
     /// The variables and files from cluster.yaml. Ignored unless `declarative`.
     pub payload: HostPayload,
@@ -81,7 +80,6 @@ pub struct SetupRequest {
     pub declarative: bool,
 }
 
-/// The source of a server's VRRP settings.
 #[derive(Clone)]
 pub enum VrrpChoice {
     /// Uses exactly the given VRRP settings, which come from the cluster.
@@ -151,9 +149,7 @@ impl VrrpChoice {
 pub struct HostSetup {
     /// The host with the k3s installation that the setup produces.
     pub planned: K3sHost,
-    /// The membership record that the setup writes to the host.
     pub membership: Membership,
-    /// The resolved k3s settings that the setup applies to the host.
     pub k3s: k3s::K3sSettings,
     /// True if the host has not received a join token yet. Until then, `k3s` holds a random
     /// placeholder token that no cluster accepts.
@@ -460,7 +456,6 @@ impl HostSetup {
         Ok(PreflightReport(findings))
     }
 
-    /// Applies the settings that the cluster reported, and returns the preflight findings.
     fn apply_cluster_settings(&mut self, found: ClusterPreflight) -> Vec<PreflightFinding> {
         self.k3s.agent_token = self.k3s.agent_token.take().or(found.agent_token);
         self.k3s.secrets_encryption = self.k3s.secrets_encryption.or(found.secrets_encryption);
@@ -688,7 +683,6 @@ impl HostSetup {
         Ok(plan)
     }
 
-    /// Returns the step that writes the membership record.
     fn membership_plan(&self) -> Result<StepPlan> {
         let mut plan = StepPlan::default();
         if self.address_move.is_some() {
@@ -702,7 +696,6 @@ impl HostSetup {
         Ok(plan)
     }
 
-    /// Returns the steps that install the packages for the VIP, if this host runs keepalived.
     fn vip_packages_plan(&self) -> StepPlan {
         let mut plan = StepPlan::default();
         if self.keepalived.is_some() {
@@ -733,7 +726,6 @@ impl HostSetup {
         Ok((files, start))
     }
 
-    /// Returns the firewall rules that this setup applies.
     fn firewall_rules(&self) -> Result<FirewallRules> {
         let rules = self.membership.firewall_rules(&self.planned);
         if self.k3s.adopts {
@@ -827,7 +819,6 @@ fn pending_restore_error() -> Error {
         .hint("run the same `smartup snapshot restore` command again to finish the restore")
 }
 
-/// Generates a random k3s token.
 pub(crate) fn generate_token() -> Result<JoinToken> {
     JoinToken::generate().map_err(|e| Error::failed("cannot generate a random token").because(e))
 }

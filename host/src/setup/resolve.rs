@@ -124,9 +124,7 @@ async fn with_unused_unit(k3s: &K3sHost, role: Role) -> Result<K3sHost> {
     Ok(unused.map_or_else(|| k3s.clone(), |unused| k3s.with_installation(unused)))
 }
 
-/// The resolved network settings of a host.
 struct HostNetwork {
-    /// The port of the Kubernetes API.
     port: TcpPort,
     interface: InterfaceName,
     /// The IP address of the node, with the prefix length of its subnet.
@@ -397,7 +395,6 @@ fn set_new_cluster_defaults(
     Ok(())
 }
 
-/// Returns true if the k3s agent unit is running on this host.
 async fn is_agent_running(planned: &K3sHost) -> Result<bool> {
     let unit = k3s::paths::unit(planned, Role::Agent);
     planned.systemd.is_running(&unit).await

@@ -116,7 +116,6 @@ impl<'a> Reconfiguration<'a> {
         .await
     }
 
-    /// Restores the files and the services.
     async fn roll_back(&self, host: &Host, disruption: &mut Disruption<'_>) -> Result<Reverted> {
         // If the interrupted run made all changes, this run has not needed the Lease so far.
         if self.is_resumed {

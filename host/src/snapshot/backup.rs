@@ -41,7 +41,6 @@ const LINEAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The result of a backup that reached at least one backup target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupReport {
-    /// The name of the snapshot in the backup targets.
     pub name: String,
     /// The backup targets that received the snapshot.
     pub targets: Vec<BackupUrl>,
@@ -51,7 +50,6 @@ pub struct BackupReport {
     pub failures: Vec<String>,
 }
 
-/// A backup target that is due for a new snapshot.
 struct DueStore<'a> {
     url: &'a BackupUrl,
     open: OpenStore,

@@ -14,7 +14,6 @@ use system::{Error, Result};
 /// An etcd snapshot on a server, with the way in which the snapshot's server token is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedSnapshot {
-    /// The etcd snapshot file.
     #[serde(flatten)]
     pub snapshot: EtcdSnapshot,
     /// The way in which the server token of the snapshot is stored.
@@ -33,20 +32,16 @@ pub enum TokenStorage {
     None,
 }
 
-/// The state of a host before a restore.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreState {
-    /// The node name of the host that was examined for the restore.
     pub node: NodeName,
     /// The role of the host in the cluster (server or agent), or `None` if smartup has not set up
     /// the host.
     pub role: Option<Role>,
-    /// True if k3s is running on the host.
     pub running: bool,
     /// The numbers of voting and healthy etcd members, or `None` if etcd does not respond on the
     /// host.
     pub quorum: Option<Quorum>,
-    /// The state of the other etcd members, as seen from this host.
     pub others: OtherMembers,
     /// The progress of a restore on the host, or `None` if no restore is in progress.
     pub marker: Option<RestoreMarker>,
@@ -63,12 +58,10 @@ pub struct RestoreState {
 /// The result of inspecting a snapshot file before a restore.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FoundSnapshot {
-    /// The etcd snapshot file.
     pub snapshot: EtcdSnapshot,
     /// The reason why the snapshot cannot be restored, or `None` if the file is a readable
     /// snapshot.
     pub error: Option<String>,
-    /// The source of the server token that matches the snapshot.
     pub token: MatchingToken,
     /// True if the snapshot comes from this server's cluster, which means that the snapshot
     /// contains the private key of this server's CA.
@@ -81,7 +74,6 @@ pub struct FoundSnapshot {
     pub changed_settings: Vec<KeptSetting>,
 }
 
-/// The source of the server token that matches a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MatchingToken {
@@ -95,7 +87,6 @@ pub enum MatchingToken {
     None,
 }
 
-/// The result of restoring a server from a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreResult {
     /// A description of each change that the restore made on the server.

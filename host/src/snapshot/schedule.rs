@@ -14,9 +14,7 @@ use crate::daemon::BINARY_PATH;
 
 /// The directory that contains the backup schedule and the credentials of the backup targets.
 pub(crate) const DIRECTORY: &str = "/etc/smartup";
-/// The path of the backup schedule file.
 const SCHEDULE: &str = SnapshotSchedule::PATH;
-/// The systemd service that uploads the snapshots.
 const SERVICE: &str = "smartup-snapshot.service";
 /// The systemd timer that starts scheduled backups.
 pub(crate) const TIMER: &str = "smartup-snapshot.timer";

@@ -156,7 +156,6 @@ pub fn reconcile_tokens(
 /// The step that deletes orphaned snapshot tokens and encrypts unencrypted tokens. See
 /// [`reconcile_tokens`].
 pub struct SnapshotTokensStep {
-    /// The k3s installation of the host.
     pub k3s: K3sHost,
     /// The age recipients for which the tokens are encrypted. If the list is empty, the step
     /// encrypts no tokens.
@@ -201,13 +200,11 @@ impl Step for SnapshotTokensStep {
     }
 }
 
-/// The server token that is stored with a snapshot.
 pub enum StoredToken {
     /// The server token of the snapshot, which is stored unencrypted.
     Plain(JoinToken),
     /// The server token of the snapshot, encrypted with age and encoded in base64.
     Sealed(String),
-    /// No token is stored with the snapshot.
     None,
 }
 

@@ -185,7 +185,6 @@ fn without_comments(text: &str) -> String {
         .collect()
 }
 
-/// Returns the text of a keepalived.conf without trailing comments.
 fn without_trailing_comments(text: &str) -> String {
     text.lines()
         .flat_map(|line| [before_comment(line), "\n"])

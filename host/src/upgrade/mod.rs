@@ -24,9 +24,7 @@ use crate::upgrade::snapshot::UpgradeSnapshotStep;
 /// The target version and the options of a k3s upgrade on one host.
 #[derive(Debug, Clone)]
 pub struct UpgradeRequest {
-    /// The source of the new k3s binary.
     pub source: K3sSource,
-    /// The version that the new k3s binary reports.
     pub version: K3sVersion,
     /// True if all servers are upgraded before the agent nodes, so that an agent node does not need
     /// to check the server version.
@@ -38,9 +36,7 @@ pub struct UpgradeRequest {
     pub within_update: bool,
 }
 
-/// A validated k3s upgrade of this host.
 pub struct HostUpgrade {
-    /// The membership record of the host that is upgraded.
     pub membership: Membership,
     k3s: K3sHost,
     change: k3s::K3sUpgrade,

@@ -9,7 +9,6 @@ use system::{Error, Host, Result, Step, StepState};
 use crate::membership::Membership;
 use crate::snapshot::save_with_token;
 
-/// The name prefix of pre-upgrade snapshots.
 const PREFIX: &str = "upgrade-to-v";
 /// The number of pre-upgrade snapshots that a server keeps, including the new snapshot.
 const RETAINED_SNAPSHOTS: usize = 3;
@@ -22,7 +21,6 @@ const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_mins(1);
 
 /// The step that saves an etcd snapshot on this server before the k3s upgrade to `version`.
 pub(crate) struct UpgradeSnapshotStep {
-    /// The k3s installation of the host.
     pub k3s: K3sHost,
     /// The k3s version that the upgrade installs. The name of the pre-upgrade snapshot contains
     /// this version.

@@ -6,7 +6,6 @@ use std::net::Ipv4Addr;
 use super::ip::ipv4_at;
 use super::{AddressClaim, ClaimKind, MacAddress};
 
-/// The Ethernet protocol number of ARP.
 pub(super) const PROTOCOL: u16 = 0x0806;
 
 const REQUEST: u16 = 1;

@@ -50,7 +50,6 @@ impl ProbePace {
     }
 }
 
-/// An Ethernet MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MacAddress(pub [u8; 6]);
 
@@ -74,10 +73,8 @@ pub enum ClaimKind {
     Probes,
 }
 
-/// The claim of a host to an IP address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressClaim {
-    /// The MAC address of the host that claims the IP address.
     pub mac: MacAddress,
     /// Whether the host holds the IP address or only probes for the address.
     pub kind: ClaimKind,
@@ -86,9 +83,7 @@ pub struct AddressClaim {
 /// A VRRP router from which an advertisement was received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedRouter {
-    /// The source MAC address of the advertisement.
     pub mac: MacAddress,
-    /// The VRRP advertisement that the router sent.
     pub advertisement: VrrpAdvertisement,
 }
 

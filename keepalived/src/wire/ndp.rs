@@ -7,7 +7,6 @@ use super::checksum::{internet_checksum, pseudo_header};
 use super::ip::{on_link, v6_packet};
 use super::{AddressClaim, ClaimKind, MacAddress};
 
-/// The IP protocol number of `ICMPv6`.
 pub(super) const PROTOCOL: u8 = 58;
 
 const SOLICITATION: u8 = 135;

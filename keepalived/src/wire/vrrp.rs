@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::checksum::{internet_checksum, pseudo_header};
 use super::ip::{OnLink, on_link};
 
-/// The IP protocol number of VRRP.
 pub(super) const PROTOCOL: u8 = 112;
 
 const ADVERTISEMENT: u8 = 1;
@@ -14,21 +13,18 @@ const ADVERTISEMENT: u8 = 1;
 /// type, but keepalived still supports the type.
 const PASSWORD: u8 = 1;
 
-/// A parsed VRRP advertisement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VrrpAdvertisement {
     /// The source IP address of the advertisement. With IPv6, the address is usually link-local.
     pub source: IpAddr,
     /// The VRRP version, which is 2 or 3.
     pub version: u8,
-    /// The virtual router ID (VRID).
     pub router_id: u8,
     /// The VRRP priority of the sender, from 1 to 255. The value 0 means that the sender is giving
     /// up the master role.
     pub priority: u8,
     /// The advertisement interval, in centiseconds.
     pub interval: u16,
-    /// The virtual IP addresses that the router advertises.
     pub addresses: Vec<IpAddr>,
     /// The cleartext password of VRRP version 2. `None` if the advertisement has no password.
     pub password: Option<ObservedPassword>,
@@ -121,7 +117,6 @@ fn has_plain_checksum(ip: &OnLink<'_>) -> bool {
     internet_checksum(&[ip.payload]) == 0
 }
 
-/// Returns true if the checksum of a VRRP advertisement is valid with the IP pseudo header.
 fn has_pseudo_header_checksum(ip: &OnLink<'_>) -> bool {
     let length = u16::try_from(ip.payload.len()).unwrap_or(u16::MAX);
     internet_checksum(&[
@@ -154,7 +149,6 @@ mod tests {
         .concat()
     }
 
-    /// Returns the VRRP payload with the checksum field filled in.
     fn with_checksum(mut payload: Vec<u8>, pseudo: &[u8]) -> Vec<u8> {
         let sum = internet_checksum(&[pseudo, &payload]).to_be_bytes();
         payload[6..8].copy_from_slice(&sum);

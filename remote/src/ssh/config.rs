@@ -108,7 +108,6 @@ impl HostConfig<'_> {
         SshSettings::parse(&(self.query)(&self.request, None)?)
     }
 
-    /// Expands the tokens in the value of `ProxyCommand` or `ProxyJump`.
     pub(super) fn expand_command(&self, value: &str) -> Result<String> {
         if value.contains('%') {
             self.read_back("remotecommand", value)
@@ -129,7 +128,6 @@ impl HostConfig<'_> {
         }
     }
 
-    /// Applies [`Self::expand_path`] to each value.
     pub(super) fn expand_paths(&self, values: &[String]) -> Result<Vec<PathBuf>> {
         values.iter().map(|value| self.expand_path(value)).collect()
     }

@@ -22,10 +22,8 @@ use super::sudo::password::SudoPasswords;
 use super::tunnel_stream::{ForwardedStream, TunnelStream};
 use super::{SshOptions, SshTarget, jump, openssh};
 
-/// The timeout for a graceful SSH disconnect.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An authenticated SSH connection to a host.
 pub struct SshConnection {
     shell: RemoteShell,
     #[expect(dead_code, reason = "kept alive")]
@@ -115,7 +113,6 @@ impl SshConnection {
         access.exec(&self.shell, quoted_script).await
     }
 
-    /// Opens a TCP stream from the remote host to `host` and `port`, using SSH port forwarding.
     pub(super) async fn open_stream(&self, host: &str, port: u16) -> Result<ForwardedStream> {
         let handle = &self.shell.session.handle;
         let channel = handle

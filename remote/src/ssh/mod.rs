@@ -73,7 +73,6 @@ impl SshTarget {
     }
 }
 
-/// The options that apply to all SSH connections.
 #[derive(Debug, Clone)]
 pub struct SshOptions {
     /// The path of the OpenSSH client, which resolves the configuration files with `ssh -G`. If the

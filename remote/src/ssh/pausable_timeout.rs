@@ -5,7 +5,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A timeout that can be paused.
 pub(super) struct PausableTimeout {
     /// The remaining time, and the instant at which the timer started or resumed. The instant is
     /// `None` during a pause.

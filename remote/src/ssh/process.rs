@@ -20,10 +20,8 @@ const STDOUT_BUFFER_BYTES: usize = 64 * 1024;
 /// The SSH extended data type for stderr (RFC 4254, section 5.2).
 const EXTENDED_DATA_STDERR: u32 = 1;
 
-/// The exit status of a remote command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandExit {
-    /// The command exited with the given code.
     Code(u32),
     /// The command was terminated by the given signal. The name has no `SIG` prefix.
     Signal(String),

@@ -68,7 +68,6 @@ pub(super) struct LoginIdentities {
 pub(super) struct RouteContext<'a> {
     /// The `known_hosts` files that override the SSH configuration, unless the list is empty.
     pub(super) known_hosts: &'a [PathBuf],
-    /// The home directory of the local user.
     pub(super) home: &'a Path,
     /// The name of the local user, which is the default login name.
     pub(super) local_user: &'a str,

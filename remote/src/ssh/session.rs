@@ -25,7 +25,6 @@ const KEEPALIVE_SETTINGS: (Duration, usize) = (Duration::from_secs(15), 3);
 /// requests while a write is blocked.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An authenticated SSH session.
 pub(super) struct SshSession {
     pub(super) handle: client::Handle<HostKeyVerifier>,
     /// A token that is canceled when the connection closes.

@@ -6,9 +6,7 @@ use system::{Context as _, Error, Result};
 use super::process::RemoteProcess;
 use super::session::SshSession;
 
-/// The login shell of a user on a remote host.
 pub(super) struct RemoteShell {
-    /// The name of the host, as used in messages.
     pub(super) host: String,
     /// The name of the SSH user that is logged in on the remote host.
     pub(super) user: String,

@@ -181,7 +181,6 @@ impl Sshd {
         output.status.success()
     }
 
-    /// Connects to this sshd with [`Self::target`] and [`Self::options`].
     pub async fn connect(&self) -> system::Result<SshConnection> {
         connect(&self.target(), &self.options()).await
     }

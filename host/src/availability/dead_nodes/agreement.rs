@@ -39,7 +39,6 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    /// Records the result of a read that started at `started`.
     pub(super) fn record(&mut self, reports: BTreeMap<String, Report>, started: Instant) {
         let dated = reports.into_iter().map(|(server, report)| {
             let written = match self.by_server.get(&server) {

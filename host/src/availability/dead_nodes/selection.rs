@@ -12,7 +12,6 @@ use crate::availability::endpoint_slice::{Endpoint, EndpointSlice};
 /// to another slice.
 const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 
-/// The Services of one namespace, and their slices.
 pub(super) struct NamespaceServices {
     pub(super) services: Vec<Service>,
     pub(super) slices: Vec<EndpointSlice>,

@@ -20,7 +20,6 @@ use super::selection::NamespaceServices;
 /// The reason in the Ready condition of a withdrawn pod.
 const REASON: &str = "NodeUnreachable";
 
-/// The withdrawal of the pods on one node.
 pub(super) struct Withdrawal<'a> {
     pub(super) client: &'a Client,
     pub(super) node: &'a str,

@@ -13,7 +13,6 @@ use kube::core::{Selector, SelectorExt as _};
 use kube::{Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
 
-/// The name of the PDB that smartup creates.
 pub(super) const BUDGET: &str = "smartup-coredns";
 /// The annotation in which k3s names the manifest of an object (`pkg/deploy/controller.go`).
 const OWNER_ANNOTATION: &str = "objectset.rio.cattle.io/owner-name";
@@ -38,12 +37,10 @@ const SAME_NODE: &str = "PreferSameNode";
 /// The first minor version of Kubernetes that enables [`SAME_NODE`] by default.
 const SAME_NODE_SINCE: u32 = 34;
 
-/// The observed state of the cluster DNS.
 pub(super) struct ClusterDns<'a> {
     /// The setting `scaleDns`.
     pub(super) is_enabled: bool,
     pub(super) nodes: &'a [Arc<Node>],
-    /// The minor version of the API server.
     pub(super) minor_version: u32,
     pub(super) deployment: Deployment,
     pub(super) service: Option<Service>,

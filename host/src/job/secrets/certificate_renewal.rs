@@ -29,14 +29,11 @@ pub enum CertificateState {
     Expired,
 }
 
-/// A report on the k3s certificates of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateSurvey {
-    /// The node name of the host.
     pub node: NodeName,
     /// The k3s role of the host (server or agent).
     pub role: Role,
-    /// The expiry state of the host's k3s certificates.
     pub state: CertificateState,
     /// The earliest expiry time of the certificates. `None` if k3s has no certificates on the host.
     pub expires_at: Option<Timestamp>,

@@ -18,10 +18,8 @@ use super::{Job, JobContext};
 use crate::disruption::admin_client;
 use crate::secrets::join_token::{admit, issue_join_token, issuing_server};
 
-/// A job that creates a join token on a server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CreateJoinToken {
-    /// The role of the node that joins with the token.
     pub role: Role,
     /// The addresses of new servers, which can then reach etcd for 24 hours.
     pub addresses: Vec<IpAddr>,
@@ -56,7 +54,6 @@ impl Job for CreateJoinToken {
     }
 }
 
-/// A job that revokes the join tokens for agent nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RevokeJoinTokens;
 

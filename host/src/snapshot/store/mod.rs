@@ -32,7 +32,6 @@ pub struct StoredSnapshot {
     pub size: u64,
 }
 
-/// A client for a backup target.
 pub enum OpenStore {
     /// The client for a backup target that is a directory on an SSH host.
     Ssh(SshStore),

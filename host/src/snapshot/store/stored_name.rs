@@ -24,7 +24,6 @@ pub struct StoredName {
     /// The backup lineage: eight hexadecimal digits that change with every restore. The lineage
     /// distinguishes a restored copy of a cluster from the original.
     pub lineage: String,
-    /// The name of the node that took the snapshot.
     pub node: String,
     /// True if the snapshot passed the test restore.
     pub verified: bool,
@@ -82,7 +81,6 @@ impl FromStr for StoredName {
     }
 }
 
-/// Returns true if the character is valid in a node name.
 fn is_node_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '-' || c == '.'
 }

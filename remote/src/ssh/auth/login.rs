@@ -23,7 +23,6 @@ use crate::ssh::auth::passphrase::PassphraseStore;
 use crate::ssh::pausable_timeout::PausableTimeout;
 use crate::ssh::route::{LoginIdentities, RouteHop};
 
-/// The timeout for listing the keys of ssh-agent.
 const AGENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for a signature from ssh-agent, which can require confirmation by the user. The
@@ -239,7 +238,6 @@ fn order_keys(agent: Vec<LoginKey>, files: Vec<LoginKey>, identities_only: bool)
     all
 }
 
-/// Returns true if `keys` contains the public key of `key`.
 fn contains_key(keys: &[LoginKey], key: &LoginKey) -> bool {
     keys.iter()
         .any(|k| k.public.key_data() == key.public.key_data())
@@ -432,7 +430,6 @@ struct KeySigner<'a> {
 struct SignError(Error);
 
 impl SignError {
-    /// Returns a signing error with the given cause.
     fn caused_by(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         Self(Error::failed("signing failed").because(cause))
     }

@@ -256,7 +256,6 @@ impl HostKeyVerifier {
     }
 }
 
-/// A key that a host presented during the handshake.
 struct PresentedKey<'a> {
     name: &'a str,
     key: &'a KeyData,
@@ -406,7 +405,6 @@ impl HostKeyState {
     }
 }
 
-/// The reason why an SSH handshake failed.
 #[derive(Debug)]
 pub(in crate::ssh) enum HandshakeFailure {
     Ssh(russh::Error),

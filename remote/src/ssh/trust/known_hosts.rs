@@ -235,13 +235,11 @@ impl KnownKeys {
             .any(|l| l.marker == LineMarker::Authority)
     }
 
-    /// Returns true if a key of the given algorithm is known for the host.
     pub(in crate::ssh) fn has_type(&self, algorithm: &Algorithm) -> bool {
         self.matching_lines()
             .any(|l| l.marker == LineMarker::None && uses_algorithm(&l.key, algorithm))
     }
 
-    /// Returns the location of the line that revokes `key`, if any.
     pub(in crate::ssh) fn revoked_at(&self, key: &KeyData) -> Option<LineLocation> {
         self.matching_lines()
             .find(|l| l.marker == LineMarker::Revoked && l.key == *key)
