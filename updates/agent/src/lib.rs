@@ -693,11 +693,13 @@ impl NodeAgent {
         }
 
         let trial = reading.recovery.trial.as_ref().map(|trial| trial.state);
-        let synced = guard_link::sync_guard(&host, object, trial).await;
-        let guard_error = synced
-            .inspect_err(|e| tracing::warn!("cannot configure the host guard: {}", e.chain()))
-            .err()
-            .filter(|_| guard_link::GuardOrders::of_node(object, trial).is_some());
+        let mut guard_error = None;
+        if let Err(e) = guard_link::sync_guard(&host, object, trial).await {
+            tracing::warn!("cannot configure the host guard: {}", e.chain());
+            if guard_link::GuardOrders::of_node(object, trial).is_some() {
+                guard_error = Some(e);
+            }
+        }
 
         let step = next(&reading.observed(object, &self.checks));
         let action = step.action.clone();
@@ -742,7 +744,7 @@ impl NodeAgent {
             _ if succeeded => ReconcileEffect::Advanced,
             _ => ReconcileEffect::Idle,
         };
-        self.last_action = action.filter(|_| succeeded);
+        self.last_action = if succeeded { action } else { None };
         effect
     }
 
@@ -810,8 +812,12 @@ impl NodeAgent {
 
         let downloaded = transaction.and_then(|t| last_download(t, &update));
         let refused = transaction.and_then(|t| refused_part(t, &update));
-        let request = object.spec.download.as_ref();
-        let download = request.filter(|_| transaction.is_none()).map(|request| {
+        let request = if transaction.is_none() {
+            object.spec.download.as_ref()
+        } else {
+            None
+        };
+        let download = request.map(|request| {
             let progress = download_progress(request, &update);
             // Without a transaction, a report exists only if an action on the host has failed.
             match report {
@@ -1128,7 +1134,7 @@ impl NodeAgent {
         };
         let action = TaskKind::Check {
             listing,
-            fix: fix.filter(|_| listing),
+            fix: if listing { fix } else { None },
             withheld: withheld.clone(),
         };
 

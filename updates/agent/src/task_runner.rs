@@ -681,7 +681,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             }
         }
 
-        if let Some(failure) = failure.filter(|_| skipped.len() == requested.len()) {
+        if let Some(failure) = failure
+            && skipped.len() == requested.len()
+        {
             return Err(failure);
         }
 
@@ -727,7 +729,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
 
         self.record_start(Some(transaction.clone()))?;
         if let Err(e) = manager.install(&self.host, &transaction).await {
-            if let Some(id) = id.filter(|_| e.kind != ErrorKind::Refused)
+            if let Some(id) = id
+                && e.kind != ErrorKind::Refused
                 && let Err(record_error) =
                     updates_packages::rollback::record_failure(&self.host, &*manager, id, &e).await
             {

@@ -50,9 +50,10 @@ pub(super) fn record_request(host: &Machine, object: &NodeUpdate, action: &TaskK
 /// Records the end of the package manager's `output` for an update, with secrets redacted. URLs
 /// keep only their host.
 pub(super) fn record_output(host: &Machine, id: Option<&TransactionId>, output: &str) {
-    let Some(id) = id.filter(|_| !output.is_empty()) else {
+    let Some(id) = id else { return };
+    if output.is_empty() {
         return;
-    };
+    }
 
     log_failure(Redactor::new().and_then(|redactor| {
         let redacted = redactor.redact(&cut_urls(output, &['/', '?']));
@@ -74,7 +75,11 @@ pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [
         log_failure(edit_record(host, &transaction.id, |record, _| {
             run.changes = std::mem::take(record.changes_mut());
             run.changes_omitted = false;
-            run.output = record.output_mut().take().filter(|_| run.failure.is_some());
+            run.output = if run.failure.is_some() {
+                record.output_mut().take()
+            } else {
+                None
+            };
             *record = UpdateRecord::Finished(Box::new(run.clone()));
         }));
         limit_size(history);

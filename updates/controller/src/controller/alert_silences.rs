@@ -245,9 +245,12 @@ impl SilenceSet {
         }
 
         self.settings = settings;
-        let Some(desired) = desired.filter(|_| !keys.is_empty()) else {
+        let Some(desired) = desired else {
             return result;
         };
+        if keys.is_empty() {
+            return result;
+        }
 
         let api = AlertmanagerApi::new(&desired.settings, desired.ca_bundle.as_ref())?;
         for key in keys {

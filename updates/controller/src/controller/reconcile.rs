@@ -481,19 +481,21 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
         .any(|c| c.reason == CLUSTER_SUSPENDED || c.type_ == SPEC_VALID && c.status != "True");
     let is_suspended = |node: &NodeStatus| node.rpm_packages.status == State::Suspended;
 
-    for node in after.nodes.iter().filter(|_| !is_of_cluster) {
-        let was = was.get(node.id.as_str()).map(|was| is_suspended(was));
-        let (reason, state) = match (was, is_suspended(node)) {
-            (Some(false), true) => ("UpdatesSuspended", "suspended"),
-            (Some(true), false) => ("UpdatesResumed", "resumed"),
-            _ => continue,
-        };
-        events.push(EventRecord {
-            node: Some(node.id.clone()),
-            reason: reason.into(),
-            is_warning: false,
-            note: format!("updates are {state} on this node"),
-        });
+    if !is_of_cluster {
+        for node in &after.nodes {
+            let was = was.get(node.id.as_str()).map(|was| is_suspended(was));
+            let (reason, state) = match (was, is_suspended(node)) {
+                (Some(false), true) => ("UpdatesSuspended", "suspended"),
+                (Some(true), false) => ("UpdatesResumed", "resumed"),
+                _ => continue,
+            };
+            events.push(EventRecord {
+                node: Some(node.id.clone()),
+                reason: reason.into(),
+                is_warning: false,
+                note: format!("updates are {state} on this node"),
+            });
+        }
     }
 
     let known = before.overview.iter().flat_map(|o| &o.findings);

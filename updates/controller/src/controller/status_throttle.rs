@@ -47,11 +47,15 @@ pub(super) fn json_size(value: &impl Serialize) -> usize {
 /// lists each list item in `managedFields`.
 pub(super) fn fitting_count<T: Serialize>(items: &[T], spec_bytes: usize) -> usize {
     let room = MAX_OBJECT_BYTES.saturating_sub(spec_bytes.saturating_mul(3));
-    let fits = |used: &mut usize, item: &T| {
-        *used += json_size(item) + ",".len();
-        (*used <= room).then_some(())
-    };
-    items.iter().scan(0, fits).count()
+
+    let mut used = 0;
+    for (index, item) in items.iter().enumerate() {
+        used += json_size(item) + ",".len();
+        if used > room {
+            return index;
+        }
+    }
+    items.len()
 }
 
 #[cfg(test)]

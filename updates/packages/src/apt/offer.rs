@@ -124,9 +124,10 @@ impl Restrictions<'_> {
                  `apt-cache policy {id}` on the host, and change them in /etc/apt"
             );
             (BlockCause::Pinned, message)
+        } else if self.policy.strict_whitelist {
+            return self.whitelist_block(build);
         } else {
-            let block = self.whitelist_block(build);
-            return block.filter(|_| self.policy.strict_whitelist);
+            return None;
         };
         Some(Block { cause, message })
     }

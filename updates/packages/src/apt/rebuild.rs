@@ -159,7 +159,9 @@ impl Tree<'_> {
         let (mut directories, empty): (BTreeSet<_>, BTreeSet<_>) =
             paths().filter(is_linked).partition(has_children);
 
-        if let Some(successor) = successor.filter(|_| !empty.is_empty()) {
+        if let Some(successor) = successor
+            && !empty.is_empty()
+        {
             let listing = self
                 .run_script(LIST_FILES, &[&successor.to_string_lossy()])
                 .await?;
@@ -196,7 +198,10 @@ impl Tree<'_> {
                 continue;
             }
 
-            let Some(metadata) = metadata.filter(|_| !is_obsolete) else {
+            if is_obsolete {
+                continue;
+            }
+            let Some(metadata) = metadata else {
                 continue;
             };
 

@@ -34,9 +34,8 @@ pub(crate) fn read_config(host: &Machine, path: &Path, sections: &mut Sections) 
         }
 
         let settings = sections.entry(section.to_owned()).or_default();
-        if let Some(value) = settings
-            .get_mut(key)
-            .filter(|_| raw.starts_with([' ', '\t']))
+        if raw.starts_with([' ', '\t'])
+            && let Some(value) = settings.get_mut(key)
         {
             value.extend([" ", line]);
         } else if let Some((name, value)) = line.split_once('=') {

@@ -52,9 +52,15 @@ fn text_lines(text: &str) -> Vec<&str> {
 }
 
 fn excerpt<'a>(lines: &[&'a str]) -> Vec<&'a str> {
-    let first = lines.iter().position(|line| is_manager_error(line));
-    let first = first.or_else(|| lines.iter().position(|line| is_script_error(line)));
-    let Some(first) = first.filter(|_| lines.len() > SHORT_OUTPUT_LINES) else {
+    if lines.len() <= SHORT_OUTPUT_LINES {
+        return lines.to_vec();
+    }
+
+    let first = lines
+        .iter()
+        .position(|line| is_manager_error(line))
+        .or_else(|| lines.iter().position(|line| is_script_error(line)));
+    let Some(first) = first else {
         return lines[lines.len().saturating_sub(SHORT_OUTPUT_LINES)..].to_vec();
     };
 

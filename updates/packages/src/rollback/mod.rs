@@ -129,9 +129,12 @@ async fn unobtainable(
 /// Keeps, downloads or rebuilds the files of the builds that `transaction` will replace. A download
 /// ends after 5 minutes. A failure is only logged, because it must not block the update.
 pub async fn fetch(host: &Machine, manager: &dyn PackageManager, transaction: &PackageTransaction) {
-    let Some(downgrader) = manager.downgrader().filter(|_| !transaction.is_empty()) else {
+    let Some(downgrader) = manager.downgrader() else {
         return;
     };
+    if transaction.is_empty() {
+        return;
+    }
 
     let previous = previous_builds(transaction);
     let trim = async { trim_store(host, manager, &Records::read(host)?, transaction).await };
@@ -440,7 +443,9 @@ async fn leave_kernel(host: &Machine, plan: &Plan, previous: &str) -> Result<()>
         .deferred
         .iter()
         .find(|p| is_part_of_kernel(p, &running));
-    if let Some(kernel) = kernel.filter(|_| running != previous) {
+    if let Some(kernel) = kernel
+        && running != previous
+    {
         updates_boot::revert(host, previous).await?;
         request_reboot(host, kernel.name())?;
     }

@@ -96,8 +96,14 @@ impl Record {
 
     /// Returns the builds that an automatic rollback has left to an administrator.
     pub(super) fn manual_builds(&self) -> Vec<PackageName> {
-        let builds = self.kept.iter().filter(|build| migrates_data(build));
-        builds.filter(|_| !self.is_manual).cloned().collect()
+        if self.is_manual {
+            return Vec::new();
+        }
+        self.kept
+            .iter()
+            .filter(|build| migrates_data(build))
+            .cloned()
+            .collect()
     }
 
     pub(super) fn end(&mut self, error: Option<&Error>) {

@@ -86,7 +86,9 @@ pub(super) fn due(
     });
     let mut keys: BTreeSet<_> = overview.findings.iter().flat_map(keys_of).collect();
     let has_new_finding = keys.iter().any(|key| !before.findings.contains(key));
-    keys.extend(before.findings.iter().filter(|_| is_busy).cloned());
+    if is_busy {
+        keys.extend(before.findings.iter().cloned());
+    }
 
     let default = UpdateManagerSpec::default();
     let spec = manager
@@ -269,11 +271,13 @@ fn describe_runs(
     let installed = describe_installations(cluster, &runs);
     let rebooted = rebooted.or(installed.as_ref().map(|_| "No node was rebooted.".into()));
 
-    let failed = nodes_with(|run| run.failure.iter().any(|f| f.reason.is_failure()));
-    let failed = failed.filter(|_| !has_ban);
-    let failed = failed.map(|nodes| {
-        format!("An attempt failed on {nodes}. For details, run `smartup updates history`.")
-    });
+    let failed = if has_ban {
+        None
+    } else {
+        nodes_with(|run| run.failure.as_ref().is_some_and(|f| f.reason.is_failure())).map(|nodes| {
+            format!("An attempt failed on {nodes}. For details, run `smartup updates history`.")
+        })
+    };
     let unverified = nodes_with(|run| run.skipped_checks.is_some()).map(|nodes| {
         format!("Some health checks could not verify the update of {nodes}. Run `smartup doctor`.")
     });

@@ -153,11 +153,10 @@ pub(super) fn health_unknown(
         return Some(UpdateEvent::warning(node, "UpdateStalled", text));
     }
 
-    let baseline = after
-        .baseline
-        .as_ref()
-        .filter(|_| before.baseline.is_none())?;
-    let probes = baseline.skipped_checks.as_ref()?;
+    if before.baseline.is_some() {
+        return None;
+    }
+    let probes = after.baseline.as_ref()?.skipped_checks.as_ref()?;
     let text = format!("these checks already fail and cannot verify the update: {probes}");
     Some(UpdateEvent::warning(node, "ChecksSkipped", text))
 }

@@ -170,13 +170,19 @@ fn pod_start_failure(
     spec: &UpdateManagerSpec,
     transaction: &UpdateTransaction,
 ) -> Option<String> {
-    let mut excluded = spec.health_checks.excluded.iter();
     let may_start = baseline.probes.contains(&Probe::PodStart)
-        || excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
+        || spec
+            .health_checks
+            .excluded
+            .iter()
+            .any(|pattern| pattern.matches(Probe::PodStart.as_str()))
         || transaction.work == Work::Rollback
         || transaction.request.is_some();
+    if may_start {
+        return None;
+    }
 
-    let errors = baseline.skipped_checks.as_ref().filter(|_| !may_start)?;
+    let errors = baseline.skipped_checks.as_ref()?;
     Some(format!(
         "{errors}. To update without the probes, add {} to healthChecks.excluded",
         Probe::PodStart

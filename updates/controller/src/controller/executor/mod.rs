@@ -447,9 +447,11 @@ impl Executor {
             .nodes
             .iter()
             .any(|(name, next)| starts_update(next) || depends_on_alerts(cluster, name));
-        let rules = spec
-            .and_then(|s| s.alerts.blocking.as_ref())
-            .filter(|_| needs_alerts);
+        let rules = if needs_alerts {
+            spec.and_then(|s| s.alerts.blocking.as_ref())
+        } else {
+            None
+        };
         let updates_server = preliminary
             .nodes
             .iter()
@@ -924,7 +926,7 @@ impl NodeTransition<'_> {
                     .failure
                     .iter()
                     .any(|failure| failure.reason.blocks_only_drains());
-            if let Some(outage) = self.outage.clone().filter(|_| has_failed) {
+            if has_failed && let Some(outage) = self.outage.clone() {
                 spec.disrupted.failed_drain = Some(FailedDrain {
                     node: self.node.node.to_owned(),
                     at: Time(self.now),

@@ -140,9 +140,13 @@ impl<'u> ServiceUrl<'u> {
             return Self::slack_webhook(&parts.split('-').collect::<Vec<_>>(), None);
         }
 
+        if !token.starts_with("xox") {
+            return None;
+        }
+
         let url = "https://slack.com/api/chat.postMessage";
         let fields = json!({ "channel": self.host, "username": self.parameter("botname") });
-        let mut request = Self::text_request(url, fields).filter(|_| token.starts_with("xox"))?;
+        let mut request = Self::text_request(url, fields)?;
         request.headers = vec![(AUTHORIZATION, secret_header(&format!("Bearer {token}"))?)];
         Some(request)
     }

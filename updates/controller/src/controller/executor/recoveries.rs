@@ -104,7 +104,11 @@ pub(super) async fn check(
         ..node.spec.clone()
     };
     let result = api_writes::write_spec(client, node, &after).await?;
-    Ok(event.filter(|_| result == WriteResult::Written))
+    if result == WriteResult::Written {
+        Ok(event)
+    } else {
+        Ok(None)
+    }
 }
 
 /// Marks the overdue recoveries as announced, and returns one event for those that were not.

@@ -113,7 +113,11 @@ impl<'a> Graph<'a> {
                 || provided.starts_with("multiversion(")
                 || name_of(provided) == "kernel"
         });
-        let old = self.replaced.get(new).filter(|_| !is_install_only)?;
+        if is_install_only {
+            return None;
+        }
+
+        let old = self.replaced.get(new)?;
         self.catalog.installed.get_key_value(*old)
     }
 

@@ -37,8 +37,12 @@ pub(super) fn select_updates(
     let mut upgrades: Vec<_> = listed.into_values().collect();
     upgrades.sort_by(|a, b| a.package.cmp_build(&b.package));
     let blocked = catalog.installed.keys().filter_map(|old| {
-        let ordinary = || selection.blocked_update(old).filter(|_| !security_only);
-        selection.blocked_fix(old).or_else(ordinary)
+        let fix = selection.blocked_fix(old);
+        if security_only {
+            fix
+        } else {
+            fix.or_else(|| selection.blocked_update(old))
+        }
     });
     AvailableUpgrades {
         upgrades,
@@ -126,11 +130,11 @@ impl<'a> Selection<'a> {
     /// of the exact build would override that preference.
     fn pin(&self, new: &PackageName, build: &Metadata) -> Option<Block> {
         let catalog = self.catalog;
-        let old = *self
-            .graph
-            .replaced
-            .get(new)
-            .filter(|_| !catalog.candidates.contains(new))?;
+        if catalog.candidates.contains(new) {
+            return None;
+        }
+
+        let old = *self.graph.replaced.get(new)?;
         let candidate = self
             .updates(old)
             .iter()
