@@ -112,8 +112,10 @@ impl NodeGroups {
     /// Returns the zero-based index of the first group that matches these node labels. Returns the
     /// number of groups if no group matches.
     pub fn position_of(&self, labels: &BTreeMap<String, String>) -> usize {
-        let found = self.groups.iter().position(|group| group.selects(labels));
-        found.unwrap_or(self.groups.len())
+        self.groups
+            .iter()
+            .position(|group| group.selects(labels))
+            .unwrap_or(self.groups.len())
     }
 
     /// Returns the first group that matches these node labels.

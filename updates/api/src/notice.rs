@@ -159,8 +159,10 @@ impl Notice {
         let (major, minor) = versions.clone().map(|(_, k3s)| k3s.minor()).max()?;
         let patch = latest.iter().filter(|r| r.minor() == (major, minor)).max();
 
-        let behind = versions.filter(|(_, k3s)| patch.is_none_or(|patch| *k3s < patch));
-        let behind: Vec<_> = behind.map(|(node, _)| node).collect();
+        let behind: Vec<_> = versions
+            .filter(|(_, k3s)| patch.is_none_or(|patch| *k3s < patch))
+            .map(|(node, _)| node)
+            .collect();
         let (kind, subject) = match patch {
             Some(patch) => (NoticeKind::K3sPatchAvailable, patch.to_string()),
             None => (NoticeKind::K3sPatchUnknown, format!("{major}.{minor}")),

@@ -43,8 +43,10 @@ impl fmt::Display for UpdateStage {
 impl FromStr for UpdateStage {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let found = Self::ALL.into_iter().find(|stage| stage.as_str() == s);
-        found.ok_or_else(|| InvalidInput::new("stage", s, "must be fast, slow or stable"))
+        Self::ALL
+            .into_iter()
+            .find(|stage| stage.as_str() == s)
+            .ok_or_else(|| InvalidInput::new("stage", s, "must be fast, slow or stable"))
     }
 }
 

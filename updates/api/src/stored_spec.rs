@@ -55,10 +55,11 @@ impl StoredSpec {
 /// Returns `None` if no valid value remains.
 fn valid_part(path: &[&str], value: &Value) -> Option<Value> {
     let part: Value = match value {
-        Value::Array(list) => {
-            let valid = list.iter().filter(|entry| is_valid_entry(path, entry));
-            valid.cloned().collect()
-        }
+        Value::Array(list) => list
+            .iter()
+            .filter(|entry| is_valid_entry(path, entry))
+            .cloned()
+            .collect(),
         // The fields of the spec and of its groups are independent. A deeper object is one setting,
         // because that object can have required fields.
         Value::Object(fields) if path.len() < 2 => fields

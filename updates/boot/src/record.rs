@@ -157,8 +157,12 @@ impl Record {
 }
 
 pub(crate) fn boot_id(machine: &Machine) -> Result<String> {
-    let id = machine.fs.read_to_string("/proc/sys/kernel/random/boot_id");
-    Ok(id.context("cannot read the boot ID")?.trim().to_owned())
+    Ok(machine
+        .fs
+        .read_to_string("/proc/sys/kernel/random/boot_id")
+        .context("cannot read the boot ID")?
+        .trim()
+        .to_owned())
 }
 
 /// Returns the state of the host. A fallback is reported until the next [`crate::protect`],

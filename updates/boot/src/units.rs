@@ -68,8 +68,10 @@ pub(crate) fn remove(machine: &Machine) -> Result<()> {
 /// Writes a file whose directory may not exist yet.
 pub(crate) fn create_file(machine: &Machine, path: &Path, text: &str, mode: u32) -> Result<()> {
     if let Some(directory) = path.parent() {
-        let created = machine.fs.create_dir_all(directory);
-        created.context(format!("cannot create {}", directory.display()))?;
+        machine
+            .fs
+            .create_dir_all(directory)
+            .context(format!("cannot create {}", directory.display()))?;
     }
     machine.fs.write_atomically(path, text.as_bytes(), mode)
 }

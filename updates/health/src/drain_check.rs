@@ -289,8 +289,11 @@ async fn recovery_blockers(
     check: RecoveryCheck<'_>,
     earlier: &EarlierDrains<'_>,
 ) -> kube::Result<Vec<PodBlocker>> {
-    let pods = check.protected_pods(earlier, &mut Released::new()).await?;
-    let pods = pods.into_iter().map(|pod| (pod.message, pod.is_overdue));
+    let pods = check
+        .protected_pods(earlier, &mut Released::new())
+        .await?
+        .into_iter()
+        .map(|pod| (pod.message, pod.is_overdue));
     let resources = earlier
         .resources
         .map(|w| (describe_wait(w), w.is_overdue(check.now)));
@@ -363,8 +366,10 @@ pub async fn observe_pods(
     // smartup's own reboot keeps such pods instead.
     if drain.is_some() && spec.host.reboot_command.is_some() && !earlier.is_rollback {
         let admission = check_remaining_pods(client, node).await?;
-        let rejected = admission.rejected.into_iter();
-        let rejected = rejected.filter(|message| !found.blocked.contains(message));
+        let rejected = admission
+            .rejected
+            .into_iter()
+            .filter(|message| !found.blocked.contains(message));
         blockers.extend(rejected.map(PodBlocker::Unevictable));
     }
 

@@ -226,8 +226,11 @@ async fn exchange(agent: SocketAddr) -> io::Result<()> {
 async fn resolve_api_service() -> io::Result<()> {
     let builder = TokioResolver::builder_tokio().map_err(io::Error::other)?;
     let resolver = builder.build().map_err(io::Error::other)?;
-    let lookup = resolver.lookup_ip("kubernetes.default").await;
-    lookup.map(drop).map_err(io::Error::other)
+    resolver
+        .lookup_ip("kubernetes.default")
+        .await
+        .map(drop)
+        .map_err(io::Error::other)
 }
 
 /// Repeats `attempt` until [`REQUIRED_SUCCESSES`] consecutive attempts succeed. Returns the first

@@ -78,8 +78,11 @@ pub(super) async fn workloads(
         let result = workload(client, name.clone(), node, local, now).await;
         (name, result)
     };
-    let results = futures::stream::iter(owners).map(query);
-    let results: Vec<_> = results.buffered(MAX_CONCURRENT_QUERIES).collect().await;
+    let results: Vec<_> = futures::stream::iter(owners)
+        .map(query)
+        .buffered(MAX_CONCURRENT_QUERIES)
+        .collect()
+        .await;
 
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     for (name, result) in results {
@@ -108,8 +111,10 @@ async fn workload(
 ) -> kube::Result<Option<Workload>> {
     let api = Api::namespaced(client.clone(), &name.namespace);
     let own = |pods: &[(WorkloadName, PodState)]| -> Vec<PodState> {
-        let own = pods.iter().filter(|(owner, _)| *owner == name);
-        own.map(|(_, pod)| pod.clone()).collect()
+        pods.iter()
+            .filter(|(owner, _)| *owner == name)
+            .map(|(_, pod)| pod.clone())
+            .collect()
     };
 
     let (spec, pods) = match name.kind.as_str() {
@@ -132,8 +137,12 @@ async fn workload(
             };
 
             let (replicas, pods) = if let Some(replicas) = owner.spec.replicas {
-                let labels = owner.spec.selector.match_labels.iter().flatten();
-                let labels: Vec<_> = labels
+                let labels: Vec<_> = owner
+                    .spec
+                    .selector
+                    .match_labels
+                    .iter()
+                    .flatten()
                     .map(|(key, value)| format!("{key}={value}"))
                     .collect();
                 let params = ListParams::default().labels(&labels.join(","));

@@ -172,13 +172,18 @@ impl RecoveryCheck<'_> {
         transaction: &UpdateTransaction,
     ) -> Result<Disrupted> {
         let context = format!("cannot query the workloads on {}", self.node);
-        let local = self.local_pods().await;
-        let local = local.map_err(|e| k3s::api_failure(&context, &e))?;
+        let local = self
+            .local_pods()
+            .await
+            .map_err(|e| k3s::api_failure(&context, &e))?;
 
         // An installation before the drain can have broken a pod already.
         let baseline = |owner: &WorkloadName| {
-            let mut known = transaction.baseline.iter().flat_map(|b| &b.workloads);
-            known.find(|before| before.owner == *owner)
+            transaction
+                .baseline
+                .iter()
+                .flat_map(|b| &b.workloads)
+                .find(|before| before.owner == *owner)
         };
         let owners = local
             .iter()
@@ -191,8 +196,11 @@ impl RecoveryCheck<'_> {
         let mut after = self.refresh(before, Some(&transaction.id)).await;
         for workload in found {
             let revision = workload.revision().cloned();
-            let mut known = after.workloads.iter();
-            if !known.any(|w| w.owner == workload.name && w.revision == revision) {
+            if !after
+                .workloads
+                .iter()
+                .any(|w| w.owner == workload.name && w.revision == revision)
+            {
                 let before = baseline(&workload.name).filter(|b| b.revision == revision);
                 after.workloads.push(DisruptedWorkload {
                     transaction: transaction.id.clone(),
@@ -221,8 +229,10 @@ impl RecoveryCheck<'_> {
     /// others. The entries of the update `active` stay unchanged. A failed query is no recovery.
     pub async fn refresh(self, before: &Disrupted, active: Option<&TransactionId>) -> Disrupted {
         let is_active = |id: &TransactionId| Some(id) == active;
-        let ended = before.workloads.iter();
-        let ended = ended.filter(|entry| !is_active(&entry.transaction));
+        let ended = before
+            .workloads
+            .iter()
+            .filter(|entry| !is_active(&entry.transaction));
         let observed = self.query(ended.map(|entry| &entry.owner)).await;
 
         let mut after = before.clone();
@@ -276,8 +286,10 @@ impl RecoveryCheck<'_> {
         }
 
         let local = self.local_pods().await?;
-        let owners = local.iter().map(|(owner, _)| owner);
-        let owners = owners.filter(|owner| entries.iter().any(|entry| entry.owner == **owner));
+        let owners = local
+            .iter()
+            .map(|(owner, _)| owner)
+            .filter(|owner| entries.iter().any(|entry| entry.owner == **owner));
         let observed = self.query(owners).await;
 
         let mut protected = Vec::new();
@@ -346,9 +358,9 @@ impl RecoveryCheck<'_> {
             });
         }
 
-        let mut found = found.iter();
-        let workload =
-            found.find(|w| w.name == entry.owner && w.revision() == entry.revision.as_ref())?;
+        let workload = found
+            .iter()
+            .find(|w| w.name == entry.owner && w.revision() == entry.revision.as_ref())?;
         let is_overdue = self.is_overdue(entry);
 
         // A custom owner that has created no replacement in time has scaled down.

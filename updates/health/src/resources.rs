@@ -206,8 +206,10 @@ fn evaluate_volume(volume: &DynamicObject, healthy_replicas: usize) -> Vec<Resou
         .skip(healthy_replicas)
         .map(|number| format!("longhorn-degraded/replica-{number}"));
 
-    let checks = checks.iter().map(ToString::to_string).chain(missing);
     checks
+        .iter()
+        .map(ToString::to_string)
+        .chain(missing)
         .map(|check| unhealthy(&check, volume, message()))
         .collect()
 }

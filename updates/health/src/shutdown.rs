@@ -115,9 +115,8 @@ mod tests {
         remove_leftovers(&api.client(), "h1", Timestamp::UNIX_EPOCH)
             .await
             .unwrap();
-        let evictions = ["ended", "rejected", "unknown"];
-        let evictions =
-            evictions.map(|pod| format!("POST /api/v1/namespaces/n/pods/{pod}/eviction"));
+        let evictions = ["ended", "rejected", "unknown"]
+            .map(|pod| format!("POST /api/v1/namespaces/n/pods/{pod}/eviction"));
         assert_eq!(api.changes(), evictions);
     }
 }

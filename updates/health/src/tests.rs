@@ -207,8 +207,10 @@ async fn workloads_are_queried_after_the_probes_and_at_a_limited_rate() {
         api.put(&format!("/api/v1/namespaces/shop/pods/{name}"), pod);
     }
     let snapshots = || {
-        let requests = api.requests();
-        requests.iter().filter(|r| *r == "GET /api/v1/pods").count()
+        api.requests()
+            .iter()
+            .filter(|r| *r == "GET /api/v1/pods")
+            .count()
     };
     let spec = UpdateManagerSpec::default();
     let new_gate = || HealthGate::new(api.client(), Clock::default(), "h1", Some("image".into()));

@@ -52,8 +52,10 @@ impl<'a, 'i> PlanContext<'a, 'i> {
     pub(super) fn free_slots(&self) -> FreeSlots {
         let taken = self.input.locks.iter().map(|lock| lock.slot).collect();
         // A `Broken` node keeps its Lease after the node is set aside.
-        let holders = self.slots.keys().filter_map(|name| self.nodes.get(name));
-        let holders: Vec<_> = holders
+        let holders: Vec<_> = self
+            .slots
+            .keys()
+            .filter_map(|name| self.nodes.get(name))
             .filter(|node| !is_set_aside(node, self.now))
             .collect();
 

@@ -19,8 +19,10 @@ fn describe_action(action: &PlanAction) -> String {
             )
         }
         PlanAction::Start { slot, transaction } => {
-            let packages = transaction.packages.iter().map(ToString::to_string);
-            let items: Vec<_> = packages
+            let items: Vec<_> = transaction
+                .packages
+                .iter()
+                .map(ToString::to_string)
                 .chain(transaction.patches.iter().map(ToString::to_string))
                 .collect();
             format!("starts in {slot}: {items:?}")

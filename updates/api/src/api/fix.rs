@@ -56,14 +56,18 @@ impl FixRequest {
     /// abandoned lookup expires sooner, because other updates wait for the lookup.
     pub fn expires_at(&self) -> Timestamp {
         let minutes = if self.install { 24 * 60 } else { 30 };
-        let end = self.at.0.saturating_add(SignedDuration::from_mins(minutes));
-        end.unwrap_or(Timestamp::MAX)
+        self.at
+            .0
+            .saturating_add(SignedDuration::from_mins(minutes))
+            .unwrap_or(Timestamp::MAX)
     }
 
     /// Returns the requested package names and CVE IDs.
     pub fn targets(&self) -> impl Iterator<Item = &str> {
-        let packages = self.packages.iter().map(NamePattern::as_str);
-        packages.chain(self.cves.iter().map(CveId::as_str))
+        self.packages
+            .iter()
+            .map(NamePattern::as_str)
+            .chain(self.cves.iter().map(CveId::as_str))
     }
 }
 
@@ -94,8 +98,10 @@ impl FixLookup {
 
     /// Returns true if `update` provides a requested fix that the installed build lacks.
     pub fn selects(&self, update: &AvailableUpdate<PackageName>) -> bool {
-        let mut missing = self.targets.iter().flat_map(|builds| &builds.missing);
-        missing.any(|fixed| update.provides(fixed))
+        self.targets
+            .iter()
+            .flat_map(|builds| &builds.missing)
+            .any(|fixed| update.provides(fixed))
     }
 }
 

@@ -190,8 +190,10 @@ impl UpdateManagerSpec {
 
     /// Returns the maintenance windows of the cluster and of all node groups.
     pub fn all_windows(&self) -> impl Iterator<Item = &MaintenanceWindow> {
-        let of_groups = self.groups.iter();
-        let of_groups = of_groups.flat_map(|(group, _)| &group.maintenance_windows);
+        let of_groups = self
+            .groups
+            .iter()
+            .flat_map(|(group, _)| &group.maintenance_windows);
         self.maintenance_windows.iter().chain(of_groups)
     }
 
@@ -199,8 +201,9 @@ impl UpdateManagerSpec {
     /// the syntax of `strftime`.
     pub fn format_time(&self, at: Timestamp, format: &str) -> String {
         let zone = self.all_windows().next().map(MaintenanceWindow::zone);
-        let at = at.to_zoned(zone.unwrap_or_default().get().clone());
-        at.strftime(format).to_string()
+        at.to_zoned(zone.unwrap_or_default().get().clone())
+            .strftime(format)
+            .to_string()
     }
 
     /// Returns the packages that must not be installed: `bannedPackages`, `excludedPackages` and the

@@ -133,8 +133,11 @@ impl NodeUpdate {
     /// the same name. Also returns true if the object has no owner, for example after a restore
     /// from a backup, because garbage collection would never remove such an object.
     pub fn belongs_to(&self, node_uid: &str) -> bool {
-        let mut owners = self.metadata.owner_references.iter().flatten();
-        owners.all(|owner| owner.uid == node_uid)
+        self.metadata
+            .owner_references
+            .iter()
+            .flatten()
+            .all(|owner| owner.uid == node_uid)
     }
 }
 

@@ -272,7 +272,10 @@ pub struct RollbackForecast {
 impl RollbackForecast {
     /// Returns true if no automatic rollback would undo the update of the package `name`.
     pub fn excludes(&self, name: &str) -> bool {
-        let mut names = self.missing.iter().chain(&self.manual).chain(&self.kernels);
-        names.any(|excluded| excluded == name)
+        self.missing
+            .iter()
+            .chain(&self.manual)
+            .chain(&self.kernels)
+            .any(|excluded| excluded == name)
     }
 }

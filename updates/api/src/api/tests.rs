@@ -188,8 +188,10 @@ fn api_matches_the_virtuozzo_manual() {
 
 /// Returns a spec in which each object that has a default is present, but sets no value.
 fn empty_groups(schema: &Value) -> Value {
-    let fields = schema["properties"].as_object().into_iter().flatten();
-    fields
+    schema["properties"]
+        .as_object()
+        .into_iter()
+        .flatten()
         .filter(|(_, field)| field["default"].is_object())
         .map(|(name, field)| (name.clone(), empty_groups(field)))
         .collect()

@@ -303,8 +303,10 @@ impl<'a> BannedPackages<'a> {
     /// Exclusions do not apply to k3s updates. Otherwise, a broad pattern would silently stop k3s
     /// upgrades and certificate renewals.
     fn is_excluded(&self, package: &PackageName) -> bool {
-        let mut patterns = self.exclusions.iter();
-        patterns.any(|pattern| pattern.matches(package.name())) && !package.is_k3s_update()
+        self.exclusions
+            .iter()
+            .any(|pattern| pattern.matches(package.name()))
+            && !package.is_k3s_update()
     }
 }
 

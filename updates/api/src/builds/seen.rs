@@ -87,8 +87,8 @@ impl SeenUpdates {
     /// Returns the builds that were security fixes when a repository offered them. The host may have
     /// installed them since.
     pub fn known_fixes(&self) -> Vec<(PackageName, SecurityFix)> {
-        let sightings = self.0.iter();
-        sightings
+        self.0
+            .iter()
             .filter_map(|(name, sighting)| Some((name.parse().ok()?, sighting.fix.clone()?)))
             .collect()
     }
@@ -99,10 +99,12 @@ impl SeenUpdates {
         found: impl IntoIterator<Item = PatchName>,
         now: Timestamp,
     ) -> UpdateListing<PatchName> {
-        let found = found.into_iter();
         UpdateListing {
             checked_at: Some(Time(now)),
-            available: found.map(|patch| self.record(patch.into(), now)).collect(),
+            available: found
+                .into_iter()
+                .map(|patch| self.record(patch.into(), now))
+                .collect(),
             ..UpdateListing::default()
         }
     }
@@ -138,8 +140,9 @@ impl SeenUpdates {
             listing.available = newest_builds(&listing.available);
         }
 
-        let sightings = self.0.iter_mut();
-        let mut history: Vec<(PackageName, _)> = sightings
+        let mut history: Vec<(PackageName, _)> = self
+            .0
+            .iter_mut()
             .filter_map(|(name, sighting)| Some((name.parse().ok()?, sighting)))
             .collect();
         history.sort_by(|(a, _), (b, _)| a.cmp_build(b));
@@ -226,13 +229,16 @@ fn newest_builds(all: &[AvailableUpdate<PackageName>]) -> Vec<AvailableUpdate<Pa
     let mut kept = HashSet::new();
     while let Some(item) = pending.pop() {
         if kept.insert(&item.name) {
-            let required = item.requires.iter();
-            pending.extend(required.filter_map(|name| by_name.get(name).copied()));
+            pending.extend(
+                item.requires
+                    .iter()
+                    .filter_map(|name| by_name.get(name).copied()),
+            );
         }
     }
 
-    let all = all.iter();
-    all.filter(|item| kept.contains(&item.name))
+    all.iter()
+        .filter(|item| kept.contains(&item.name))
         .cloned()
         .collect()
 }
@@ -302,8 +308,9 @@ mod tests {
         days: i64,
     ) -> AvailableUpdate<PackageName> {
         seen.forget_old(day(days));
-        let mut listing = seen.list_packages(vec![found], day(days));
-        listing.available.remove(0)
+        seen.list_packages(vec![found], day(days))
+            .available
+            .remove(0)
     }
 
     #[test]

@@ -91,6 +91,8 @@ impl JsonSchema for Blackout {
 
 /// Returns a sentence for each current or future blackout.
 pub fn describe_blackouts(blackouts: &[Blackout], now: Timestamp) -> impl Iterator<Item = String> {
-    let pending = blackouts.iter().filter(move |b| now < b.end);
-    pending.map(|blackout| format!("Blackout: no update starts {blackout}."))
+    blackouts
+        .iter()
+        .filter(move |b| now < b.end)
+        .map(|blackout| format!("Blackout: no update starts {blackout}."))
 }

@@ -84,8 +84,10 @@ impl MaintenanceWindow {
     ) -> impl Iterator<Item = WindowOpening> {
         let next = move |after: Timestamp| {
             // A blackout that interrupts an occurrence starts another opening when it ends.
-            let ends = blackouts.iter().map(|blackout| blackout.end);
-            let resumed = ends.filter(|end| *end > after && self.open_at(*end).is_some());
+            let resumed = blackouts
+                .iter()
+                .map(|blackout| blackout.end)
+                .filter(|end| *end > after && self.open_at(*end).is_some());
             let start = resumed
                 .chain(self.schedule.next(after, &self.zone()))
                 .min()?;
@@ -156,15 +158,20 @@ fn skip_blackouts(
 
 /// Returns `until`, or the start of the first blackout after `from` if that is earlier.
 fn before_blackouts(blackouts: &[Blackout], from: Timestamp, until: Timestamp) -> Timestamp {
-    let starts = blackouts.iter().map(|blackout| blackout.start);
-    starts.filter(|start| *start > from).fold(until, Ord::min)
+    blackouts
+        .iter()
+        .map(|blackout| blackout.start)
+        .filter(|start| *start > from)
+        .fold(until, Ord::min)
 }
 
 /// Returns the window that is open at `at`, or otherwise the first window. Output shows `at` in the
 /// time zone of that window.
 pub fn window_at(windows: &[MaintenanceWindow], at: Timestamp) -> Option<&MaintenanceWindow> {
-    let open = windows.iter().find(|window| window.open_at(at).is_some());
-    open.or(windows.first())
+    windows
+        .iter()
+        .find(|window| window.open_at(at).is_some())
+        .or(windows.first())
 }
 
 /// Returns the combined state of the maintenance windows at `now`, regardless of blackouts.

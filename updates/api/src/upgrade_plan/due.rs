@@ -114,8 +114,10 @@ impl ObservedPlan {
             .map_err(|e| PlanProblem::Invalid(e.clone()))?;
         validate(spec).map_err(PlanProblem::Invalid)?;
 
-        let tracked = spec.secrets.iter().filter(|secret| !secret.ignore_updates);
-        let digests: Vec<String> = tracked
+        let digests: Vec<String> = spec
+            .secrets
+            .iter()
+            .filter(|secret| !secret.ignore_updates)
             .map(|s| find_digest(secrets, &s.name))
             .collect::<Result<_, _>>()?;
 
@@ -206,8 +208,9 @@ fn selects_labels(selector: &LabelSelector, labels: &BTreeMap<String, String>) -
 }
 
 fn plan_run(plan: &ObservedPlan, spec: &UpgradePlanSpec, release: &PlanRelease) -> PlanRun {
-    let extra_labels = spec.post_complete_labels.iter();
-    let mut labels: BTreeMap<_, _> = extra_labels
+    let mut labels: BTreeMap<_, _> = spec
+        .post_complete_labels
+        .iter()
         .map(|(name, value)| (name.clone(), release.expand(value)))
         .collect();
     labels.insert(node_label(&plan.name), release.hash.clone());
@@ -292,8 +295,11 @@ fn pod_selector(drain: &PlanDrain) -> Result<Option<PodSelector>, String> {
     if selector.selects_all() {
         return Ok(None);
     }
-    let parsed = selector.to_string().parse::<PodSelector>();
-    parsed.map(Some).map_err(|e| e.to_string())
+    selector
+        .to_string()
+        .parse::<PodSelector>()
+        .map(Some)
+        .map_err(|e| e.to_string())
 }
 
 fn drain_timeout(drain: &PlanDrain) -> Result<Option<SignedDuration>, String> {
@@ -373,8 +379,11 @@ pub(super) mod tests {
     fn an_empty_pod_selector_drains_all_pods() {
         let selected = |selector: Value| {
             let drain = PlanDrain::deserialize(json!({ "podSelector": selector })).unwrap();
-            let settings = drain_settings(&drain).unwrap();
-            settings.pod_selector.as_ref().map(ToString::to_string)
+            drain_settings(&drain)
+                .unwrap()
+                .pod_selector
+                .as_ref()
+                .map(ToString::to_string)
         };
         assert_eq!(selected(json!({})), None);
         assert_eq!(selected(json!({ "matchLabels": {} })), None);

@@ -179,8 +179,12 @@ fn job_container(
         let name = secret_volume_name(number);
         mounts.push(volume_mount(&name, &secret_path(secret), true));
     }
-    let volumes = container.volumes.iter();
-    mounts.extend(volumes.map(|volume| volume_mount(&volume.name, &volume.destination, false)));
+    mounts.extend(
+        container
+            .volumes
+            .iter()
+            .map(|volume| volume_mount(&volume.name, &volume.destination, false)),
+    );
 
     let privileged_context = SecurityContext {
         privileged: Some(true),

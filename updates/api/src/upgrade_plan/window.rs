@@ -20,8 +20,11 @@ impl PlanWindow {
                 .parse()
                 .map_err(|e: config::InvalidInput| e.to_string())?,
         };
-        let days = self.days.iter().map(|day| parse_day(day));
-        let days: Vec<Weekday> = days.collect::<Result<_, _>>()?;
+        let days: Vec<Weekday> = self
+            .days
+            .iter()
+            .map(|day| parse_day(day))
+            .collect::<Result<_, _>>()?;
         let opens = parse_time(&self.start_time, Time::MIN)?;
         let closes = parse_time(&self.end_time, Time::MAX)?;
 

@@ -15,8 +15,10 @@ pub struct PatchName([u32; 3]);
 impl FromStr for PatchName {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let found = parse_numbers(s).map(Self).filter(|p| p.to_string() == s);
-        found.ok_or_else(|| InvalidInput::new("live patch", s, "must be X-Y-rZ, e.g. 123-4-r5"))
+        parse_numbers(s)
+            .map(Self)
+            .filter(|p| p.to_string() == s)
+            .ok_or_else(|| InvalidInput::new("live patch", s, "must be X-Y-rZ, e.g. 123-4-r5"))
     }
 }
 

@@ -23,8 +23,10 @@ impl Snapshot {
         excluded: &[CheckPattern],
         now: Timestamp,
     ) -> Result<Baseline, String> {
-        let results = self.probes.as_ref();
-        let results = results.ok_or_else(|| Finding::probes_running().to_string())?;
+        let results = self
+            .probes
+            .as_ref()
+            .ok_or_else(|| Finding::probes_running().to_string())?;
 
         let mut probes = Vec::new();
         let mut skipped = Vec::new();
@@ -85,7 +87,6 @@ impl Snapshot {
                 .map(|(probe, _)| *probe)
                 .collect()
         };
-        let workloads = self.workloads.iter();
         Ok(Baseline {
             at: Time(now),
             probes,
@@ -98,7 +99,9 @@ impl Snapshot {
             faults,
             reboot_blocked: false,
             capacities: self.node.capacities.clone(),
-            workloads: workloads
+            workloads: self
+                .workloads
+                .iter()
                 .filter_map(record_workload)
                 .filter(|workload| !workload.pods.is_empty())
                 .collect(),

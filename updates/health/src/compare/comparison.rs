@@ -203,8 +203,9 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
     let has_evicted_service = remaining_workloads(baseline, snapshot)
         .any(|(before, now)| workloads::is_down_after_eviction(before, now));
 
-    let probes = baseline.probes.iter();
-    probes
+    baseline
+        .probes
+        .iter()
         .filter_map(|probe| {
             Some(match results.get(probe)? {
                 ProbeResult::Passed => return None,
@@ -240,16 +241,19 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
 }
 
 fn check_queries(snapshot: &Snapshot, includes: fn(&WorkloadName) -> bool) -> Vec<Finding> {
-    let queries = snapshot.failed_queries.iter();
-    queries
+    snapshot
+        .failed_queries
+        .iter()
         .filter(|query| includes(&query.name))
         .map(|query| Finding::unknown(&query.name, &query.message))
         .collect()
 }
 
 pub(super) fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
-    let faults = snapshot.node.faults.iter();
-    let new_faults = faults
+    let new_faults = snapshot
+        .node
+        .faults
+        .iter()
         .filter(|fault| !baseline.faults.contains(fault))
         .map(|fault| {
             Finding::failed(

@@ -29,19 +29,21 @@ const STATUS_DELAY_SECONDS: i32 = 2;
 
 /// Returns the state of a node. `csi` is `None` if the node has no `CSINode`.
 pub fn node_state(node: &Node, csi: Option<&CSINode>) -> NodeState {
-    let taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
-    let taints = taints
+    let taints = node
+        .spec
+        .iter()
+        .flat_map(|s| s.taints.iter().flatten())
         .filter(|t| t.effect != "PreferNoSchedule" && t.key != "node.kubernetes.io/unschedulable")
         .map(|taint| format!("taint/{}", taint.key));
 
     let status = || node.status.iter();
-    let conditions = status().flat_map(|s| s.conditions.iter().flatten());
-    let conditions = conditions
+    let conditions = status()
+        .flat_map(|s| s.conditions.iter().flatten())
         .filter(|condition| is_bad(condition))
         .map(|condition| format!("condition/{}", condition.type_));
 
-    let allocatable = status().flat_map(|s| s.allocatable.iter().flatten());
-    let resources = allocatable
+    let resources = status()
+        .flat_map(|s| s.allocatable.iter().flatten())
         .filter(|(name, _)| name.contains('/') || name.starts_with("hugepages-"))
         .filter_map(|(name, amount)| Some((format!("resource/{name}"), whole_amount(&amount.0)?)))
         .filter(|(_, amount)| *amount > 0);
@@ -76,8 +78,8 @@ fn whole_amount(quantity: &str) -> Option<u64> {
     let digits = quantity.trim_end_matches(char::is_alphabetic);
     let suffix = quantity.strip_prefix(digits)?;
     let base: u64 = if suffix.ends_with('i') { 1024 } else { 1000 };
-    let prefixes = ["", "K", "M", "G", "T", "P"].into_iter();
-    let (_, exponent) = prefixes
+    let (_, exponent) = ["", "K", "M", "G", "T", "P"]
+        .into_iter()
         .zip(0..)
         .find(|(prefix, _)| suffix.trim_end_matches('i').eq_ignore_ascii_case(prefix))?;
 
@@ -91,8 +93,10 @@ pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
         return None;
     }
 
-    let mut owners = pod.owner_references().iter();
-    let owner = owners.find(|owner| owner.controller == Some(true) && owner.kind != "Node");
+    let owner = pod
+        .owner_references()
+        .iter()
+        .find(|owner| owner.controller == Some(true) && owner.kind != "Node");
     let (kind, name) = match owner {
         None => ("Pod".into(), pod.name_any()),
         Some(owner) => {
@@ -151,8 +155,10 @@ pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
         _ => waiting.unwrap_or("not running"),
     };
 
-    let containers = spec.containers.iter();
-    let containers = containers.chain(spec.init_containers.iter().flatten());
+    let containers = spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten());
     let detection_seconds = containers.filter_map(detection_seconds).max().unwrap_or(0);
 
     // The API has no history of readiness. A late transition is a flap or a slow start.

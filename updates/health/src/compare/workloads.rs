@@ -112,9 +112,9 @@ impl PodHistory {
             return None;
         }
 
-        let watched = now.local_pods();
-        let watched =
-            watched.filter(|p| before.pods.contains(&p.name) || is_replacement(p, before));
+        let watched = now
+            .local_pods()
+            .filter(|p| before.pods.contains(&p.name) || is_replacement(p, before));
         let (proven, unproven): (Vec<_>, Vec<_>) =
             watched.partition(|pod| self.is_proven(pod, before, elapsed));
         if (proven.is_empty() || !unproven.is_empty())
@@ -206,8 +206,9 @@ fn may_return(before: &WorkloadBaseline, now: &Workload) -> bool {
 
 /// Returns true if the replacement of an evicted pod has no node.
 pub(super) fn has_unscheduled_pod(before: &WorkloadBaseline, now: &Workload) -> bool {
-    let mut pods = now.pods.iter();
-    pods.any(|pod| pod.placement == Placement::Unscheduled && is_replacement(pod, before))
+    now.pods
+        .iter()
+        .any(|pod| pod.placement == Placement::Unscheduled && is_replacement(pod, before))
 }
 
 /// Returns true if a workload other than a `DaemonSet` has no ready pod.

@@ -49,15 +49,17 @@ pub async fn choose_moves(
 /// # Errors
 /// Fails if the API is unavailable or rejects a query.
 pub async fn find_load(check: RecoveryCheck<'_>) -> kube::Result<Option<TestedWorkload>> {
-    let workloads = workloads_on(check, check.node).await?;
-    let stateless = workloads.into_iter().filter(|workload| {
-        workload.name.kind == "Deployment"
-            && workload.name.namespace != "kube-system"
-            && workload
-                .pods
-                .iter()
-                .all(|pod| !pod.startup.has_writable_volume)
-    });
+    let stateless = workloads_on(check, check.node)
+        .await?
+        .into_iter()
+        .filter(|workload| {
+            workload.name.kind == "Deployment"
+                && workload.name.namespace != "kube-system"
+                && workload
+                    .pods
+                    .iter()
+                    .all(|pod| !pod.startup.has_writable_volume)
+        });
     Ok(stateless
         .max_by_key(Workload::replicas)
         .map(|workload| TestedWorkload {

@@ -76,8 +76,12 @@ impl Cluster {
             spec: &UpdateManagerSpec::default(),
             now: self.now,
         };
-        let progress = self.drain.advance(check, &EarlierDrains::default()).await;
-        let awaited = progress.unwrap().awaited;
+        let awaited = self
+            .drain
+            .advance(check, &EarlierDrains::default())
+            .await
+            .unwrap()
+            .awaited;
         awaited
             .iter()
             .filter(|m| m.ends_with("being evicted"))

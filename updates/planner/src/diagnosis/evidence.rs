@@ -108,8 +108,10 @@ pub(super) fn outstanding<'a>(
 /// Returns true if a node other than `node` lacks one of the `versions`. At a size limit, such entries
 /// remain, so that a node cannot displace them by failing with invented versions.
 fn protects_other_node(versions: &BTreeSet<Version>, node: &str, input: &PlanInput<'_>) -> bool {
-    let others = input.nodes.iter().filter(|other| other.name() != node);
-    others
+    input
+        .nodes
+        .iter()
+        .filter(|other| other.name() != node)
         .flat_map(versions::outstanding)
         .any(|version| versions.contains(&version))
 }

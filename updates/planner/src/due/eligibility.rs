@@ -241,8 +241,8 @@ fn due_builds<'r>(
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
 ) -> impl Iterator<Item = &'r AvailableUpdate<PackageName>> {
-    let listed = listed_updates(status.packages.as_ref()).iter();
-    listed
+    listed_updates(status.packages.as_ref())
+        .iter()
         .zip(choices(status, scope, rules))
         .filter_map(|(build, (_, choice))| (choice != Choice::Omitted).then_some(build))
 }
@@ -299,10 +299,11 @@ pub(crate) fn due_patch(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Option<PatchName> {
-    let due = listed_updates(status.patches.as_ref())
+    listed_updates(status.patches.as_ref())
         .iter()
-        .filter(|item| rules.patch_permission(item, scope) == Permission::Yes);
-    due.map(|item| item.name).max()
+        .filter(|item| rules.patch_permission(item, scope) == Permission::Yes)
+        .map(|item| item.name)
+        .max()
 }
 
 /// Returns the packages and the live patch of the next update. Both are empty for a reboot.

@@ -378,8 +378,9 @@ impl<'a> UpdateFilter<'a> {
 
     /// Returns true if a kernel release is suspect. A host does not request a reboot for that release.
     pub(crate) fn has_suspect_kernel(&self) -> bool {
-        let mut versions = self.canary_holds.keys();
-        versions.any(|version| matches!(version, Version::Kernel(_)) && self.is_suspect(version))
+        self.canary_holds
+            .keys()
+            .any(|version| matches!(version, Version::Kernel(_)) && self.is_suspect(version))
     }
 
     pub(crate) fn is_banned(&self, package: &PackageName) -> bool {

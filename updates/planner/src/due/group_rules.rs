@@ -139,8 +139,12 @@ impl<'a> GroupRules<'a> {
     /// Returns true if an overdue update may include `build` without waiting for earlier groups.
     pub(crate) fn may_overtake(&self, build: &PackageName) -> bool {
         self.earlier.as_ref().is_none_or(|earlier| {
-            let all = earlier.progress.iter();
-            all.filter(|group| group.released.contains(build)).count() == earlier.groups
+            earlier
+                .progress
+                .iter()
+                .filter(|group| group.released.contains(build))
+                .count()
+                == earlier.groups
         })
     }
 
@@ -151,8 +155,10 @@ impl<'a> GroupRules<'a> {
         installed: &PackageName,
         is_sound: impl Fn(&PackageName) -> bool,
     ) -> bool {
-        let mut all = self.earlier.iter().flat_map(|earlier| &earlier.progress);
-        all.all(|group| group.is_ahead_of(installed, &is_sound))
+        self.earlier
+            .iter()
+            .flat_map(|earlier| &earlier.progress)
+            .all(|group| group.is_ahead_of(installed, &is_sound))
     }
 
     /// Returns the sum of the soak times of the earlier groups and upstream clusters.

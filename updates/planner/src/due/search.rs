@@ -97,11 +97,12 @@ fn installable_builds<'a>(
     case: &Case,
     diagnosis: &Diagnosis,
 ) -> Vec<&'a Build> {
-    let cases = diagnosis
+    let suspects: Vec<_> = diagnosis
         .experiments
         .iter()
-        .map(|experiment| &experiment.case);
-    let suspects: Vec<_> = cases.flat_map(|other| other.lacking_builds(node)).collect();
+        .map(|experiment| &experiment.case)
+        .flat_map(|other| other.lacking_builds(node))
+        .collect();
     let blocked =
         groups::dependent_builds(&suspects, |build| !contains(&case.versions, &build.name));
 

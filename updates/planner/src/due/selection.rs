@@ -78,8 +78,12 @@ pub(crate) fn decide(
         prefer_older_fixes(package, scope, rules);
     }
 
-    let roots = builds.iter().enumerate().filter(|(_, b)| b.is_root);
-    let mut roots: Vec<_> = roots.map(|(at, b)| (at, b.permission)).collect();
+    let mut roots: Vec<_> = builds
+        .iter()
+        .enumerate()
+        .filter(|(_, b)| b.is_root)
+        .map(|(at, b)| (at, b.permission))
+        .collect();
     roots.sort_by_key(|(_, permission)| *permission);
     let outcomes = graph.spread(roots).into_iter().zip(select(&builds, &graph));
 
@@ -118,8 +122,10 @@ fn builds_of<'l>(
 
     // The fault of a build can be older than the build. Without this rule, each older build would
     // break one more node.
-    let packages = builds.chunk_by_mut(|a, b| a.package == b.package);
-    for package in packages.filter(|package| package.len() > 1) {
+    for package in builds
+        .chunk_by_mut(|a, b| a.package == b.package)
+        .filter(|package| package.len() > 1)
+    {
         let mut of_newer = None;
         for build in package.iter_mut().rev() {
             if rules.is_proven(&build.item.name) {
@@ -155,8 +161,8 @@ fn dependencies(builds: &[Build<'_>]) -> Graph {
     };
 
     let edges = builds.iter().map(|Build { item, .. }| {
-        let names = item.requires.iter();
-        names
+        item.requires
+            .iter()
             .filter_map(|name| resolve(name, item.security.is_some()))
             .collect()
     });
@@ -215,8 +221,10 @@ fn release_overdue(
     }
 
     let awaits_groups = |p| matches!(p, Permission::Soaking(_) | Permission::WaitingForUpstream);
-    let all = builds.iter().enumerate();
-    let awaited = all.filter(|(_, b)| is_replacement(b) && awaits_groups(b.as_dependency));
+    let awaited = builds
+        .iter()
+        .enumerate()
+        .filter(|(_, b)| is_replacement(b) && awaits_groups(b.as_dependency));
     let awaited = graph.reversed().spread(awaited.map(|(at, _)| (at, ())));
     let refusals = graph.refusals(builds.iter().map(|build| match build.as_dependency {
         p if awaits_groups(p) && scope.group.may_overtake(&build.item.name) => Permission::Yes,
@@ -270,8 +278,10 @@ fn prefer_older_fixes(package: &mut [Build<'_>], scope: NodeScope<'_>, rules: &U
 /// Returns, for each build, whether the next update installs the build.
 fn select(builds: &[Build<'_>], graph: &Graph) -> Vec<Choice> {
     let due = || {
-        let all = builds.iter().enumerate();
-        all.filter(|(_, b)| b.is_root && b.permission == Permission::Yes)
+        builds
+            .iter()
+            .enumerate()
+            .filter(|(_, b)| b.is_root && b.permission == Permission::Yes)
             .map(|(at, _)| at)
     };
 

@@ -26,14 +26,18 @@ pub(crate) fn ordered(builds: &[&Build]) -> Vec<Group> {
     // The members of a group reach the same builds, and a dependency reaches fewer builds.
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for (at, (build, fix)) in builds.iter().zip(fixes).enumerate() {
-        let reached = graph.spread([(at, ())]).into_iter().enumerate();
-        let reached: Vec<_> = reached.filter_map(|(to, is)| is.map(|()| to)).collect();
+        let reached: Vec<_> = graph
+            .spread([(at, ())])
+            .into_iter()
+            .enumerate()
+            .filter_map(|(to, is)| is.map(|()| to))
+            .collect();
         let key = (fix.is_none(), reached.len(), reached);
         groups.entry(key).or_default().push(build.name.clone());
     }
 
-    let groups = groups.into_iter();
     groups
+        .into_iter()
         .map(|((is_ordinary, ..), packages)| Group {
             packages,
             is_fix: !is_ordinary,
@@ -63,8 +67,9 @@ fn reaching(
     is_selected: impl Fn(&Build) -> bool,
 ) -> BTreeSet<PackageName> {
     let reached = graph.reversed().spread(positions(builds, is_selected));
-    let pairs = builds.iter().zip(reached);
-    pairs
+    builds
+        .iter()
+        .zip(reached)
         .filter_map(|(build, is)| is.map(|()| build.name.clone()))
         .collect()
 }
@@ -73,17 +78,23 @@ fn positions(
     builds: &[&Build],
     is_selected: impl Fn(&Build) -> bool,
 ) -> impl Iterator<Item = (usize, ())> {
-    let all = builds.iter().enumerate();
-    all.filter_map(move |(at, build)| is_selected(build).then_some((at, ())))
+    builds
+        .iter()
+        .enumerate()
+        .filter_map(move |(at, build)| is_selected(build).then_some((at, ())))
 }
 
 /// Leads from each build to the newest build of each package that the build requires.
 fn requirements(builds: &[&Build]) -> Graph {
-    let packages = builds.iter().map(|build| build.name.package());
-    let newest: HashMap<_, _> = packages.zip(0..).collect();
+    let newest: HashMap<_, _> = builds
+        .iter()
+        .map(|build| build.name.package())
+        .zip(0..)
+        .collect();
     let edges = builds.iter().map(|build| {
-        let required = build.requires.iter();
-        required
+        build
+            .requires
+            .iter()
             .filter_map(|name| newest.get(&name.package()).copied())
             .collect()
     });

@@ -185,8 +185,8 @@ impl<'a> NodeInput<'a> {
 
     /// Returns the reason why the updates that need a drain wait.
     pub(super) fn drain_hold_reason(&self) -> Reason {
-        let retry = self.blocked_drain();
-        retry.map_or(Reason::PodDisruptionBudget, |r| r.failure.reason.clone())
+        self.blocked_drain()
+            .map_or(Reason::PodDisruptionBudget, |r| r.failure.reason.clone())
     }
 
     /// Returns true if a user has requested the update of the node within the last hour.
@@ -253,8 +253,10 @@ impl<'a> NodeInput<'a> {
 
     /// Returns the host's record of the packages that an update has replaced.
     pub(super) fn rollback_record(&self, update: &TransactionId) -> Option<&'a RollbackRecord> {
-        let mut records = self.status()?.rollbacks.iter();
-        records.find(|record| record.transaction == *update)
+        self.status()?
+            .rollbacks
+            .iter()
+            .find(|record| record.transaction == *update)
     }
 
     /// Returns the rollback policy. The default settings, which replace an invalid spec, must not

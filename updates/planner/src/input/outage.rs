@@ -129,8 +129,11 @@ impl<'a> Outages<'a> {
 
     /// Returns the next time at which a node is set aside, or `None` if no such time is known.
     pub(crate) fn next_change(&self) -> Option<Timestamp> {
-        let times = self.all.iter().filter_map(|outage| outage.set_aside_at);
-        times.filter(|at| *at > self.now).min()
+        self.all
+            .iter()
+            .filter_map(|outage| outage.set_aside_at)
+            .filter(|at| *at > self.now)
+            .min()
     }
 
     /// Names the unavailable nodes with their effect on updates. Returns `None` if there are none.

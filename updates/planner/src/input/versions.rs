@@ -16,8 +16,9 @@ pub(crate) fn of_package(package: &PackageName) -> Option<Version> {
 
 /// Returns the versions that the controller told a node to install or run.
 pub(crate) fn of_transaction(t: &UpdateTransaction) -> impl Iterator<Item = Version> {
-    let packages = t.packages.iter().filter_map(of_package);
-    packages
+    t.packages
+        .iter()
+        .filter_map(of_package)
         .chain(t.patches.iter().copied().map(Version::Patch))
         .chain(t.plan.iter().map(Version::of_plan))
         .chain(t.initial_request().map(Version::of_request))
@@ -42,8 +43,11 @@ pub(crate) fn attempted(node: &NodeInput<'_>, t: &UpdateTransaction) -> BTreeSet
 
 /// Returns the versions that a node lacks, is installing or has not activated, whether or not they are due.
 pub(crate) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Version> + use<'a> {
-    let packages = node.status().and_then(|status| status.packages.as_ref());
-    let packages = packages.into_iter().flat_map(|listing| &listing.available);
+    let packages = node
+        .status()
+        .and_then(|status| status.packages.as_ref())
+        .into_iter()
+        .flat_map(|listing| &listing.available);
     let patches = node.status().and_then(|status| status.patches.as_ref());
     let patches = patches.into_iter().flat_map(|listing| &listing.available);
 

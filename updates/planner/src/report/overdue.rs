@@ -233,11 +233,14 @@ fn end_of_turn(spec: &UpdateManagerSpec, own: &GroupRules<'_>, due: Timestamp) -
         at = later(at, soak_time(soak));
     }
     for wave in 0..own.wave {
-        let groups = spec.groups.iter().filter(|(_, other)| *other == wave);
-        let ends = groups.map(|(group, _)| {
-            let start = opening(group.windows(&spec.maintenance_windows[..]), at);
-            later(start, soak_time(group.soak_time))
-        });
+        let ends = spec
+            .groups
+            .iter()
+            .filter(|(_, other)| *other == wave)
+            .map(|(group, _)| {
+                let start = opening(group.windows(&spec.maintenance_windows[..]), at);
+                later(start, soak_time(group.soak_time))
+            });
         at = ends.max().unwrap_or(at);
     }
 

@@ -181,8 +181,11 @@ pub fn current_fixes(
         }
     }
 
-    let names = nodes.iter().map(|node| node.name.clone());
-    names.zip(report_fixes(&input, &plan, now)).collect()
+    nodes
+        .iter()
+        .map(|node| node.name.clone())
+        .zip(report_fixes(&input, &plan, now))
+        .collect()
 }
 
 /// An owned copy of the planner's decision, so that the simulated state can be mutated while the
@@ -523,8 +526,11 @@ pub(crate) fn finish_download(update: &mut NodeUpdate) -> bool {
     let (Some(request), Some(status)) = (&update.spec.download, &mut update.status) else {
         return false;
     };
-    let progress = status.download.as_ref();
-    if progress.is_some_and(|p| p.id == request.id && p.outcome != Outcome::Running) {
+    if status
+        .download
+        .as_ref()
+        .is_some_and(|p| p.id == request.id && p.outcome != Outcome::Running)
+    {
         return false;
     }
     status.download = Some(DownloadProgress {

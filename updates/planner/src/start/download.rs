@@ -34,8 +34,10 @@ pub(crate) fn may_download(
     if is_closed && !requested && !ctx.spec.rollout.download.outside_window {
         return false;
     }
-    let mut packages = eligibility::due_packages(status, scope, ctx.rules);
-    packages.next().is_some() && !eligibility::reboots_first(node, status, scope, ctx.rules)
+    eligibility::due_packages(status, scope, ctx.rules)
+        .next()
+        .is_some()
+        && !eligibility::reboots_first(node, status, scope, ctx.rules)
 }
 
 /// Returns the step that removes the download request of a node, or `None` if there is no request.
@@ -55,10 +57,14 @@ pub(crate) struct DownloadBudget {
 impl DownloadBudget {
     /// Creates the download budget for one pass of the planner.
     pub(crate) fn new(ctx: &PlanContext<'_, '_>) -> Self {
-        let nodes = ctx.input.nodes.iter();
         let limit = usize::try_from(ctx.spec.rollout.download.max_concurrent).unwrap_or(usize::MAX);
         Self {
-            running: nodes.filter(|node| is_downloading(node)).count(),
+            running: ctx
+                .input
+                .nodes
+                .iter()
+                .filter(|node| is_downloading(node))
+                .count(),
             limit,
         }
     }
@@ -152,11 +158,14 @@ fn awaits_other_server(
     status: &NodeUpdateStatus,
     ctx: &PlanContext<'_, '_>,
 ) -> bool {
-    let mut nodes = ctx.input.nodes.iter();
     node.server
         && eligibility::due_packages(status, ctx.rules.node_scope(node), ctx.rules)
             .any(|package| matches!(K3sUpdate::of_package(package), Some(K3sUpdate::Release(_))))
-        && nodes.any(|other| other.server && other.transaction().is_some())
+        && ctx
+            .input
+            .nodes
+            .iter()
+            .any(|other| other.server && other.transaction().is_some())
 }
 
 fn request_of<'a>(node: &NodeInput<'a>) -> Option<&'a DownloadRequest> {
@@ -201,8 +210,10 @@ fn installs_nothing(
     ctx: &PlanContext<'_, '_>,
 ) -> bool {
     let all_skipped = progress_of(node).is_some_and(|progress| {
-        let mut packages = request.packages.iter();
-        packages.all(|package| progress.skipped_packages.contains(package))
+        request
+            .packages
+            .iter()
+            .all(|package| progress.skipped_packages.contains(package))
     });
     all_skipped && eligibility::due_patch(status, ctx.rules.node_scope(node), ctx.rules).is_none()
 }

@@ -16,11 +16,12 @@ const MIN_RUNS_FOR_OUTLIER: usize = 3;
 /// Returns the duration of the longest successful update in a node's history, or of the second
 /// longest if there are at least three. Returns `None` if no update has succeeded yet.
 pub fn estimate_duration(history: &[UpdateRun]) -> Option<SignedDuration> {
-    let successful = history.iter().filter(|run| run.failure.is_none());
-    let durations = successful
+    let mut durations: Vec<_> = history
+        .iter()
+        .filter(|run| run.failure.is_none())
         .map(|run| run.finished_at.0.duration_since(run.started_at.0))
-        .filter(|duration| !duration.is_negative());
-    let mut durations: Vec<_> = durations.collect();
+        .filter(|duration| !duration.is_negative())
+        .collect();
     durations.sort_unstable();
     if durations.len() >= MIN_RUNS_FOR_OUTLIER {
         durations.pop();

@@ -88,8 +88,11 @@ pub(crate) fn first_held_wave(
     ctx: &PlanContext<'_, '_>,
     standings: &RolloutStatuses,
 ) -> Option<usize> {
-    let clusters = standings.upstream_clusters.iter();
-    let of_clusters = clusters.filter(|c| c.unhealthy_reason.is_some()).map(|_| 0);
+    let of_clusters = standings
+        .upstream_clusters
+        .iter()
+        .filter(|c| c.unhealthy_reason.is_some())
+        .map(|_| 0);
     let groups = ctx.spec.groups.iter().filter(|(group, _)| {
         let status = find_group_status(&standings.groups, Some(&group.name));
         status.is_some_and(|status| status.unhealthy_reason.is_some())
@@ -116,8 +119,12 @@ fn observe_cluster(
 ) -> GroupStatus {
     let known = &ctx.input.standings.upstream_clusters;
     let before = find_group_status(known, Some(&cluster.name));
-    let mut reports = ctx.input.cluster_reports.iter();
-    let Some(report) = reports.find(|report| report.name == cluster.name) else {
+    let Some(report) = ctx
+        .input
+        .cluster_reports
+        .iter()
+        .find(|report| report.name == cluster.name)
+    else {
         let reason = "no rollout status received yet";
         return before
             .cloned()
@@ -544,8 +551,10 @@ impl<'k> UpdateTracker<'k> {
         names: impl Fn(&'k GroupUpdates) -> Vec<T>,
     ) -> BTreeMap<T, RolloutState> {
         let mut all = BTreeMap::new();
-        let known = self.known.iter();
-        let known = known.flat_map(|updates| names(updates).into_iter().map(move |n| (n, updates)));
+        let known = self
+            .known
+            .iter()
+            .flat_map(|updates| names(updates).into_iter().map(move |n| (n, updates)));
         for (name, updates) in known {
             let current = listed.get(&name).copied().unwrap_or_default();
             let state = self.next(updates, current, later.contains(&name));
@@ -567,8 +576,8 @@ impl<'k> UpdateTracker<'k> {
             *state = state.or(unseen);
         }
 
-        let all = all.into_iter();
-        all.filter_map(|(name, state)| Some((name, state?)))
+        all.into_iter()
+            .filter_map(|(name, state)| Some((name, state?)))
             .collect()
     }
 

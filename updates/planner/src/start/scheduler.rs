@@ -374,10 +374,11 @@ fn nodes_awaiting_drain<'a>(
         return BTreeSet::new();
     }
 
-    let drained = queued
+    queued
         .into_iter()
-        .filter(|(node, task)| will_drain(node, *task, ctx));
-    drained.map(|(node, _)| node.name()).collect()
+        .filter(|(node, task)| will_drain(node, *task, ctx))
+        .map(|(node, _)| node.name())
+        .collect()
 }
 
 /// Returns true if `task`, or else the due update of a node, requires a drain.
@@ -499,8 +500,11 @@ fn order_candidates<'a: 'i, 'i>(
     }
 
     // A drain that is blocked again can use up the window, so that attempt comes last.
-    let mut others = candidates.iter().filter(|c| able.contains(&c.at));
-    if others.any(|c| c.hold.is_none() && c.order_hold.is_none()) {
+    if candidates
+        .iter()
+        .filter(|c| able.contains(&c.at))
+        .any(|c| c.hold.is_none() && c.order_hold.is_none())
+    {
         for candidate in candidates.iter_mut().filter(|c| c.retries_drain(ctx)) {
             candidate.order_hold = Some(Reason::Queued);
         }
@@ -513,16 +517,19 @@ fn order_candidates<'a: 'i, 'i>(
 /// update no longer counts, for example because the harmful packages are now banned.
 fn is_harmed(spec: &NodeUpdateSpec, is_due: bool) -> bool {
     let is_harmful = |failure: &UpdateFailure| failure.reason.is_harmful();
-    let transaction = spec.transaction.as_ref();
-    transaction.is_some_and(|t| t.is_broken() || t.failure.as_ref().is_some_and(is_harmful))
+    spec.transaction
+        .as_ref()
+        .is_some_and(|t| t.is_broken() || t.failure.as_ref().is_some_and(is_harmful))
         || is_due && spec.retry.as_ref().is_some_and(|r| is_harmful(&r.failure))
 }
 
 /// Returns one flag for each node, in the order of the input. A flag is true if the last update
 /// harmed the node, and the node has not recovered.
 fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]) -> Vec<bool> {
-    let nodes = ctx.input.nodes.iter().zip(eligibilities);
-    nodes
+    ctx.input
+        .nodes
+        .iter()
+        .zip(eligibilities)
         .map(|(node, eligibility)| {
             let is_due = match eligibility {
                 None | Some(Eligibility::Due | Eligibility::Reboot) => true,

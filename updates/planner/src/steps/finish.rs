@@ -223,16 +223,20 @@ impl ActiveUpdate<'_, '_> {
         }
 
         let listed = listed_updates(status.packages.as_ref());
-        let mut attempted = self.installable_packages().into_iter();
-        attempted.find(|p| !p.is_k3s_update() && listed.iter().any(|item| item.name == *p))
+        self.installable_packages()
+            .into_iter()
+            .find(|p| !p.is_k3s_update() && listed.iter().any(|item| item.name == *p))
     }
 
     /// Returns true if the history shows the result of the update.
     fn is_recorded(&self) -> bool {
         let t = self.transaction;
-        let mut runs = self.status.iter().flat_map(|status| &status.history);
-        let is_outdated =
-            t.failure.is_some() && runs.any(|run| run.transaction == t.id && run.failure.is_none());
+        let is_outdated = t.failure.is_some()
+            && self
+                .status
+                .iter()
+                .flat_map(|status| &status.history)
+                .any(|run| run.transaction == t.id && run.failure.is_none());
         self.agent_outcome() == Outcome::Done && !is_outdated
     }
 

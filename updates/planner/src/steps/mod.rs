@@ -126,8 +126,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         ctx: &'w PlanContext<'i, 'w>,
     ) -> Self {
         let status = node.status();
-        let progress = status.and_then(|s| s.progress.as_ref());
-        let progress = progress.filter(|p| p.is_current(transaction));
+        let progress = status
+            .and_then(|s| s.progress.as_ref())
+            .filter(|p| p.is_current(transaction));
         Self {
             node,
             transaction,

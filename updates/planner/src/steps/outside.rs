@@ -19,12 +19,17 @@ pub(super) fn unrecorded_change(node: &NodeInput<'_>, now: Timestamp) -> Option<
 /// Returns a rollback that an administrator has started on the host, without the API. A node can only
 /// name versions that the controller has told that node to install.
 fn local_rollback(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
-    let records = node.status()?.rollbacks.iter();
-    let packages = records
+    let packages = node
+        .status()?
+        .rollbacks
+        .iter()
         .filter(|record| record.trigger == Some(RollbackTrigger::Local))
         .find_map(|record| {
-            let mut updates = node.spec()?.installed_updates(&[]).into_iter();
-            let update = updates.find(|update| update.period.transaction == record.transaction)?;
+            let update = node
+                .spec()?
+                .installed_updates(&[])
+                .into_iter()
+                .find(|update| update.period.transaction == record.transaction)?;
             let removed: Vec<_> = update
                 .packages
                 .into_iter()

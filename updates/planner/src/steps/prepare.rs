@@ -91,9 +91,12 @@ impl ActiveUpdate<'_, '_> {
         };
 
         let force_reboot = self.ctx.spec.drain.force_reboot;
-        let blockers = observation.blockers.iter();
-        let (reason, message) =
-            PodBlocker::summarize(blockers.filter(|b| b.prevents_start(force_reboot)))?;
+        let (reason, message) = PodBlocker::summarize(
+            observation
+                .blockers
+                .iter()
+                .filter(|b| b.prevents_start(force_reboot)),
+        )?;
 
         // A recovery holds the reboot of installed packages by itself. The backoff of a blocked drain
         // would outlast both a slow start and the window.

@@ -212,12 +212,11 @@ impl ActiveUpdate<'_, '_> {
 
     /// Returns true if the update has failed in a way that its changes can have caused.
     pub(super) fn has_harmed(&self) -> bool {
-        let mut reasons = self
-            .transaction
+        self.transaction
             .failure
             .iter()
-            .map(|failure| &failure.reason);
-        reasons.any(|reason| reason.is_harmful() || *reason == Reason::NodeNotReady)
+            .map(|failure| &failure.reason)
+            .any(|reason| reason.is_harmful() || *reason == Reason::NodeNotReady)
     }
 
     /// Returns the updates that can have caused a failure of `t`, newest first.

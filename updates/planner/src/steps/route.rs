@@ -194,9 +194,11 @@ impl TransactionBuilder<'_> {
         }
 
         // A new kernel affects no pod until the reboot.
-        let builds = self.node.listed_packages().iter();
-        let builds =
-            builds.filter(|build| !build.name.is_kernel() && packages.contains(&build.name));
+        let builds = self
+            .node
+            .listed_packages()
+            .iter()
+            .filter(|build| !build.name.is_kernel() && packages.contains(&build.name));
         let drains = is_drained || updates_api::api::needs_drain(builds, PlannedReboot::No);
         let reboot = PlannedReboot::of(
             self.reboot,

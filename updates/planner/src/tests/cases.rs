@@ -720,8 +720,12 @@ fn runs_the_pre_drain_and_post_update_jobs() {
         let ago = |minutes| now() - SignedDuration::from_mins(minutes);
         let deadline = now() + SignedDuration::from_mins(if late { -1 } else { 1 });
         let more = json!({ "since": ago(if late { 5 } else { 2 }), "deadline": deadline });
-        let host = host("h1", &lacks(&["linux-image"]));
-        let host = host.in_phase_with(Drain::BeforeInstallation, phase, &["linux-image"], &more);
+        let host = host("h1", &lacks(&["linux-image"])).in_phase_with(
+            Drain::BeforeInstallation,
+            phase,
+            &["linux-image"],
+            &more,
+        );
         let job = job.map(|(minutes, state)| JobObservation {
             at: ago(minutes),
             state,

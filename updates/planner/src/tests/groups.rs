@@ -222,8 +222,10 @@ fn later_groups_wait_for_a_node_that_failed() {
 
 #[test]
 fn updates_one_node_per_rack_at_a_time() {
-    let nodes = ["r1", "r1", "r1", "r2", "r2"].iter().zip(1..);
-    let nodes = nodes.map(|(rack, n)| node(&format!("n{n}"), &[("rack", rack)], json!({})));
+    let nodes = ["r1", "r1", "r1", "r2", "r2"]
+        .iter()
+        .zip(1..)
+        .map(|(rack, n)| node(&format!("n{n}"), &[("rack", rack)], json!({})));
     let spec = json!({ "rollout": { "topologyKeys": ["rack", "zone"] }, "maxUnavailable": 5 });
     insta::assert_snapshot!(forecast(spec.clone(), nodes.clone().collect()), @r"
     0:00 n1

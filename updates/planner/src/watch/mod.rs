@@ -270,13 +270,13 @@ impl Watched<'_> {
             .nodes
             .iter()
             .filter_map(|other| other.drain_observation)
-            .flat_map(|drain| &drain.arrivals);
-        let arrivals = arrivals.filter_map(|arrival| match arrival.state {
-            ArrivalState::Ready(at) if arrival.node.as_deref() == Some(self.node.name()) => {
-                Some(at)
-            }
-            _ => None,
-        });
+            .flat_map(|drain| &drain.arrivals)
+            .filter_map(|arrival| match arrival.state {
+                ArrivalState::Ready(at) if arrival.node.as_deref() == Some(self.node.name()) => {
+                    Some(at)
+                }
+                _ => None,
+            });
         let is_awaited = arrivals
             .chain(pending_decision(self.node, now))
             .any(|at| last < at && at <= now);

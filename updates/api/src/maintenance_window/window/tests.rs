@@ -292,8 +292,11 @@ fn blackouts_close_every_window_on_their_days() {
     }
 
     let starts = |now| -> Vec<_> {
-        let openings = nightly[0].openings_outside(&blackouts, march(now));
-        openings.take(2).map(|opening| opening.from).collect()
+        nightly[0]
+            .openings_outside(&blackouts, march(now))
+            .take(2)
+            .map(|opening| opening.from)
+            .collect()
     };
     assert_eq!(starts("19T12"), ["19T20", "29T22"].map(march));
     assert_eq!(starts("29T21"), ["29T22", "30T20"].map(march));

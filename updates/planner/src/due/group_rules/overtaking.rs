@@ -13,8 +13,11 @@ type Package<'a> = (&'a str, Option<&'a str>);
 /// Returns, for each package, the newest build that a group has installed.
 pub(crate) fn newest_tested(updates: &[GroupUpdates]) -> HashMap<Package<'_>, &PackageName> {
     let mut newest = HashMap::new();
-    let tested = updates.iter().filter(|u| u.since.is_some() && !u.untested);
-    for build in tested.flat_map(|updates| &updates.packages) {
+    for build in updates
+        .iter()
+        .filter(|u| u.since.is_some() && !u.untested)
+        .flat_map(|updates| &updates.packages)
+    {
         let known = newest.entry(build.package()).or_insert(build);
         if build.cmp_version(known).is_gt() {
             *known = build;

@@ -156,8 +156,8 @@ impl Assessor<'_> {
         let builds = self
             .listing()
             .into_iter()
-            .flat_map(|listing| &listing.available);
-        let builds = builds.map(|build| build.behind_since.as_ref().unwrap_or(&build.since));
+            .flat_map(|listing| &listing.available)
+            .map(|build| build.behind_since.as_ref().unwrap_or(&build.since));
         let patches = report.patches.iter().flat_map(|listing| &listing.available);
         let mut dates = builds.chain(patches.map(|patch| &patch.since));
         let is_unfinished = needs_reboot || dates.any(|since| *since <= failure.at);
@@ -264,8 +264,11 @@ impl Assessor<'_> {
     }
 
     fn overdue_recovery(&self) -> Option<Cause> {
-        let waits = self.node.spec()?.disrupted.waits();
-        let overdue: Vec<_> = waits
+        let overdue: Vec<_> = self
+            .node
+            .spec()?
+            .disrupted
+            .waits()
             .filter(|wait| wait.is_overdue(self.rules.now))
             .collect();
         if overdue.is_empty() {

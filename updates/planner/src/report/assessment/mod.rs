@@ -61,8 +61,10 @@ fn map_nodes<T>(
 
     let overdue = overdue::find(input, &rules);
     let openings = Openings::default();
-    let mut all = input.nodes.iter();
-    let is_rolling = all.any(|node| node.transaction().is_some() && !node.is_broken());
+    let is_rolling = input
+        .nodes
+        .iter()
+        .any(|node| node.transaction().is_some() && !node.is_broken());
 
     let nodes = input.nodes.iter().zip(&plan.nodes);
     nodes
@@ -455,9 +457,11 @@ impl Assessor<'_> {
     /// Returns true if only the ban of another package prevents the upgrade of `package`. With
     /// pacman, one ban prevents all upgrades.
     fn has_banned_dependency(&self, package: &PackageBuilds<'_>) -> bool {
-        let mut builds = package.builds.iter();
         package.any == Some(Permission::Banned)
-            && builds.any(|build| build.installed.is_some() && !self.rules.is_banned(&build.name))
+            && package
+                .builds
+                .iter()
+                .any(|build| build.installed.is_some() && !self.rules.is_banned(&build.name))
     }
 
     fn patches_status(&self) -> PatchStatus {
@@ -470,8 +474,9 @@ impl Assessor<'_> {
             return PatchStatus::Unknown(reason);
         }
 
-        let patches = listing.available.iter();
-        let next = patches
+        let next = listing
+            .available
+            .iter()
             .map(|patch| self.rules.patch_permission(patch, self.scope))
             .min();
         let lacks_fix = listing.oldest_missing_fix().is_some();
@@ -505,8 +510,11 @@ impl Assessor<'_> {
 
         // A kernel that has failed can stay installed, but does not run.
         let build = &blocked.update.name;
-        let mut reports = self.node.status().into_iter();
-        let reboots = reports.any(|report| wants_reboot(report, self.scope));
+        let reboots = self
+            .node
+            .status()
+            .into_iter()
+            .any(|report| wants_reboot(report, self.scope));
         if self.rules.is_banned(build)
             || reboots && self.scope.reboot_hold == Some(Permission::Banned)
         {

@@ -97,18 +97,20 @@ impl Assessor<'_> {
             add(blocked.update.fix_source(), outlook, true);
         }
 
-        let patches = self
+        if self
             .node
             .status()
-            .and_then(|report| report.patches.as_ref());
-        if patches.is_some_and(|listing| listing.oldest_missing_fix().is_some()) {
+            .and_then(|report| report.patches.as_ref())
+            .is_some_and(|listing| listing.oldest_missing_fix().is_some())
+        {
             let is_due = assessment.patches.reason() != Some(&Reason::WaitingForStageDelay);
             add(LIVE_PATCH, self.outlook(&assessment.patches), is_due);
         }
 
-        let work = [&assessment.packages, &assessment.patches].into_iter();
-        let work = work.filter(|status| **status != PatchStatus::UpToDate);
-        let outlooks = work.map(|status| self.outlook(status));
+        let outlooks = [&assessment.packages, &assessment.patches]
+            .into_iter()
+            .filter(|status| **status != PatchStatus::UpToDate)
+            .map(|status| self.outlook(status));
         if let Some(Outlook::At(at)) = outlooks.chain(fixes.values().map(|fix| fix.0)).min() {
             assessment.next_update = Some(at);
         }
@@ -207,6 +209,7 @@ impl Assessor<'_> {
 /// Returns true if another security fix requires `build`.
 fn is_required(build: &AvailableUpdate<PackageName>, packages: &[PackageBuilds<'_>]) -> bool {
     let fixes = packages.iter().filter(|package| package.fix.is_some());
-    let mut others = fixes.flat_map(|package| package.builds);
-    others.any(|other| other.installed.is_some() && other.requires.contains(&build.name))
+    fixes
+        .flat_map(|package| package.builds)
+        .any(|other| other.installed.is_some() && other.requires.contains(&build.name))
 }

@@ -194,8 +194,10 @@ impl Assessor<'_> {
 
     /// Returns a sentence that names the last update of a node on which the workload of `wait` fails.
     pub(super) fn connection(&self, wait: &RecoveryWait) -> Option<String> {
-        let nodes = wait.failing.iter().filter_map(|name| self.input.node(name));
-        let update = nodes
+        let update = wait
+            .failing
+            .iter()
+            .filter_map(|name| self.input.node(name))
             .filter_map(|node| activation::of_node(node).into_iter().next())
             .max_by_key(|update| &update.period.since)?;
 
@@ -208,7 +210,7 @@ impl Assessor<'_> {
 
     /// Returns a missing security fix against which a workload is the only evidence. A tenant can fake a failure.
     pub(super) fn unconfirmed_ban(&self, packages: &[PackageBuilds<'_>]) -> Option<Cause> {
-        let fixes = packages
+        packages
             .iter()
             .filter(|package| {
                 package
@@ -216,8 +218,7 @@ impl Assessor<'_> {
                     .last()
                     .is_some_and(|build| self.rules.is_banned(&build.name))
             })
-            .flat_map(|package| package.builds);
-        fixes.filter(|build| build.security.is_some() && build.installed.is_some()).find_map(|build| {
+            .flat_map(|package| package.builds).filter(|build| build.security.is_some() && build.installed.is_some()).find_map(|build| {
             let package = &build.name;
             let ban = self.input.standings.canary.bans.iter().find(|ban| ban.versions.contains(&Version::Package(package.clone())))?;
             let workload = ban.workload.as_ref()?;

@@ -53,12 +53,12 @@ pub fn overview(input: &OverviewInput<'_>, now: Timestamp) -> Overview {
 
     let mut of_cluster = cluster_causes(input);
     of_cluster.extend(unobserved_cause(input));
-    let all = of_cluster
+    let mut all: Vec<_> = of_cluster
         .iter()
-        .map(|(cause, nodes)| (cause, nodes.clone()));
-    let all = all.chain(groups.into_values());
-    let all = all.map(|(cause, nodes)| (finding(cause, &nodes, input.before, now), cause));
-    let mut all: Vec<_> = all.collect();
+        .map(|(cause, nodes)| (cause, nodes.clone()))
+        .chain(groups.into_values())
+        .map(|(cause, nodes)| (finding(cause, &nodes, input.before, now), cause))
+        .collect();
     all.sort_by_key(|(finding, _)| (!finding.needs_action, rank(finding)));
 
     // A banned, suspect or overdue version always appears.
@@ -68,14 +68,19 @@ pub fn overview(input: &OverviewInput<'_>, now: Timestamp) -> Overview {
             Some(Reason::Banned | Reason::Suspect | Reason::Overdue)
         )
     };
-    let mut fixes = input.nodes.values().flat_map(|node| node.fixes.values());
-    let is_pending = fixes.any(|fix| *fix == Outlook::HeldUp)
+    let is_pending = input
+        .nodes
+        .values()
+        .flat_map(|node| node.fixes.values())
+        .any(|fix| *fix == Outlook::HeldUp)
         || all.iter().any(|(_, cause)| cause.grace_period.is_some())
         || verdict::can_be_delayed(input)
         || input.nodes.values().any(|node| node.recovers_by.is_some());
-    let findings = all.into_iter().map(|(finding, _)| finding).enumerate();
-    let findings =
-        findings.filter(|(index, finding)| *index < MAX_FINDINGS || is_withheld(finding));
+    let findings = all
+        .into_iter()
+        .map(|(finding, _)| finding)
+        .enumerate()
+        .filter(|(index, finding)| *index < MAX_FINDINGS || is_withheld(finding));
     let findings: Vec<_> = findings.map(|(_, finding)| finding).collect();
 
     let due: BTreeSet<_> = input.nodes.values().flat_map(|n| &n.due_fixes).collect();
@@ -128,8 +133,10 @@ fn finding(cause: &Cause, nodes: &[&str], before: &[Finding], now: Timestamp) ->
 
 /// Returns the causes that no single node has, each with the affected nodes.
 fn cluster_causes<'a>(input: &OverviewInput<'a>) -> Vec<(Cause, Vec<&'a str>)> {
-    let invalid = input.spec.err();
-    let invalid = invalid.map(|error| Cause::new(Reason::InvalidSpec, error).needs_action(true));
+    let invalid = input
+        .spec
+        .err()
+        .map(|error| Cause::new(Reason::InvalidSpec, error).needs_action(true));
     let suspects = input
         .canary
         .suspects
@@ -195,8 +202,12 @@ fn bans<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
     let spec = input.spec.ok()?;
     let (mut nodes, mut fixes) = (Vec::new(), BTreeSet::new());
     for (name, node) in input.nodes {
-        let banned = node.fixes.iter().filter(|fix| *fix.1 == Outlook::Banned);
-        let mut banned = banned.map(|(source, _)| source).peekable();
+        let mut banned = node
+            .fixes
+            .iter()
+            .filter(|fix| *fix.1 == Outlook::Banned)
+            .map(|(source, _)| source)
+            .peekable();
         nodes.extend(banned.peek().map(|_| name.as_str()));
         fixes.extend(banned);
     }

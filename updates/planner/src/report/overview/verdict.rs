@@ -126,8 +126,10 @@ fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> 
 
     let all = nodes.iter().flat_map(|node| node.fixes.values());
     let times = || all.clone().copied().filter(scheduled);
-    let when = times().min().zip(times().max());
-    let when = when.map(|range| installation(range, input));
+    let when = times()
+        .min()
+        .zip(times().max())
+        .map(|range| installation(range, input));
 
     let withheld = match input.spec {
         Ok(spec) if spec.excluded_packages.is_empty() => "banned",

@@ -170,8 +170,12 @@ impl<'a> Cluster<'a> {
 
     fn offered(&self, today: i64) -> Vec<&'a Release> {
         let mut counts = BTreeMap::<_, usize>::new();
-        let published = self.releases.iter().rev().filter(|r| r.day <= today);
-        let mut offered: Vec<_> = published.collect();
+        let mut offered: Vec<_> = self
+            .releases
+            .iter()
+            .rev()
+            .filter(|r| r.day <= today)
+            .collect();
         offered.retain(|release| {
             let count = counts.entry(release.package).or_default();
             *count += 1;
@@ -472,8 +476,9 @@ fn simulate_year(seed: u64, kept: usize, spec: Value, until_window: i64, for_gro
         cluster.run_day(today);
         cluster.check(&cluster.offered(today));
 
-        let hosts = cluster.hosts.iter().zip(cluster.statuses());
-        for ((host, status), (ordinary, fix)) in hosts.zip(limits) {
+        for ((host, status), (ordinary, fix)) in
+            cluster.hosts.iter().zip(cluster.statuses()).zip(limits)
+        {
             let lacked = || releases.iter().filter(|r| r.day <= today && host.lacks(r));
             assert_eq!(
                 status == PatchStatus::UpToDate,

@@ -121,8 +121,10 @@ impl Cluster {
     }
 
     fn suspects(&self) -> Vec<String> {
-        let suspects = self.stored.canary.suspects.iter();
-        suspects
+        self.stored
+            .canary
+            .suspects
+            .iter()
             .flat_map(|suspect| &suspect.versions)
             .map(Version::to_string)
             .collect()

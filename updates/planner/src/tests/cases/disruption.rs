@@ -207,8 +207,11 @@ fn a_host_that_no_longer_needs_its_reboot_is_not_drained() {
 fn a_skipped_reboot_leaves_no_backoff() {
     let failure = json!({ "reason": "Deferred", "message": "m", "at": now() });
     for (needed, has_backoff) in [("no", false), ("yes", true)] {
-        let h1 = host("h1", &json!({ "reboot": { "needed": needed } }));
-        let mut h1 = h1.in_phase("Finalizing", &[], &json!({ "failure": failure }));
+        let mut h1 = host("h1", &json!({ "reboot": { "needed": needed } })).in_phase(
+            "Finalizing",
+            &[],
+            &json!({ "failure": failure }),
+        );
         h1.transaction().periods.clear();
         let backoff = resulting_backoff(h1.reports("Done", &json!({})));
         assert_eq!(backoff.is_some(), has_backoff, "{needed}");

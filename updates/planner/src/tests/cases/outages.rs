@@ -210,8 +210,11 @@ fn a_node_that_is_set_aside_leaves_its_group_healthy() {
         (vec![broken("h", DAY)], true, true),
         (vec![down("h1", DAY), down("h2", DAY)], true, false),
     ] {
-        let dev = dev.into_iter().map(|host| labeled(host, "env", "dev"));
-        let hosts: Vec<_> = dev.chain([due()]).collect();
+        let hosts: Vec<_> = dev
+            .into_iter()
+            .map(|host| labeled(host, "env", "dev"))
+            .chain([due()])
+            .collect();
         let (quiet, idle) = (&AlertState::Quiet, &OperationState::Idle);
         let standings = with_plan(quiet, idle, &spec, &hosts, |plan| plan.standings);
 

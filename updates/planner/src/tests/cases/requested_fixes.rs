@@ -35,13 +35,12 @@ fn steps(mut spec: Value, hosts: &[Host]) -> Vec<String> {
     let hosts = with_finished_downloads(&spec, hosts);
 
     let describe = |(_, step): &(&str, NextStep)| match step {
-        NextStep::Act(PlanAction::Start { transaction, .. }) => {
-            let names = transaction
-                .packages
-                .iter()
-                .map(updates_api::PackageName::name);
-            names.collect::<Vec<_>>().join("+")
-        }
+        NextStep::Act(PlanAction::Start { transaction, .. }) => transaction
+            .packages
+            .iter()
+            .map(updates_api::PackageName::name)
+            .collect::<Vec<_>>()
+            .join("+"),
         NextStep::Act(action) => describe_action(action),
         NextStep::Wait(wait) => wait.reason.to_string(),
         NextStep::UpToDate => "rests".into(),
