@@ -4,10 +4,8 @@ use jiff::Timestamp;
 
 use crate::api::{PodMove, TestedWorkload, WorkloadName};
 
-/// The replacement of an evicted pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrival {
-    /// Owner of the pod.
     pub workload: WorkloadName,
     /// `None` if the replacement does not exist or is not scheduled.
     pub node: Option<String>,
@@ -41,14 +39,12 @@ pub enum MoveRequest {
     Stranded(Vec<WorkloadName>),
 }
 
-/// The state of the moves to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MoveObservation {
     /// These moves satisfy the request. Empty if there is nothing to move.
     Chosen(Vec<PodMove>),
     /// No pod may be moved now, for this reason.
     Postponed(String),
-    /// The replacements of the pods in `transaction.moves`.
     Arrivals(Vec<Arrival>),
 }
 
@@ -59,7 +55,6 @@ pub struct Sample {
     pub started_at: Timestamp,
     /// Time at which the result was known.
     pub finished_at: Timestamp,
-    /// What the checks have shown.
     pub result: SampleResult,
     /// A stateless workload that ran on the node during a failure.
     pub load: Option<TestedWorkload>,

@@ -8,10 +8,8 @@ use config::json::lenient_list;
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct BanLists {
-    /// The entries of `bannedPackages`.
     #[serde(rename = "bannedPackages", deserialize_with = "lenient_list")]
     pub packages: Vec<String>,
-    /// The entries of `bannedPatches`.
     #[serde(rename = "bannedPatches", deserialize_with = "lenient_list")]
     pub patches: Vec<String>,
 }

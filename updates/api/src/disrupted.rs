@@ -114,12 +114,10 @@ pub struct RecoveryWait {
 }
 
 impl RecoveryWait {
-    /// Maximum length of `message`, in characters.
     pub const MAX_MESSAGE_CHARS: usize = 1024;
     /// Maximum length of `nodes`. The drain of any other node finds the protected pods itself.
     pub const MAX_NODES: usize = 64;
 
-    /// Returns true if the deadline has passed.
     pub fn is_overdue(&self, now: Timestamp) -> bool {
         self.deadline.0 <= now
     }
@@ -129,7 +127,6 @@ impl Disrupted {
     /// Maximum length of `workloads`. By default, a node runs at most 110 pods.
     pub const MAX_WORKLOADS: usize = 256;
 
-    /// Returns true if there is no entry.
     pub fn is_empty(&self) -> bool {
         self.workloads.is_empty() && self.resources.is_none() && self.failed_drain.is_none()
     }
@@ -171,7 +168,6 @@ impl Disrupted {
         self.resources.as_ref()?.wait.as_ref()
     }
 
-    /// Returns all waits.
     pub fn waits(&self) -> impl Iterator<Item = &RecoveryWait> {
         self.workload_waits().chain(self.resource_wait())
     }

@@ -5,12 +5,9 @@ use jiff::{SignedDuration, Timestamp};
 use crate::api::Reason;
 use crate::names::UPDATE_CORDON_REASON;
 
-/// Owner of a node's cordon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeCordon {
-    /// The node is not cordoned.
     No,
-    /// smartup cordoned the node for an update.
     Ours,
     /// A user or another tool cordoned the node. The operator never removes such a cordon.
     Theirs,
@@ -31,7 +28,6 @@ impl NodeCordon {
 /// A drain or a reboot of a node by another tool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherMaintenance {
-    /// Name of the tool, for messages.
     pub tool: String,
     /// Time from which the node no longer counts as unavailable. `None` if the start is unknown.
     pub until: Option<Timestamp>,
@@ -57,14 +53,12 @@ impl OtherMaintenance {
     }
 }
 
-/// The controller's observation of the pods on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainObservation {
     /// Time when the controller observed the pods on the node.
     pub at: Timestamp,
     /// Last time at which a pod that had waited for the move of a sibling was allowed to leave.
     pub sibling_left_at: Option<Timestamp>,
-    /// Pods that block the update of the node.
     pub blockers: Vec<PodBlocker>,
     /// Number of pods on the node that still have to be evicted or to terminate before the drain is
     /// complete.

@@ -19,13 +19,10 @@ use crate::{
     BootId, CronSchedule, MaintenanceWindow, NodePolicy, TimeZoneName, UpdateItem, WindowDuration,
 };
 
-/// A change to the spec of the `UpdateManager`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerEdit {
     AddWindow(MaintenanceWindow),
-    /// Removes a maintenance window.
     RemoveWindow {
-        /// The window to remove.
         selector: WindowSelector,
         /// True if the last window may be removed, which allows updates at any time.
         any_time: bool,
@@ -54,7 +51,6 @@ pub enum ManagerEdit {
 /// only required if several windows have the same schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WindowSelector {
-    /// Cron schedule of the maintenance window to select.
     pub schedule: CronSchedule,
     /// Duration of the maintenance window to select. `None` matches any duration.
     pub duration: Option<WindowDuration>,
@@ -63,7 +59,6 @@ pub struct WindowSelector {
 }
 
 impl WindowSelector {
-    /// Returns true if `window` matches every field that is set in this selector.
     fn matches_window(&self, window: &MaintenanceWindow) -> bool {
         window.schedule == self.schedule
             && self.duration.is_none_or(|d| d == window.duration)
@@ -321,14 +316,12 @@ pub fn edit_labels(
     }
 }
 
-/// A change to the labels of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeEdit {
     /// Suspends the node, so that no update starts on the node.
     Suspend,
     /// Suspends the node until the given time. Replaces any other suspension of the node.
     SuspendUntil(Timestamp),
-    /// Resumes updates on a suspended node.
     Resume,
     /// Sets the node label that requests an update stage: `fast`, `slow`, `stable` or `auto`.
     Policy(NodePolicy),

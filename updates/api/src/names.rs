@@ -59,7 +59,6 @@ pub const UPDATE_MANAGER_MANIFEST: &str = "/usr/share/smart-updates/update-manag
 
 /// Name of the controller's leader election Lease in the operator's namespace.
 pub const CONTROLLER_LEASE: &str = "smartup-controller";
-/// Name of the `DaemonSet` of the update agents.
 pub const AGENT_DAEMON_SET: &str = "smartup-agent";
 /// File in the update agent's state directory that names the operator version on this host, as a
 /// JSON string. For smartup's own image, the version is the image tag.
@@ -86,5 +85,4 @@ pub const ROLLOUT_CONFIG_MAP: &str = "smartup-rollout-status";
 pub const UPSTREAM_CLUSTERS: &str = "smartup-upstream-clusters";
 /// Name of the Secret in the operator's namespace that contains the URL for notifications.
 pub const NOTIFY_SECRET: &str = "smartup-notify";
-/// Key of the URL in [`NOTIFY_SECRET`].
 pub const NOTIFY_URL_KEY: &str = "url";

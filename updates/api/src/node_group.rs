@@ -99,7 +99,6 @@ pub struct NodeGroups {
 }
 
 impl NodeGroups {
-    /// Returns true if no node groups are defined.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
@@ -123,7 +122,6 @@ impl NodeGroups {
         self.groups.get(self.position_of(labels))
     }
 
-    /// Sets the approval mode of every group to `approval`.
     #[must_use]
     pub fn with_approval(mut self, approval: Approval) -> Self {
         for group in &mut self.groups {

@@ -65,12 +65,10 @@ impl NodeRequest {
         now >= self.at.0 && !self.is_expired(now)
     }
 
-    /// Returns true if the request is older than [`NodeRequest::LIFETIME`].
     pub fn is_expired(&self, now: Timestamp) -> bool {
         now.duration_since(self.at.0) > Self::LIFETIME
     }
 
-    /// Returns true if the request requires a drain of the node.
     pub fn drains(&self) -> bool {
         self.drain || self.reboot || self.rollback.is_some()
     }

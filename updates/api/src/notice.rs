@@ -18,7 +18,6 @@ const NOTICE_PERIOD: SignedDuration = SignedDuration::from_hours(90 * 24);
 const UPGRADE_GUIDE: &str = "docs/guides/updates/release-upgrade.md";
 /// Maximum number of notices about the end of support, which keeps the status small.
 const MAX_SUPPORT_NOTICES: usize = 15;
-/// Maximum number of node names in a notice.
 const MAX_NODE_NAMES: usize = 3;
 
 /// Release of the Linux distribution on a host.
@@ -34,10 +33,8 @@ pub struct Distribution {
     pub support_end: Option<Time>,
 }
 
-/// The releases that one node runs.
 #[derive(Debug, Clone)]
 pub struct NodeReleases<'a> {
-    /// Name of the node.
     pub node: &'a str,
     /// Version of k3s. `None` if the node runs no k3s, or if the version is unknown.
     pub k3s: Option<K3sVersion>,
@@ -170,7 +167,6 @@ impl Notice {
         (!behind.is_empty()).then(|| Self::new(kind, subject, None, &behind))
     }
 
-    /// Returns the notice in complete sentences for a user.
     pub fn text(&self) -> String {
         let subject = &self.subject;
         let date = |format: &str| {

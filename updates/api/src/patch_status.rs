@@ -23,7 +23,6 @@ pub enum PatchStatus {
     Waiting {
         /// End of the current wait, if known. Another wait can follow.
         until: Option<Timestamp>,
-        /// Reason for the wait.
         reason: Reason,
     },
     /// The update is not installed until the cause is removed.
@@ -207,7 +206,6 @@ impl<T> UpdateListing<T> {
 }
 
 impl UpdateListing<PackageName> {
-    /// Returns the available builds of each package.
     pub fn builds_by_package(&self) -> impl Iterator<Item = &[AvailableUpdate<PackageName>]> {
         self.available
             .chunk_by(|a, b| a.name.is_same_package(&b.name))
@@ -230,11 +228,8 @@ pub struct FixReport {
     pub unchecked: Option<Reason>,
     /// True if the host has updates, but does not mark which of them are security fixes.
     pub has_unclassified: bool,
-    /// Errors of the last check.
     pub errors: Vec<String>,
-    /// Time of the last successful check.
     pub checked_at: Option<Timestamp>,
-    /// Known missing fixes, each with its own status.
     pub fixes: Vec<(MissingFix, PatchStatus)>,
 }
 

@@ -38,7 +38,6 @@ impl UpdateSlot {
         Some(Self { number, node, uid })
     }
 
-    /// Returns a borrowed view of the slot for the planner.
     pub fn lock(&self) -> SlotLease<'_> {
         SlotLease {
             slot: self.number,
@@ -48,12 +47,10 @@ impl UpdateSlot {
     }
 }
 
-/// A Lease that reserves an update slot for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotLease<'a> {
     /// Number of the update slot, which is part of the name of the Lease.
     pub slot: u32,
-    /// Name of the node that holds the update slot.
     pub node: &'a str,
     /// UID of the node that holds the slot. The Lease of a deleted node with the same name is
     /// orphaned.

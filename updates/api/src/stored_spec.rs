@@ -11,7 +11,6 @@ use serde_json::{Map, Value, json};
 use crate::api::UpdateManagerSpec;
 use crate::diff_patch;
 
-/// The valid and the invalid parts of a stored spec.
 #[derive(Debug, Default)]
 pub struct StoredSpec {
     /// The valid settings. An invalid setting has its default, and a list lacks its invalid entries.

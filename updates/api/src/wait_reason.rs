@@ -14,7 +14,6 @@ pub struct WaitReason {
 }
 
 impl WaitReason {
-    /// Returns a wait whose end is unknown.
     pub fn for_reason(reason: Reason) -> Self {
         Self {
             reason,

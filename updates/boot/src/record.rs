@@ -20,20 +20,13 @@ pub enum State {
     /// The last confirmed kernel is the default.
     Protected,
     /// The last confirmed kernel is the default, and another kernel has or had a trial.
-    Trial {
-        /// The release of the kernel on trial.
-        kernel: String,
-        /// The progress of the trial.
-        stage: Stage,
-    },
+    Trial { kernel: String, stage: Stage },
 }
 
-/// The progress of a trial boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// The next boot starts the kernel.
     Armed,
-    /// The kernel and the timer are running.
     Running,
     /// The kernel is running, and the timer is stopped.
     Disarmed,

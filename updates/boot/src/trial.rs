@@ -289,7 +289,6 @@ struct Override<'a> {
 }
 
 impl<'a> Override<'a> {
-    /// Returns the existing override.
     fn load(machine: &'a Machine) -> Result<Option<Self>> {
         if machine.fs.exists(RECORD)? {
             Self::begin(machine)

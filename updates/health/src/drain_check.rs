@@ -68,7 +68,6 @@ pub async fn describe_kept_pods(
     )))
 }
 
-/// The label selector for the controller's own pods.
 pub const CONTROLLER_SELECTOR: &str = "app.kubernetes.io/component=controller";
 
 /// Returns the rules for the drain of a transaction.
@@ -210,7 +209,6 @@ impl NodeDrain {
         Ok(found)
     }
 
-    /// Returns the value of [`DrainObservation::sibling_left_at`].
     pub fn sibling_left_at(&self) -> Option<Timestamp> {
         self.siblings.left_at.values().max().copied()
     }
@@ -308,7 +306,6 @@ async fn recovery_blockers(
     Ok(blockers.collect())
 }
 
-/// Returns true if a pod is assigned to the given node.
 fn is_on_node(pod: &Pod, node: &str) -> bool {
     pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node)
 }
@@ -431,7 +428,6 @@ async fn excluded_pods(
     Ok(names.collect())
 }
 
-/// Converts the result of one drain round to an observation for the planner.
 pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) -> DrainObservation {
     match round {
         Ok(progress) => {

@@ -41,7 +41,6 @@ pub use self::network_probe::{ProbeRequest, run_probe};
 use self::probe_pods::Prober;
 pub use self::probe_responder::serve_probes;
 
-/// The timeout for all queries of one snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum interval between two snapshots. The interval grows with the duration of the
 /// comparison, up to [`MAX_INTERVAL`], because a node can stay broken for days.
@@ -63,7 +62,6 @@ pub struct HealthGate {
     /// The scope of the last call, or `None` for the baseline.
     scope: Option<Scope>,
     progress: Option<ComparisonProgress>,
-    /// See [`Self::prefer_uncordon`].
     prefers_uncordon: bool,
 }
 

@@ -22,7 +22,6 @@ use updates_runtime::probe_server;
 use crate::name_servers::{self, HostReport};
 use crate::probe_responder::{NAME_SERVERS_PATH, PAYLOAD_BYTES};
 
-/// The timeout of a single connection or lookup.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time during which failures are retried. A CNI can need seconds to admit a new pod.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -41,7 +41,6 @@ const IDLE_CONTAINER: &str = "subpath";
 /// Creates the probe pods for a node, and collects their results.
 pub(super) struct Prober {
     client: Client,
-    /// The client that creates and reads the probe pods.
     pub(super) pod_client: Client,
     /// The image for a cluster without the operator.
     fallback_image: Option<String>,
@@ -52,13 +51,11 @@ pub(super) struct Prober {
     /// The results on another node in the last round.
     pub(super) control: ProbeResults,
     running: Option<Round>,
-    /// The number of consecutive unsuccessful rounds.
     failed_rounds: u32,
     streaks: FailureStreaks,
     latest: Option<(Instant, ProbeResults)>,
 }
 
-/// The task of a pod in a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 enum Role {
     /// The pod probes from the observed node.
@@ -90,7 +87,6 @@ struct Round {
     api: Api<Pod>,
     started_at: Instant,
     probes: Vec<Probe>,
-    /// The pods that have not finished or terminated.
     pods: Vec<ProbePod>,
     service_api: Api<Service>,
     services: Vec<String>,
@@ -366,7 +362,6 @@ impl Prober {
 }
 
 impl Round {
-    /// Creates the Service for a pod that probes from `host`, and returns that pod.
     async fn outbound_pod(
         &mut self,
         role: Role,
@@ -707,7 +702,6 @@ fn pod_security_context() -> Value {
     })
 }
 
-/// Returns the security context of the container in a probe pod.
 fn container_security_context() -> Value {
     json!({
         "allowPrivilegeEscalation": false,

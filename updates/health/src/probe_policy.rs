@@ -12,7 +12,6 @@ use kube::{Client, Resource as _, ResourceExt as _};
 use serde_json::json;
 use updates_api::names;
 
-/// The name of the policy.
 pub(super) const NAME: &str = "smartup-probes";
 
 fn agent_labels() -> BTreeMap<String, String> {

@@ -12,7 +12,6 @@ use updates_api::names;
 const MAX_PEERS: usize = 3;
 /// The number of update agents per response.
 const PAGE_SIZE: u32 = 20;
-/// The label selector for the pods of the update agents.
 const LABELS: &str = "app.kubernetes.io/name=smartup-operator,app.kubernetes.io/component=agent";
 
 /// The pod of an update agent. Update agents use the pod network and run on every node, so they
@@ -46,7 +45,6 @@ impl AgentPod {
     }
 }
 
-/// Returns the update agent of `node`, if any.
 pub(super) async fn local_agent(client: &Client, node: &str) -> kube::Result<Option<AgentPod>> {
     let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
     let on_node = ListParams::default()
@@ -82,16 +80,13 @@ pub(super) async fn peers(client: &Client, node: &str) -> kube::Result<Vec<Agent
     }
 }
 
-/// The pods of the cluster DNS.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct DnsPods {
     /// True if the cluster DNS has pods, but none of them is ready.
     pub(super) are_down: bool,
-    /// True if one of the pods is on the observed node.
     pub(super) has_local_pod: bool,
 }
 
-/// Returns the state of the cluster DNS, relative to `node`.
 pub(super) async fn dns_pods(client: &Client, node: &str) -> kube::Result<DnsPods> {
     let api = Api::<Pod>::namespaced(client.clone(), "kube-system");
     let pods = api

@@ -22,7 +22,6 @@ use crate::probe_policy;
 
 /// The number of pods per response. The controller has little memory.
 const PAGE_SIZE: u32 = 200;
-/// The number of workloads that are queried concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 4;
 
 /// The fields that all workload kinds of `apps/v1` share.
@@ -42,7 +41,6 @@ struct OwnerStatus {
     current_number_scheduled: Option<u32>,
 }
 
-/// The pods on a node, each with its workload.
 pub(super) type LocalPods = Vec<(WorkloadName, PodState)>;
 
 /// Returns the pods on `node`, without the pods of excluded workloads. The operator is not a
@@ -59,7 +57,6 @@ pub(super) async fn local_pods(
     Ok(pods)
 }
 
-/// Returns true if `excluded` matches the check of a workload.
 pub(super) fn is_excluded(owner: &WorkloadName, excluded: &[CheckPattern]) -> bool {
     let check = owner.to_string();
     excluded.iter().any(|pattern| pattern.matches(&check))

@@ -123,13 +123,10 @@ pub(crate) type Released = BTreeSet<(String, WorkloadName)>;
 /// Observes recoveries at one point in time.
 #[derive(Clone, Copy)]
 pub struct RecoveryCheck<'a> {
-    /// The client for all queries.
     pub client: &'a Client,
-    /// The node that is drained, or that has been drained.
     pub node: &'a str,
     /// The settings, which provide the exclusions, the health checks and the timeout.
     pub spec: &'a UpdateManagerSpec,
-    /// The current time.
     pub now: Timestamp,
 }
 
@@ -142,7 +139,6 @@ struct Shortfall<'w> {
     failing: BTreeSet<String>,
 }
 
-/// The results of [`queries::workloads`].
 type Observed = (Vec<Workload>, Vec<FailedQuery>);
 
 /// Returns the number of working pods, including the local pods that have failed since the baseline.
@@ -382,7 +378,6 @@ impl RecoveryCheck<'_> {
         })
     }
 
-    /// Returns `wait` with a new message, or a new wait.
     fn continued(self, wait: Option<RecoveryWait>, message: &str) -> RecoveryWait {
         let deadline = self.now.saturating_add(self.spec.timeouts.workloads.get());
         let wait = wait.unwrap_or(RecoveryWait {

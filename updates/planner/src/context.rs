@@ -201,7 +201,6 @@ impl<'a, 'i> PlanContext<'a, 'i> {
 
 /// Update slots (Leases) that can be acquired in one pass of the planner.
 pub(super) struct FreeSlots {
-    /// Numbers of the update slots that are in use.
     pub(super) taken: BTreeSet<u32>,
     /// Number of additional update slots that `maxUnavailable` allows.
     pub(super) remaining: usize,

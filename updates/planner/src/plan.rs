@@ -47,7 +47,6 @@ pub enum WatchStep {
     Sample(Vec<String>),
     /// Changes the `NodeUpdate` in one write.
     Store {
-        /// New value of `spec.watch`.
         watch: Option<Box<Watch>>,
         /// Result to add to `spec.evidence`.
         period: Option<Box<Period>>,
@@ -84,17 +83,12 @@ pub enum PlanAction {
     /// Starts the update: creates the Lease of the slot, applies `hooks.nodeMetadata.before` to the
     /// node, and writes the transaction. The same write clears `spec.download`.
     Start {
-        /// Number of the update slot to acquire.
         slot: u32,
-        /// Transaction to write to the `NodeUpdate`.
         transaction: Box<UpdateTransaction>,
     },
     /// Acquires a new update slot for a node that lost its Lease. This action precedes all other
     /// actions on the node.
-    ReacquireSlot {
-        /// Number of the update slot to acquire.
-        slot: u32,
-    },
+    ReacquireSlot { slot: u32 },
     /// Replaces the transaction of the node, which moves the update to another phase.
     SetTransaction(Box<UpdateTransaction>),
     /// Adds a period to `spec.evidence` of the node that the period names.
@@ -124,7 +118,6 @@ pub enum PlanAction {
     Finish {
         /// Backoff after a failure, or `None` if the next update needs no delay.
         retry: Option<UpdateBackoff>,
-        /// New value of `spec.watch`.
         watch: Option<Box<Watch>>,
     },
 }

@@ -155,7 +155,6 @@ impl WorkloadName {
         !self.is_daemon_set() && self.kind != "Pod"
     }
 
-    /// Returns true if the workload is a `DaemonSet`.
     pub fn is_daemon_set(&self) -> bool {
         self.kind == "DaemonSet"
     }

@@ -27,7 +27,6 @@ impl FixRollout {
         serde_json::from_str(annotations.get(crate::names::FIX_ANNOTATION)?).ok()
     }
 
-    /// Returns true if the request applies to `node`.
     pub fn selects(&self, node: &str) -> bool {
         self.nodes.is_empty() || self.nodes.contains(node)
     }
@@ -124,7 +123,6 @@ pub struct FixBuilds {
 }
 
 impl FixBuilds {
-    /// Returns a result without builds.
     pub fn new(target: &str) -> Self {
         Self {
             target: target.to_owned(),
@@ -134,7 +132,6 @@ impl FixBuilds {
         }
     }
 
-    /// Returns true if `fixed` or a newer build of its package is installed.
     pub fn is_installed(&self, fixed: &PackageName) -> bool {
         self.installed.iter().any(|build| includes(build, fixed))
     }

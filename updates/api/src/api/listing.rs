@@ -132,7 +132,6 @@ pub struct AvailableUpdate<T> {
 }
 
 impl<T> AvailableUpdate<T> {
-    /// Returns an ordinary update without dependencies.
     pub fn new(name: T, since: Time) -> Self {
         Self {
             name,

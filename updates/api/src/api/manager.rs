@@ -481,7 +481,6 @@ pub struct UpdateManagerStatus {
 }
 
 impl UpdateManagerStatus {
-    /// Returns the status of the node `name`, or `None` if the node is not listed.
     pub fn node(&self, name: &str) -> Option<&NodeStatus> {
         self.nodes.iter().find(|node| node.id == name)
     }

@@ -414,7 +414,6 @@ pub struct NodeUpdateStatus {
 }
 
 impl NodeUpdateStatus {
-    /// Returns an empty `NodeUpdate` status with the given report time.
     pub fn new(reported_at: Time) -> Self {
         Self {
             agent_version: String::new(),

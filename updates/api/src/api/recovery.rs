@@ -62,7 +62,6 @@ pub struct WithheldKernels {
 }
 
 impl WithheldKernels {
-    /// Returns true if no kernel is withheld.
     pub fn is_empty(&self) -> bool {
         self.packages.is_empty() && self.releases.is_empty()
     }

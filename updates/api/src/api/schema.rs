@@ -33,7 +33,6 @@ fn remove_unsigned_formats(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// Returns the schema of a Kubernetes timestamp.
 pub(crate) fn time_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "string", "format": "date-time" })
 }
@@ -49,7 +48,6 @@ pub(crate) fn kubernetes_objects(generator: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "array", "items": kubernetes_object(generator) })
 }
 
-/// Returns the schema of a value that is an integer or a string.
 pub(crate) fn int_or_string(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "x-kubernetes-int-or-string": true })
 }

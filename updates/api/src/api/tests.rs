@@ -228,7 +228,6 @@ fn schema<T: schemars::JsonSchema>() -> Value {
     T::json_schema(&mut schemars::SchemaGenerator::default()).to_value()
 }
 
-/// The compiled validation rules of a string in a schema.
 struct StringRules {
     max_length: u64,
     patterns: Vec<regex::Regex>,
@@ -246,7 +245,6 @@ impl StringRules {
         }
     }
 
-    /// Returns true if the API server would accept `text`.
     fn accepts(&self, text: &str) -> bool {
         u64::try_from(text.chars().count()).unwrap() <= self.max_length
             && self.patterns.iter().all(|p| p.is_match(text))

@@ -181,7 +181,6 @@ pub struct UpdateTransaction {
 }
 
 impl UpdateTransaction {
-    /// Returns the kind of the current step.
     pub fn phase(&self) -> Phase {
         self.step.phase()
     }
@@ -276,7 +275,6 @@ impl UpdateTransaction {
             .filter(|request| request.rollback.is_some())
     }
 
-    /// Returns the request that has started the transaction.
     pub fn initial_request(&self) -> Option<&NodeRequest> {
         self.request
             .as_ref()
@@ -473,7 +471,6 @@ pub struct AgentProgress {
 }
 
 impl AgentProgress {
-    /// Returns true if the progress belongs to the current step of `transaction`.
     pub fn is_current(&self, transaction: &UpdateTransaction) -> bool {
         self.transaction == transaction.id
             && self.phase == transaction.phase()
@@ -541,7 +538,6 @@ pub struct UpdateRun {
 }
 
 impl UpdateRun {
-    /// Returns the history entry for a transaction that finished at `finished_at`.
     pub fn of_transaction(transaction: &UpdateTransaction, finished_at: Timestamp) -> Self {
         Self {
             transaction: transaction.id.clone(),

@@ -18,7 +18,6 @@ const PLAN_HASH_CHARS: usize = 12;
 pub enum Version {
     /// A package version or a k3s release.
     Package(PackageName),
-    /// A live patch.
     Patch(PatchName),
     /// A boot into a kernel release, e.g. `kernel/6.12.2-amd64`.
     #[display("kernel/{_0}")]
@@ -26,7 +25,6 @@ pub enum Version {
     /// A revision of an upgrade Plan, e.g. `plan/k3s-server@3f9a0c1b7d2e`.
     #[display("plan/{name}@{hash}")]
     Plan {
-        /// Name of the Plan.
         name: String,
         /// First 12 characters of the hash of the revision.
         hash: String,
@@ -34,29 +32,24 @@ pub enum Version {
     /// An administrator's request, e.g. `request/reboot@2026-11-21T12:00:00Z`.
     #[display("request/{kind}@{at}")]
     Request {
-        /// Work that the administrator has requested.
         kind: RequestKind,
         /// Creation time of the request, which is the same on all nodes.
         at: Timestamp,
     },
 }
 
-/// Work that a [`NodeRequest`] specifies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub enum RequestKind {
     /// A command, with or without a reboot.
     #[display("command:{_0}")]
     Command(HostCommand),
-    /// A reboot without a command.
     #[display("reboot")]
     Reboot,
-    /// A rollback of an earlier update.
     #[display("rollback")]
     Rollback,
 }
 
 impl Version {
-    /// Returns the version that identifies the revision of an upgrade Plan.
     pub fn of_plan(run: &PlanRun) -> Self {
         Self::Plan {
             name: run.name.clone(),
@@ -64,12 +57,10 @@ impl Version {
         }
     }
 
-    /// Returns the version that identifies the boot of a kernel release.
     pub fn of_kernel(release: &str) -> Self {
         Self::Kernel(release.to_owned())
     }
 
-    /// Returns the version that identifies a request on all of its nodes.
     pub fn of_request(request: &NodeRequest) -> Self {
         let kind = match (&request.rollback, &request.command) {
             (Some(_), _) => RequestKind::Rollback,

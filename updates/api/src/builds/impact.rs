@@ -25,7 +25,6 @@ const KERNEL_STEMS: &[&str] = &[
 ];
 /// Name prefixes that denote a kernel only if a version follows, unlike `proxmox-kernel-helper`.
 const VERSIONED_KERNEL_PREFIXES: &[&str] = &["proxmox-kernel-", "pve-kernel-"];
-/// Exact names of kernel packages.
 const KERNEL_PACKAGES: &[&str] = &[
     "kernel",
     "kernel-rt",
@@ -130,7 +129,6 @@ const STORAGE_PACKAGES: &[&str] = &[
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UpdateImpact {
-    /// A kernel update, which requires a reboot.
     Kernel,
     /// An update of a driver or of CPU microcode. The old version stays loaded until a reboot, and
     /// may not work with the new libraries.

@@ -10,9 +10,7 @@ use crate::{PackageName, PatchName};
 /// An update that can be banned or approved: a package build or a live patch.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub enum UpdateItem {
-    /// An update item that is a specific build of a package.
     Package(PackageName),
-    /// An update item that is a live patch.
     Patch(PatchName),
 }
 
@@ -53,7 +51,6 @@ pub fn suggest_item<'a>(text: &str, known: &'a [UpdateItem]) -> Option<&'a Updat
         .or_else(|| nearest_item(text, known))
 }
 
-/// Returns true if `item` is a build of the package that `text` names.
 fn names_package(text: &str, item: &UpdateItem) -> bool {
     match item {
         UpdateItem::Package(package) => text

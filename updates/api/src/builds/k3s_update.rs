@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::PackageName;
 use crate::values::k3s_release;
 
-/// An update of k3s on a host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum K3sUpdate {
@@ -55,7 +54,6 @@ impl K3sUpdate {
 }
 
 impl PackageName {
-    /// Returns true if this package is a pseudo-package for a k3s update instead of an OS package.
     pub fn is_k3s_update(&self) -> bool {
         K3sUpdate::of_package(self).is_some()
     }

@@ -67,7 +67,6 @@ const RPM_ARCHES: [&str; 22] = [
 ];
 
 impl PackageName {
-    /// Returns true if the package contains a kernel.
     pub fn is_kernel(&self) -> bool {
         crate::UpdateImpact::of_package(self.name()) == Some(crate::UpdateImpact::Kernel)
     }
@@ -127,12 +126,10 @@ impl PackageName {
         Some((major, parts.next().and_then(number)))
     }
 
-    /// Returns the first number of [`Self::series`].
     pub fn major_version(&self) -> Option<u32> {
         self.series().map(|(major, _)| major)
     }
 
-    /// Returns true if both builds have the same package name and architecture.
     pub fn is_same_package(&self, other: &Self) -> bool {
         self.package() == other.package()
     }
@@ -143,7 +140,6 @@ impl PackageName {
         by_package.then_with(|| self.cmp_version(other))
     }
 
-    /// Returns the package name and the architecture.
     pub fn package(&self) -> (&str, Option<&str>) {
         match &*self.0 {
             NameForm::Rpm { name, arch, .. } => (name, Some(arch)),
@@ -170,7 +166,6 @@ impl PackageName {
         Arc::strong_count(&self.0) == 1
     }
 
-    /// Returns true if `other` shares the allocation of this `PackageName`.
     #[cfg(test)]
     pub(crate) fn shares_allocation(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -328,7 +323,6 @@ fn consists_of(text: &str, symbols: &str) -> bool {
         .all(|c| c.is_ascii_alphanumeric() || symbols.contains(c))
 }
 
-/// Returns true if `c` is a lowercase ASCII letter or an ASCII digit.
 fn is_lower_or_digit(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit()
 }

@@ -22,7 +22,6 @@ const MAX_BUILDS: usize = 2000;
 /// Number of fixes in a listing that keep their IDs. The 16 CVE IDs of a fix take about 300 bytes.
 const MAX_NAMED_FIXES: usize = 500;
 
-/// An update that a check has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundUpdate<T> {
     /// Name of the package build or live patch.
@@ -58,7 +57,6 @@ impl<T> From<T> for FoundUpdate<T> {
     }
 }
 
-/// The updates that a host has seen, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenUpdates(BTreeMap<String, Sighting>);
 

@@ -39,12 +39,10 @@ struct BlackoutDates {
 }
 
 impl Blackout {
-    /// Returns true if `at` is on a day of the blackout.
     pub fn contains(&self, at: Timestamp) -> bool {
         (self.start..self.end).contains(&at)
     }
 
-    /// Returns the time zone of the dates.
     fn zone(&self) -> TimeZoneName {
         self.dates.time_zone.clone().unwrap_or_default()
     }

@@ -172,7 +172,6 @@ impl CronField {
         })
     }
 
-    /// Returns the number for the name of a month or a weekday.
     fn parse_name(&self, text: &str) -> Option<u8> {
         let at = self
             .words
@@ -206,7 +205,6 @@ impl CronSchedule {
         })
     }
 
-    /// Returns the first occurrence of the schedule after `after`.
     pub(crate) fn next(&self, after: Timestamp, zone: &TimeZoneName) -> Option<Timestamp> {
         self.search_forward(after, zone, false).or_else(|| {
             self.search_forward(after.checked_add(MAX_CLOCK_GAP_DURATION).ok()?, zone, true)

@@ -16,7 +16,6 @@ use crate::values::string_type::text_type;
 pub struct TimeZoneName(TimeZone);
 
 impl TimeZoneName {
-    /// Returns the time zone for date and time calculations.
     pub fn get(&self) -> &TimeZone {
         &self.0
     }

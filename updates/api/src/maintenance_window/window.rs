@@ -22,7 +22,6 @@ pub struct MaintenanceWindow {
     pub time_zone: Option<TimeZoneName>,
 }
 
-/// A single occurrence of a maintenance window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct WindowOpening {
     /// Time when this occurrence of the maintenance window opens.
@@ -65,7 +64,6 @@ impl MaintenanceWindow {
             .filter(|until| *until > now)
     }
 
-    /// Returns the next `n` occurrences of the window that start after `after`.
     pub fn openings(&self, after: Timestamp, n: usize) -> Vec<WindowOpening> {
         let zone = self.zone();
         std::iter::successors(self.opening_after(after, &zone), |last| {

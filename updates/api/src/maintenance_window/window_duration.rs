@@ -41,7 +41,6 @@ impl WindowDuration {
         Self(N * 60)
     }
 
-    /// Returns the duration of the maintenance window as a `SignedDuration`.
     pub fn get(self) -> SignedDuration {
         SignedDuration::from_secs(i64::from(self.0))
     }

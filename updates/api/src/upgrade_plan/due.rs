@@ -91,7 +91,6 @@ impl ObservedPlan {
         }
     }
 
-    /// Returns true if the Plan has a deletion timestamp.
     pub fn is_being_deleted(&self) -> bool {
         let metadata: ObjectMeta = metadata_of(&self.object);
         metadata.deletion_timestamp.is_some()

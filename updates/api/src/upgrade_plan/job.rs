@@ -32,7 +32,6 @@ const SECRETS_DIRECTORY: &str = "/run/system-upgrade/secrets";
 pub enum PlanStage {
     /// The `prepare` container, which runs before the node is cordoned, drained or upgraded.
     Prepare,
-    /// The `upgrade` container, which upgrades the node.
     Upgrade,
 }
 
@@ -222,7 +221,6 @@ fn volume_mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
     }
 }
 
-/// Returns the mount path of a Secret in a Job's container.
 fn secret_path(secret: &PlanSecret) -> String {
     match secret.path.as_str() {
         "" => format!("{SECRETS_DIRECTORY}/{}", secret.name),
@@ -319,7 +317,6 @@ fn variables(run: &PlanRun) -> Vec<EnvVar> {
     ]
 }
 
-/// Returns the environment variable `SYSTEM_UPGRADE_<name>` with a fixed value.
 fn fixed_variable(name: &str, value: &str) -> EnvVar {
     EnvVar {
         name: format!("SYSTEM_UPGRADE_{name}"),

@@ -33,7 +33,6 @@ pub const NAMESPACE: &str = "system-upgrade";
 /// The name of system-upgrade-controller's Deployment. If this Deployment runs in the Plan
 /// namespace, smartup leaves the Plans to system-upgrade-controller.
 pub const FOREIGN_CONTROLLER: &str = "system-upgrade-controller";
-/// The API group of upgrade Plans.
 pub const GROUP: &str = "upgrade.cattle.io";
 
 /// Returns the `Plan` CRD for clusters in which system-upgrade-controller has not installed the

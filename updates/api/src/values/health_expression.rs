@@ -71,7 +71,6 @@ fn to_cel(value: &Value) -> cel::Value {
     }
 }
 
-/// Returns the number of levels of a syntax tree.
 fn depth(tree: &IdedExpr) -> usize {
     let entry_depth = |entry: &IdedEntryExpr| match &entry.expr {
         EntryExpr::StructField(field) => depth(&field.value),

@@ -24,7 +24,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Display)]
 pub enum IntOrPercent {
-    /// An absolute number of nodes.
     Nodes(u32),
     /// A percentage of nodes, from 1 to 100.
     #[display("{_0}%")]

@@ -16,10 +16,8 @@ pub struct NotifyTemplate {
     parts: Vec<TemplatePart>,
 }
 
-/// Values for the placeholders of a notification template.
 #[derive(Debug, Clone, Copy)]
 pub struct NotifyValues<'a> {
-    /// Name of the cluster.
     pub cluster: &'a str,
     /// Kind of the notification: `summary`, `action`, `ban` or `test`.
     pub event: &'a str,

@@ -10,7 +10,6 @@ pub(super) fn read_lossy(machine: &Machine, path: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&file.content).into_owned())
 }
 
-/// Returns the fields of each entry in a table.
 pub(super) fn rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
     table
         .lines()

@@ -17,7 +17,6 @@ pub(super) struct FstabEntry {
     /// The mount point, with its escapes decoded.
     target: String,
     is_swap: bool,
-    /// The comma-separated mount options.
     pub(super) options: String,
 }
 

@@ -20,16 +20,12 @@ const ENTRY_SIZE: u64 = 64 << 10;
 /// The bytes for a second copy of a boot loader. Debian's signed GRUB and shim have about 5 MiB.
 const LOADER_SIZE: u64 = 5 << 20;
 
-/// The files that an operation writes to the boot partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BootFiles {
-    /// The entry for a trial boot.
     Entry,
-    /// A new version of the boot loader.
     Loader,
     /// A regenerated initramfs, for example for new firmware or microcode.
     Initramfs,
-    /// Another kernel with its initramfs.
     Kernel,
 }
 

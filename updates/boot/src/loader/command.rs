@@ -29,7 +29,6 @@ pub(super) async fn flush(machine: &Machine, path: &Path) -> Result<()> {
         .map(drop)
 }
 
-/// Quotes a word for a shell or for GRUB.
 pub(crate) fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-/// The ID of the entry that boots a kernel on trial.
 pub(super) const TRIAL_ID: &str = "smartup-trial";
 
 /// Makes the kernel, initramfs-tools(7) and dracut (dracut.cmdline(7)) reboot after a failure,
@@ -17,7 +16,6 @@ pub(crate) struct Entry {
     pub kernel: String,
     /// The commands of a GRUB entry, or the content of `file`.
     pub text: String,
-    /// The file of a Boot Loader Specification entry.
     pub file: Option<PathBuf>,
 }
 
@@ -36,7 +34,6 @@ pub(super) fn split_key(line: &str) -> (&str, &str) {
     (key, value.trim_start())
 }
 
-/// Returns the values of the lines that start with `key`.
 pub(super) fn values<'a>(text: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {
     text.lines()
         .map(split_key)
@@ -49,7 +46,6 @@ pub(super) fn with_trial_parameters(line: &str, parameter: &str) -> String {
     format!("{kernel} {REBOOT_ON_FAILURE} {parameter}{init}")
 }
 
-/// Reverts [`with_trial_parameters`].
 pub(super) fn without_trial_parameters(text: &str) -> String {
     match text.split_once(&format!(" {REBOOT_ON_FAILURE} smartup.trial=")) {
         Some((before, after)) => {

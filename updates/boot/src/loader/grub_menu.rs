@@ -3,7 +3,6 @@
 use super::entry::{Entry, split_key, with_trial_parameters};
 use crate::kernel::image_release;
 
-/// A menu entry or a submenu.
 struct Item {
     title: String,
     id: String,
@@ -26,7 +25,6 @@ fn loads_kernel(command: &str) -> bool {
     matches!(command, "linux" | "linuxefi" | "linux16")
 }
 
-/// Returns the items at the top level of a script.
 fn items(script: &str) -> Vec<Item> {
     let mut items = Vec::new();
     let mut lines = script

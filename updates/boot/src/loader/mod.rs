@@ -21,7 +21,6 @@ use grub::Grub;
 pub(crate) use systemd_boot::OwnDefault;
 use systemd_boot::SystemdBoot;
 
-/// A supported boot loader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loader {
     /// GRUB with a generated menu, as on Debian and Ubuntu.

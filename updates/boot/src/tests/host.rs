@@ -28,7 +28,6 @@ pub struct TestHost {
 }
 
 impl TestHost {
-    /// Returns a host that runs [`OLD`].
     pub fn start(loader: Loader) -> (Arc<Self>, Machine) {
         let root = tempfile::tempdir().unwrap();
         let fs = FileSystem::at(root.path()).without_sync();

@@ -22,7 +22,6 @@ const DEFERRAL_DELAY: Duration = Duration::from_secs(90);
 /// The check that shows a full disk, which is the host's own problem.
 const DISK_PRESSURE: &str = "condition/DiskPressure";
 
-/// The checks that a comparison includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// The checks before the uncordon: probes, taints, conditions, CSI drivers, extended resources

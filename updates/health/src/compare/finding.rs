@@ -6,7 +6,6 @@ use derive_more::Display;
 use updates_api::api::Probe;
 use updates_api::{CheckPattern, Fault};
 
-/// Maximum number of checks that a message lists.
 const MAX_LISTED_CHECKS: usize = 4;
 /// Maximum length of a message in the API, in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
@@ -19,7 +18,6 @@ pub(super) enum Severity {
     Waiting,
 }
 
-/// A check that has not passed.
 #[derive(Debug, Clone, Display)]
 #[display("{check}: {detail}")]
 pub(super) struct Finding {
@@ -62,7 +60,6 @@ impl Finding {
     }
 }
 
-/// Returns a message that lists the first findings.
 pub(super) fn describe(findings: &[Finding]) -> String {
     let texts: Vec<_> = findings.iter().map(ToString::to_string).collect();
     let message = config::shorten_list(&texts, MAX_LISTED_CHECKS, "; ");

@@ -9,7 +9,6 @@ use updates_api::api::{Probe, WorkloadName};
 /// One observation of a node and of the workloads that use the node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Snapshot {
-    /// State of the Node and its `CSINode`.
     pub node: NodeState,
     /// Results of the latest probe pods. `None` until the first probe pods have finished.
     pub probes: Option<ProbeResults>,
@@ -29,12 +28,9 @@ pub struct Snapshot {
     pub resources: Vec<ResourceFinding>,
 }
 
-/// A workload that cannot be queried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedQuery {
-    /// Identity of the workload.
     pub name: WorkloadName,
-    /// Description of the error.
     pub message: String,
     /// True if a later query can succeed.
     pub is_transient: bool,
@@ -48,15 +44,12 @@ pub struct NodeState {
     /// Allocatable extended resources (`resource/NAME`), and CSI drivers (`csi-driver/NAME`) with
     /// the amount 1.
     pub capacities: BTreeMap<String, u64>,
-    /// True if the node is unschedulable.
     pub cordoned: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeResult {
-    /// The probe succeeded.
     Passed,
-    /// The probe failed with this error.
     Failed(String),
     /// The probe failed with this error, but not yet in enough consecutive rounds.
     Retrying(String),
@@ -72,20 +65,14 @@ pub type ProbeResults = BTreeMap<Probe, ProbeResult>;
 /// An object that does not pass a resource health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResourceFinding {
-    /// The object is unhealthy.
     Unhealthy {
         /// Name of the check, followed by the namespace and the name of the object.
         check: String,
-        /// Creation time of the object.
         created: Timestamp,
-        /// Description of the problem.
         message: String,
     },
-    /// The health cannot be determined.
     Unknown {
-        /// Name of the check.
         check: String,
-        /// Description of the error.
         message: String,
     },
 }
@@ -93,7 +80,6 @@ pub enum ResourceFinding {
 /// A workload with its pods. For a `DaemonSet`, only the observed node counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Workload {
-    /// Identity of the workload.
     pub name: WorkloadName,
     /// Desired state. `None` if the owner is a custom resource, whose schema is unknown.
     pub spec: Option<WorkloadSpec>,
@@ -112,12 +98,10 @@ impl Workload {
         self.spec.as_ref().map(|spec| &spec.revision)
     }
 
-    /// Returns the pods on the observed node.
     pub(crate) fn local_pods(&self) -> impl Iterator<Item = &PodState> {
         self.pods.iter().filter(|p| p.placement == Placement::Local)
     }
 
-    /// Returns the number of pods that work.
     pub(crate) fn working_pods(&self) -> usize {
         self.pods.iter().filter(|pod| pod.works()).count()
     }
@@ -141,10 +125,8 @@ impl Workload {
     }
 }
 
-/// Desired state of a workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WorkloadSpec {
-    /// Desired number of pods.
     pub replicas: usize,
     /// Opaque value that changes if the workload is redeployed or recreated.
     pub revision: String,
@@ -166,13 +148,10 @@ pub struct PodState {
     pub is_starting: bool,
     /// True if the readiness of the pod has not changed for 10 seconds.
     pub is_settled: bool,
-    /// Total number of container restarts.
     pub restarts: i32,
-    /// Recent history of the pod.
     pub stability: Stability,
     /// Time that the pod's probes need to detect a failure, in seconds.
     pub detection_seconds: u32,
-    /// Progress of the start of the pod.
     pub startup: super::Startup,
 }
 
@@ -196,11 +175,8 @@ impl PodState {
 /// Location of a pod relative to the observed node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
-    /// The pod is on the observed node.
     Local,
-    /// The pod is on another node.
     Remote,
-    /// The pod has no node.
     Unscheduled,
 }
 

@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodSt
 /// a recovery from a failure.
 const MAX_START_SECONDS: u32 = 3600;
 
-/// The progress of the start of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Startup {
     /// The work that the scheduler or the kubelet does now.
@@ -25,7 +24,6 @@ pub struct Startup {
     pub failing_since: Option<Timestamp>,
 }
 
-/// A stage in the start of a pod.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StartStage {
     /// The scheduler has not decided yet.
@@ -36,11 +34,9 @@ pub enum StartStage {
     Preparing,
     /// The kubelet pulls an image, or has reported nothing.
     Pulling,
-    /// The kubelet has failed to create or start a container.
     CreationFailed,
     /// A container has exited, and was or will be restarted.
     Crashing,
-    /// A container runs.
     #[default]
     Running,
 }

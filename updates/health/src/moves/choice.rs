@@ -253,7 +253,6 @@ async fn pods_on(
     Ok(Api::all(check.client.clone()).list(&params).await?.items)
 }
 
-/// Returns the workloads that would replace a pod on `node`.
 async fn workloads_on(check: RecoveryCheck<'_>, node: &str) -> kube::Result<Vec<Workload>> {
     let pods = RecoveryCheck { node, ..check }.local_pods().await?;
     query(

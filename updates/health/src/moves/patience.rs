@@ -48,7 +48,6 @@ pub(super) enum Progress {
     Untested,
 }
 
-/// A part of a start that has its own timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Scheduling,
@@ -63,7 +62,6 @@ enum Part {
     Ready,
 }
 
-/// The observed starts of pods.
 #[derive(Debug, Default)]
 pub(super) struct StartTimes {
     /// The first observation of each part of each start, by pod UID.

@@ -14,7 +14,6 @@ use crate::tests::{WEB, owned_pod};
 
 const DATABASE: &str = "/apis/example.com/v1/databases/db";
 
-/// A cluster in which h1 has been drained.
 struct Drained {
     api: FakeApi,
     client: Client,
@@ -90,7 +89,6 @@ impl Drained {
         }
     }
 
-    /// Advances the time, and returns the waits of h1.
     async fn waits_after(&mut self, minutes: i64) -> Vec<RecoveryWait> {
         self.now += SignedDuration::from_mins(minutes);
         self.h1.disrupted = self.check("h1").refresh(&self.h1.disrupted, None).await;

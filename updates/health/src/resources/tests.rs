@@ -6,7 +6,6 @@ use super::*;
 const CLUSTERS: &str = "/apis/postgresql.cnpg.io/v1/clusters";
 const CRD: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/volumes.longhorn.io";
 
-/// Returns the health check from a section of the recipes, with `changes` applied.
 fn recipe(heading: &str, changes: &Value) -> ResourceCheck {
     let page = include_str!("../../../../docs/guides/setup/recipes.md");
     let section = page.split_once(&format!("\n## {heading}\n")).unwrap().1;

@@ -35,7 +35,6 @@ const SLOW_FAULT: SignedDuration = SignedDuration::from_mins(30);
 /// Number of trials of such a fault after which an administrator must decide.
 const MAX_SLOW_TRIALS: usize = 2;
 
-/// The consequence of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ruling {
     /// The candidates are at fault.
@@ -56,7 +55,6 @@ pub(crate) struct Case {
     /// The `versions` that can have caused the failure. Empty if a ban or another case explains it.
     pub(crate) candidates: BTreeSet<Version>,
     pub(crate) ruling: Ruling,
-    /// The nodes on which the versions have failed.
     pub(crate) failed_nodes: BTreeSet<String>,
     /// The result that a trial must be able to repeat. `None` if only installations have failed.
     pub(crate) symptom: Option<PeriodResult>,

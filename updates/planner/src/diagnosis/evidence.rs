@@ -75,7 +75,6 @@ fn is_recent(at: Timestamp, now: Timestamp) -> bool {
     now.duration_since(at) < DISCOVERY_TIME
 }
 
-/// Returns true if the transaction of a failure is still in progress.
 pub(super) fn is_in_progress(failure: &Failure, input: &PlanInput<'_>) -> bool {
     let first = input
         .node(&failure.period.node)

@@ -197,7 +197,6 @@ impl Case {
             .collect()
     }
 
-    /// Returns the suspect live patches that are available on `node`.
     pub(crate) fn lacking_patches(&self, node: &NodeInput<'_>) -> Vec<PatchName> {
         listed_updates(node.status().and_then(|status| status.patches.as_ref()))
             .iter()

@@ -32,7 +32,6 @@ pub(crate) struct Diagnosis {
     /// The automatic bans, including those that are not stored yet.
     pub(crate) bans: Vec<Ban>,
     pub(crate) failed_requests: BTreeSet<Version>,
-    /// The periods to store.
     pub(crate) evidence: Vec<Period>,
 }
 
@@ -91,7 +90,6 @@ pub(crate) fn diagnose(
     }
 }
 
-/// Returns a function that is true for each banned or excluded version.
 fn banned_by<'a>(spec: &'a UpdateManagerSpec, bans: &'a [Ban]) -> impl Fn(&Version) -> bool + 'a {
     let packages = spec.blocked_packages(bans);
     let others = spec.banned_versions(bans);

@@ -52,7 +52,6 @@ pub(crate) enum Aftermath {
 /// An attempt that counts against its versions.
 #[derive(Debug, Clone)]
 pub(crate) struct Failure {
-    /// The period in which the node failed.
     pub(crate) period: Period,
     /// The period of the last rollback.
     pub(crate) rollback: Option<Period>,
@@ -236,7 +235,6 @@ fn compare(with: PeriodResult, without: PeriodResult) -> Aftermath {
     }
 }
 
-/// Returns the failure of the attempt that starts with `first`.
 pub(super) fn failure(first: &Period, periods: &[Period], aftermath: Aftermath) -> Failure {
     let rollbacks = || periods.iter().filter(|period| period.change.rolls_back());
     let removed: BTreeSet<_> = rollbacks()

@@ -17,7 +17,6 @@ use crate::due::selection;
 use crate::input::NodeInput;
 use crate::input::{groups, listed_updates, versions};
 
-/// Eligibility of a node for an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Eligibility {
     /// A package or live patch is due on the node.
@@ -46,7 +45,6 @@ pub(crate) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> b
     wants_reboot(status, scope) && status.reboot.blocked_by.is_none()
 }
 
-/// Returns true if a reboot-only update of a node is allowed now.
 fn may_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>, rules: &UpdateFilter<'_>) -> bool {
     let is_allowed = needs_reboot(status, scope)
         && !scope.fix.holds_others
@@ -227,7 +225,6 @@ pub(crate) fn will_drain(
         || due_builds(status, scope, rules).any(|build| scope.drains_for(build))
 }
 
-/// Returns the packages that are due on a node.
 pub(crate) fn due_packages<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,

@@ -52,7 +52,6 @@ pub(crate) struct UpdateFilter<'a> {
     lost_canaries: LostCanaries<'a>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
-    /// Update rules for the nodes that belong to no node group.
     ungrouped: GroupRules<'a>,
     security_delays: StageDelays,
     /// Storage for [`NodeScope::choices`], by node name.
@@ -107,7 +106,6 @@ impl NodeScope<'_> {
         self.drain_hold.is_some()
     }
 
-    /// Returns true if the installation of `package` is known to drain the node.
     pub(crate) fn drains_for(&self, package: &AvailableUpdate<PackageName>) -> bool {
         needs_drain([package], PlannedReboot::of(self.group.reboot, true, false))
     }
@@ -367,7 +365,6 @@ impl<'a> UpdateFilter<'a> {
         self.canary_hold(version) == Some(Permission::Suspect)
     }
 
-    /// Returns true if a version is suspect or banned.
     pub(crate) fn is_withheld(&self, version: &Version) -> bool {
         let is_banned = match version {
             Version::Package(package) => self.is_banned(package),
@@ -456,7 +453,6 @@ impl<'a> UpdateFilter<'a> {
             .unwrap_or(Permission::Yes)
     }
 
-    /// Returns true if an administrator has requested an update or a fix for `node`.
     pub(crate) fn is_requested(&self, node: &NodeInput<'_>) -> bool {
         node.has_fresh_request(self.now) || self.node_scope(node).fix.is_released()
     }
@@ -478,7 +474,6 @@ impl<'a> UpdateFilter<'a> {
             .map(Permission::Soaking)
     }
 
-    /// Returns the permission to install a live patch on a node.
     pub(crate) fn patch_permission(
         &self,
         item: &AvailableUpdate<PatchName>,

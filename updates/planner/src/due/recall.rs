@@ -121,7 +121,6 @@ pub(crate) fn recalls<'a>(
     recalls
 }
 
-/// Returns the probes that have not verified the updates of `node`.
 pub(crate) fn unchecked_probes(node: &NodeInput<'_>, recalls: &[Recall<'_>]) -> Vec<Probe> {
     let last = node
         .evidence()

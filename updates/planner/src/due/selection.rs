@@ -10,7 +10,6 @@ use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::{Choice, Permission};
 use crate::input::graph::Graph;
 
-/// The decision on one build of a listing.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Decision {
     /// Permission to install the build together with its dependencies.

@@ -129,7 +129,6 @@ pub(crate) fn before_outage<'a>(
     was_watched.then_some((since, update))
 }
 
-/// Returns true if `node` runs one of the `versions`.
 pub(crate) fn runs_any(node: &NodeInput<'_>, versions: &BTreeSet<Version>) -> bool {
     of_node(node)
         .iter()

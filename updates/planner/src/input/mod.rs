@@ -98,7 +98,6 @@ pub struct NodeInput<'a> {
     /// Name, labels and `NodeUpdate` of the node. The `NodeUpdate` of a deleted node with the same
     /// name counts as absent.
     pub node: node_status::StatusInput<'a>,
-    /// UID of the Node object.
     pub uid: &'a str,
     /// True if the node's `Ready` condition is `True`.
     pub ready: bool,
@@ -113,7 +112,6 @@ pub struct NodeInput<'a> {
     /// Time when a user requested an immediate update of the node, from
     /// [`updates_api::names::RUN_ANNOTATION`]. `None` if there is no request.
     pub run_requested: Option<Timestamp>,
-    /// The controller's latest observation of the node's pods.
     pub drain_observation: Option<&'a DrainObservation>,
     /// Baseline that the controller has just recorded, for a transaction that has none.
     pub baseline: Option<&'a Baseline>,
@@ -121,16 +119,13 @@ pub struct NodeInput<'a> {
     pub health: Option<&'a Verdict>,
     /// True if those checks have found an application of the node without any ready pod.
     pub has_outage: bool,
-    /// State of the moves in the current phase.
     pub moves: Option<&'a MoveObservation>,
-    /// Latest sample of the node's watch.
     pub sample: Option<&'a Sample>,
     /// Latest observation of the Job that the node's current phase waits for.
     pub job: Option<&'a JobObservation>,
     /// An administrator's request for the node, from [`updates_api::names::REQUEST_ANNOTATION`]. `None`
     /// if there is no request.
     pub request: Option<&'a NodeRequest>,
-    /// Upgrade Plan that is due on the node, or `None` if no Plan is due.
     pub plan: Option<&'a DuePlan>,
     /// Time since which the controller has observed no change in the node's `progress` or `ready`,
     /// measured with the controller's clock. The time is never earlier than the start of the
@@ -236,7 +231,6 @@ impl<'a> NodeInput<'a> {
         updates
     }
 
-    /// See [`listed_updates`].
     pub(super) fn listed_packages(&self) -> &'a [AvailableUpdate<PackageName>] {
         listed_updates(self.status().and_then(|status| status.packages.as_ref()))
     }
@@ -251,7 +245,6 @@ impl<'a> NodeInput<'a> {
         })
     }
 
-    /// Returns the host's record of the packages that an update has replaced.
     pub(super) fn rollback_record(&self, update: &TransactionId) -> Option<&'a RollbackRecord> {
         self.status()?
             .rollbacks
@@ -305,7 +298,6 @@ impl<'a> NodeInput<'a> {
 /// State of the Lease that a smartup operation, such as an upgrade, holds while disrupting servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperationState {
-    /// No smartup operation is in progress.
     Idle,
     /// A smartup operation is in progress. Contains the holder identity of the Lease.
     InProgress(String),
@@ -314,10 +306,8 @@ pub enum OperationState {
     Unknown(String),
 }
 
-/// State of the alerts that block updates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AlertState {
-    /// No blocking alert is firing.
     Quiet,
     /// Blocking alerts are firing. Contains the names of the alerts.
     Firing(Vec<String>),
@@ -339,9 +329,7 @@ pub struct JobObservation {
 /// State of a Kubernetes Job that the update of a node waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobState {
-    /// The Job has not finished.
     Running,
-    /// The Job succeeded.
     Done,
     /// The Job failed or cannot be created. Contains the error message.
     Failed(String),

@@ -15,14 +15,12 @@ use crate::node_status::{Hold, hold_reasons};
 const UNREADY_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(1);
 /// Time for which a `Broken` node holds up other nodes, so that an administrator can react first.
 const BROKEN_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(24);
-/// Maximum number of nodes that a message lists.
 const MAX_LISTED_NODES: usize = 10;
 
 /// The unavailability of a node that is `Broken`, or that is down or drained outside an update.
 struct Outage<'a> {
     node: &'a str,
     is_broken: bool,
-    /// The other tool that maintains the node.
     tool: Option<&'a str>,
     /// Time from which the node is set aside. `None` if the start of the outage is unknown.
     set_aside_at: Option<Timestamp>,

@@ -13,10 +13,8 @@ pub enum EtcdState {
     Voters(Vec<EtcdVoter>),
 }
 
-/// A voting member of etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdVoter {
-    /// Name of the node that runs the etcd member.
     pub node: String,
     /// True if the etcd member responds, has a leader and reports no error.
     pub healthy: bool,

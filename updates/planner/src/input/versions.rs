@@ -60,7 +60,6 @@ pub(crate) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Vers
         .chain(awaiting_reboot(node).into_iter().cloned())
 }
 
-/// Returns true if a version is a kernel package that is banned or excluded.
 pub(crate) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> bool {
     version.is_kernel() && matches!(version, Version::Package(p) if bans.includes(p))
 }

@@ -17,7 +17,6 @@ pub enum Outlook {
     Later,
     /// The host's own updater installs the fix.
     HostManaged,
-    /// The fix is banned or excluded.
     Banned,
     /// The fix is not installed until a cause is removed.
     HeldUp,
@@ -37,7 +36,6 @@ pub enum PendingDrain {
 /// Something that holds up updates. Equal causes of several nodes become one finding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cause {
-    /// Kind of the cause, if the cause has a [`Reason`].
     pub reason: Option<Reason>,
     /// Details of the cause, on one line.
     pub message: String,

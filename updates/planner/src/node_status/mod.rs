@@ -29,9 +29,7 @@ pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool
 /// Data about a node from which the controller computes the `NodeUpdate` spec and the node status.
 #[derive(Debug, Clone, Copy)]
 pub struct StatusInput<'a> {
-    /// Name of the node.
     pub name: &'a str,
-    /// Labels of the node.
     pub labels: &'a BTreeMap<String, String>,
     /// `NodeUpdate` of the node. `None` if the object does not exist yet.
     pub update: Option<&'a NodeUpdate>,
@@ -47,7 +45,6 @@ impl<'a> StatusInput<'a> {
         }
     }
 
-    /// Returns the stage that the node's group requests, if any.
     fn group_policy(&self, spec: Option<&UpdateManagerSpec>) -> Option<NodePolicy> {
         spec?.groups.group_of(self.labels)?.stage
     }
@@ -218,20 +215,16 @@ fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
 /// A label or a setting that prevents all automatic updates of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hold {
-    /// The node has the label [`SUSPEND_LABEL`].
     NodeSuspended,
     /// The label [`POLICY_LABEL`] is not fast, slow, stable or auto.
     InvalidStage,
     /// `suspend` or `suspension.until` applies.
     ClusterSuspended,
-    /// The node is a storage node, and the spec suspends storage nodes.
     StorageNode,
-    /// The `UpdateManager` is missing or invalid.
     InvalidSpec,
 }
 
 impl Hold {
-    /// Returns the reason that the status shows for this hold.
     pub fn reason(self) -> Reason {
         match self {
             Self::NodeSuspended | Self::ClusterSuspended | Self::StorageNode => {
@@ -310,7 +303,6 @@ fn serves_storage(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {
     }
 }
 
-/// The planner's assessment of the updates that a node lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAssessment {
     /// Status of the packages, including a due reboot.
@@ -356,7 +348,6 @@ impl NodeAssessment {
     }
 }
 
-/// Returns the entry of a node in the status of the `UpdateManager`.
 pub fn node_status(
     spec: Option<&UpdateManagerSpec>,
     node: &StatusInput<'_>,

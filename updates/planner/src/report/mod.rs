@@ -50,7 +50,6 @@ pub(crate) fn cluster_holds<'a>(
         .collect()
 }
 
-/// Returns the value of [`crate::UpdatePlan::is_calm`].
 pub(crate) fn is_calm(ctx: &PlanContext<'_, '_>, steps: &[NextStep]) -> bool {
     ctx.input.nodes.iter().zip(steps).all(|(node, next)| {
         let is_idle = node.transaction().is_none()

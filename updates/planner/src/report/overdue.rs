@@ -132,7 +132,6 @@ fn lacks<'a>(
     found
 }
 
-/// Returns the new value of `status.exposures`.
 pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
     let before = &input.standings.exposures;
     let (Some(spec), Some(stamp)) = (input.spec, whole_seconds(now)) else {

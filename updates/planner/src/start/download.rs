@@ -55,7 +55,6 @@ pub(crate) struct DownloadBudget {
 }
 
 impl DownloadBudget {
-    /// Creates the download budget for one pass of the planner.
     pub(crate) fn new(ctx: &PlanContext<'_, '_>) -> Self {
         let limit = usize::try_from(ctx.spec.rollout.download.max_concurrent).unwrap_or(usize::MAX);
         Self {

@@ -15,7 +15,6 @@ pub(crate) struct CanaryGate<'i> {
     proven: &'i BTreeSet<Version>,
     /// Lowest rank among the nodes that are installing each version or are able to.
     first: HashMap<Version, Rank>,
-    /// Versions that a node has started.
     started: HashSet<Version>,
     /// True if a node holds a slot without a transaction. The watch may not have delivered the
     /// transaction yet, so that node may have started any version.
@@ -94,14 +93,12 @@ impl<'i> CanaryGate<'i> {
         })
     }
 
-    /// Returns true if another node is the canary for one of `versions`.
     pub(crate) fn has_canary(&self, versions: impl Iterator<Item = Version>) -> bool {
         versions
             .filter(|version| !self.proven.contains(version))
             .any(|version| self.has_unknown_start || self.started.contains(&version))
     }
 
-    /// Records that a node starts `versions`.
     pub(crate) fn start(&mut self, versions: impl Iterator<Item = Version>) {
         self.started.extend(versions);
     }

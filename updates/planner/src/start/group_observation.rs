@@ -400,7 +400,6 @@ impl<'a> GroupObservation<'a> {
         }
     }
 
-    /// Merges the observation of another group into this observation.
     fn add_group(&mut self, group: &Self) {
         self.nodes += group.nodes;
         if let Some(problem) = &group.problem {

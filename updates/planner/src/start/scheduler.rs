@@ -118,7 +118,6 @@ impl<'a, 'i> UpdateCandidate<'a, 'i> {
         start_clock(self.node, transaction, ctx)
     }
 
-    /// Returns the versions that the node would start.
     fn versions<'s>(&'s self, ctx: &'s PlanContext<'_, '_>) -> impl Iterator<Item = Version> + 's {
         let status = self.status;
         let rules = ctx.rules;
@@ -152,7 +151,6 @@ impl<'a, 'i> UpdateCandidate<'a, 'i> {
             && (reboots() || will_drain(self.node, self.task, ctx))
     }
 
-    /// Returns true if the node is the server that holds the VIP.
     fn has_vip(&self) -> bool {
         self.node.server && self.status.has_vip
     }
@@ -718,7 +716,6 @@ fn is_open(request: &NodeRequest, status: &NodeUpdateStatus, ctx: &PlanContext<'
     request.is_valid_at(ctx.now) && !tried && !ctx.rules.is_suspect(&Version::of_request(request))
 }
 
-/// Returns the name of the upgrade Plan that is in progress on a node.
 fn plan_of<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
     Some(node.transaction()?.plan.as_ref()?.name.as_str())
 }

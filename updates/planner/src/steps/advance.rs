@@ -158,7 +158,6 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    /// Returns the transaction with a failure.
     pub(super) fn failed(&self, reason: Reason, message: &str) -> UpdateTransaction {
         // The first failure is kept, because the first failure is the root cause. A deferred drain
         // or reboot causes no harm, and must not hide the harm of the installation before it. A
@@ -187,7 +186,6 @@ impl ActiveUpdate<'_, '_> {
         self.follow(self.failed(reason, message), Route::default())
     }
 
-    /// Returns the step that follows an obstacle.
     pub(super) fn abort_update(&self, reason: Reason, message: &str) -> NextStep {
         if self.transaction.is_isolating() {
             return self.pass_obstacle(reason, message);
@@ -257,7 +255,6 @@ impl ActiveUpdate<'_, '_> {
         self.next_step(t)
     }
 
-    /// Returns true between the installation of a kernel and its reboot.
     fn awaits_kernel_reboot(&self) -> bool {
         let t = self.transaction;
         t.phase().prepares_change() && t.kernel.is_some() && !t.has_rollback() && !t.is_isolating()

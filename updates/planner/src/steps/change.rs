@@ -309,7 +309,6 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    /// Appends the checks that fail on a ready node to `message`.
     fn with_failed_checks(&self, message: &str) -> String {
         match self.node.health {
             Some(Verdict::Failed(_, checks)) if self.node.ready => format!("{message}; {checks}"),

@@ -13,7 +13,6 @@ use crate::input::JobState;
 use crate::plan::{NextStep, PlanAction};
 
 impl ActiveUpdate<'_, '_> {
-    /// Returns the next step before the uncordon.
     pub(super) fn on_verifying(&self) -> NextStep {
         let problem = self.host_problem();
         let is_lasting = self.is_past_deadline() || self.quiet_time() >= RESTART_TIME;
@@ -295,7 +294,6 @@ impl ActiveUpdate<'_, '_> {
         self.isolate_for_repair(t)
     }
 
-    /// Returns the result of the current period so far.
     fn result(&self) -> PeriodResult {
         self.transaction
             .periods

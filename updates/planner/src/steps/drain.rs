@@ -275,7 +275,6 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    /// Returns the reason and the message for a drain that has not finished.
     fn drain_obstacle(&self) -> (Reason, String) {
         let blockers = self
             .drain_observation()

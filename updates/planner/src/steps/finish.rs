@@ -228,7 +228,6 @@ impl ActiveUpdate<'_, '_> {
             .find(|p| !p.is_k3s_update() && listed.iter().any(|item| item.name == *p))
     }
 
-    /// Returns true if the history shows the result of the update.
     fn is_recorded(&self) -> bool {
         let t = self.transaction;
         let is_outdated = t.failure.is_some()

@@ -99,7 +99,6 @@ pub(crate) fn orphaned_slots(ctx: &PlanContext<'_, '_>) -> Vec<u32> {
         .collect()
 }
 
-/// Returns true if a Lease is the update slot of a node that has a transaction.
 fn is_slot_in_use(ctx: &PlanContext<'_, '_>, lock: &SlotLease<'_>) -> bool {
     // If a node has two Leases, only one counts as in use.
     ctx.slots.get(lock.node) == Some(&lock.slot)
@@ -114,7 +113,6 @@ struct ActiveUpdate<'i, 'w> {
     node: &'w NodeInput<'i>,
     transaction: &'i UpdateTransaction,
     status: Option<&'i NodeUpdateStatus>,
-    /// Progress that the update agent reports for the current step.
     progress: Option<&'i AgentProgress>,
     ctx: &'w PlanContext<'i, 'w>,
 }

@@ -258,7 +258,6 @@ impl<'i> ActiveUpdate<'i, '_> {
         })
     }
 
-    /// Returns the next step while pods move.
     pub(super) fn follow_moves(&self) -> Option<NextStep> {
         let moves = self.transaction.moves.as_deref()?;
         let is_return = moves.first()?.failure.is_some();

@@ -11,7 +11,6 @@ use updates_api::api::{
 use crate::due::eligibility::transaction_id;
 use crate::input::{NodeInput, versions};
 
-/// Returns the next period that the evidence of a node lacks.
 pub(super) fn unrecorded_change(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
     local_rollback(node, now).or_else(|| unplanned_boot(node, now))
 }

@@ -35,7 +35,6 @@ impl ActiveUpdate<'_, '_> {
                 .any(|version| !self.ctx.diagnosis.proven.contains(&version))
     }
 
-    /// Returns the case of which the transaction is a trial.
     pub(super) fn tried_case(&self) -> Option<&Case> {
         trial::cases_of(self.node, self.ctx.diagnosis)
             .into_iter()

@@ -76,7 +76,6 @@ pub(super) fn drain(mode: DrainMode) -> Vec<Step> {
 /// Creates the transactions of one node. Each starts with `Checking`.
 pub(crate) struct TransactionBuilder<'a> {
     pub(crate) node: &'a NodeInput<'a>,
-    /// The reboot policy of the node's group.
     pub(crate) reboot: Reboots,
     pub(crate) now: Timestamp,
 }
@@ -115,7 +114,6 @@ impl TransactionBuilder<'_> {
         }
     }
 
-    /// Undoes an earlier update.
     pub(crate) fn rollback(&self, update: &TransactionId, drains: bool) -> UpdateTransaction {
         let route = Route {
             drain: Some(if drains {

@@ -226,7 +226,6 @@ fn resulting_backoff(host: Host) -> Option<updates_api::api::UpdateBackoff> {
     )
 }
 
-/// Returns the transaction that the planner writes next for `host`.
 fn next_transaction(host: Host) -> UpdateTransaction {
     let spec = UpdateManagerSpec::default();
     with_plan(

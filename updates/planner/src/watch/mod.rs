@@ -42,7 +42,6 @@ const END: WatchStep = WatchStep::Store {
     period: None,
 };
 
-/// Returns the next step of the watch of `node`, or `None` if nothing is due.
 pub(crate) fn next_step(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Option<WatchStep> {
     let watch = node.watch()?;
     if node.transaction().is_some()
@@ -113,7 +112,6 @@ fn store(watch: Watch) -> WatchStep {
 }
 
 impl Watched<'_> {
-    /// Returns the first period of the attempt that has started the watch.
     fn period(&self) -> Option<&Period> {
         self.node
             .evidence()

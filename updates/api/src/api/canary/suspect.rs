@@ -13,7 +13,6 @@ use crate::api::transaction::UpdateFailure;
 use crate::api::version::Version;
 use crate::values::string_enum::choice;
 
-/// Maximum number of versions that a message lists.
 const MAX_LISTED_VERSIONS: usize = 5;
 /// Maximum number of characters of a failure in the description of a suspect. The rest of the
 /// description then fits into the 1,000 characters of an Event.

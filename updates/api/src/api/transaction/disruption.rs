@@ -6,7 +6,6 @@ use crate::PackageName;
 use crate::api::listing::AvailableUpdate;
 use crate::api::settings::Reboots;
 
-/// Whether an update reboots the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedReboot {

@@ -200,7 +200,6 @@ pub struct Period {
 }
 
 impl Period {
-    /// Returns a period without versions and without a result.
     pub fn new(node: &str, transaction: &TransactionId, change: Change, since: Timestamp) -> Self {
         Self {
             node: node.to_owned(),
@@ -220,7 +219,6 @@ impl Period {
         }
     }
 
-    /// Returns the OS packages among the versions.
     pub fn packages(&self) -> impl Iterator<Item = &PackageName> {
         self.versions.iter().filter_map(|version| match version {
             Version::Package(package) if !package.is_k3s_update() => Some(package),
@@ -233,7 +231,6 @@ impl Period {
         self.booted && !self.change.is_late()
     }
 
-    /// Returns true if the node still waits for its repair in this period.
     pub fn awaits_repair(&self) -> bool {
         self.change == Change::Repair && self.result == PeriodResult::Pending
     }
@@ -251,7 +248,6 @@ impl Period {
 /// An update whose packages a node still has, according to its evidence.
 #[derive(Debug)]
 pub struct InstalledUpdate<'a> {
-    /// The period that the installation started.
     pub period: &'a Period,
     /// The packages that no later rollback has removed.
     pub packages: Vec<&'a PackageName>,

@@ -112,7 +112,6 @@ pub enum Step {
 }
 
 impl Step {
-    /// Returns the kind of the step.
     pub fn phase(&self) -> Phase {
         match self {
             Self::Checking => Phase::Checking,
@@ -130,7 +129,6 @@ impl Step {
         }
     }
 
-    /// Returns `None` unless the step is a drain.
     pub fn drain_mode(&self) -> Option<DrainMode> {
         match self {
             Self::Draining { mode } => Some(*mode),
@@ -138,7 +136,6 @@ impl Step {
         }
     }
 
-    /// Returns true if the controller evicts pods in this step.
     pub fn evicts(&self) -> bool {
         self.drain_mode()
             .is_some_and(|mode| mode != DrainMode::NoEviction)

@@ -7,7 +7,6 @@ use super::{Preparation, Progress, Replacement, StartTimes};
 use crate::compare::tests::{at, unready, workload};
 use crate::compare::{Placement, PodState, StartStage, record_workload};
 
-/// The value of `timeouts.workloads`.
 const TIMEOUT: i64 = 600;
 
 /// The only pod of a workload, at one point of its start.

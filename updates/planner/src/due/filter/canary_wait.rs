@@ -20,9 +20,7 @@ const MAX_WINDOW_WAIT: SignedDuration = SignedDuration::from_hours(24);
 /// The waits during one pass of the planner.
 #[derive(Default)]
 pub(crate) struct CanaryWaits<'a> {
-    /// The expected end of the wait for each version.
     until: HashMap<Version, Timestamp>,
-    /// The names of the nodes that wait.
     waiting: HashSet<&'a str>,
     /// The expected end of the wait for a pending reboot, by node name.
     reboots: HashMap<&'a str, Timestamp>,

@@ -8,7 +8,6 @@ use updates_api::api::UpdateManagerSpec;
 use crate::due::permission::Permission;
 use crate::input::NodeInput;
 
-/// The waits for recoveries from earlier drains.
 pub(crate) struct DrainHolds<'a> {
     /// The earliest deadline of the workloads that have protected pods on a node, by node name.
     workloads: HashMap<&'a str, Timestamp>,
@@ -55,7 +54,6 @@ impl<'a> DrainHolds<'a> {
         self.deadline(node).filter(|deadline| self.now < *deadline)
     }
 
-    /// Returns true if an overdue recovery prevents the drain of a node.
     pub(crate) fn is_overdue(&self, node: &NodeInput<'_>) -> bool {
         !self.ignores_budgets && self.deadline(node).is_some_and(|at| at <= self.now)
     }

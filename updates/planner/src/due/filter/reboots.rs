@@ -28,7 +28,6 @@ pub(crate) fn hold(
         .then_some(Permission::Suspect)
 }
 
-/// Returns true if a reboot of `node` would activate a version of `case`.
 fn activates(node: &NodeInput<'_>, case: &Case) -> bool {
     let kernel = versions::pending_kernel(node);
 

@@ -10,7 +10,6 @@ use updates_api::api::GroupUpdates;
 /// Name and architecture of a package.
 type Package<'a> = (&'a str, Option<&'a str>);
 
-/// Returns, for each package, the newest build that a group has installed.
 pub(crate) fn newest_tested(updates: &[GroupUpdates]) -> HashMap<Package<'_>, &PackageName> {
     let mut newest = HashMap::new();
     for build in updates

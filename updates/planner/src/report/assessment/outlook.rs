@@ -206,7 +206,6 @@ impl Assessor<'_> {
     }
 }
 
-/// Returns true if another security fix requires `build`.
 fn is_required(build: &AvailableUpdate<PackageName>, packages: &[PackageBuilds<'_>]) -> bool {
     let fixes = packages.iter().filter(|package| package.fix.is_some());
     fixes

@@ -171,7 +171,6 @@ impl Assessor<'_> {
         }
     }
 
-    /// Returns the versions and the time of an update.
     fn describe_update(&self, update: &Activation<'_>) -> String {
         let versions: BTreeSet<_> = update.versions.iter().copied().cloned().collect();
         let time = self

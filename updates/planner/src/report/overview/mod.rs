@@ -17,18 +17,14 @@ const MAX_FINDINGS: usize = 20;
 /// The maximum number of nodes or versions that a finding names.
 const MAX_NAMES: usize = 5;
 
-/// The state from which the overview is derived.
 #[derive(Debug)]
 pub struct OverviewInput<'a> {
-    /// Name of the cluster.
     pub cluster: &'a str,
     /// The spec of the `UpdateManager`, or the reason why the spec is invalid.
     pub spec: Result<&'a UpdateManagerSpec, &'a str>,
-    /// Assessment of each node, by node name.
     pub nodes: &'a BTreeMap<String, NodeAssessment>,
     /// The suspects and the automatic bans of the cluster.
     pub canary: &'a CanaryStatus,
-    /// Further causes that concern the cluster.
     pub causes: Vec<Cause>,
     /// The findings of the previous overview, which have the start of each cause.
     pub before: &'a [Finding],

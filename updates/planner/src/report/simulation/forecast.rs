@@ -12,14 +12,11 @@ use updates_api::{BootId, NodeCordon, PackageName, PatchName, UpdateStage, WaitR
 #[derive(Debug, Clone)]
 pub struct SimulatedNode {
     pub name: String,
-    /// UID of the Node object that the simulated node represents.
     pub uid: String,
-    /// Kubernetes labels of the simulated node.
     pub labels: BTreeMap<String, String>,
     pub ready: bool,
     /// Transition time of the `Ready` condition. `None` if the node is ready or the time is unknown.
     pub unready_since: Option<Timestamp>,
-    /// True if the simulated node is a k3s server, and false if the node is an agent.
     pub server: bool,
     /// Whether the simulated node is cordoned, and whether smartup or someone else owns the cordon.
     pub cordon: NodeCordon,
@@ -30,7 +27,6 @@ pub struct SimulatedNode {
     pub update: Option<NodeUpdate>,
 }
 
-/// An update that the simulation predicts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PlannedUpdate {
@@ -38,13 +34,10 @@ pub struct PlannedUpdate {
     pub node: String,
     /// Update stage of the node on which the predicted update runs.
     pub stage: UpdateStage,
-    /// Predicted start time of the update.
     pub start_time: Timestamp,
     /// Predicted end time of the update, based on the duration of previous updates.
     pub end_time: Timestamp,
-    /// Packages that the predicted update installs.
     pub packages: Vec<PackageName>,
-    /// Live patches that the predicted update installs.
     pub patches: Vec<PatchName>,
     /// True if the predicted update drains the node before the installation.
     pub drain_first: bool,
@@ -55,7 +48,6 @@ pub struct PlannedUpdate {
     pub boot_id: Option<BootId>,
 }
 
-/// Forecast of the upcoming updates.
 #[derive(Debug)]
 pub struct UpdateForecast {
     /// Predicted updates, ordered by start time.

@@ -46,7 +46,6 @@ impl Release {
         self
     }
 
-    /// Returns the new package that a kernel release pulls in.
     fn image(&self) -> Option<PackageName> {
         (self.package == "linux").then(|| build(&format!("image-{}", self.day), self.day))
     }
@@ -197,7 +196,6 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Runs the check and the updates of one day, and returns the updates.
     fn run_day(&mut self, today: i64) -> Vec<PlannedUpdate> {
         let offered = self.offered(today);
         self.simulation.advance_to(day(today));

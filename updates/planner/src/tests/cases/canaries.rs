@@ -109,7 +109,6 @@ impl Cluster {
         steps.collect::<Vec<_>>().join(", ")
     }
 
-    /// Releases all suspects, and returns the annotation.
     fn release(&mut self) -> String {
         let versions = self.suspects().into_iter().map(|v| v.parse().unwrap());
         let annotation = self

@@ -16,7 +16,6 @@ fn next_steps_during(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> Strin
     with_plan(alerts, &OperationState::Idle, &spec, hosts, describe_plan)
 }
 
-/// Returns a test host on which the package `a` is due.
 fn due(name: &'static str) -> Host {
     host(name, &lacks(&["a"]))
 }

@@ -6,7 +6,6 @@ use updates_api::api::{Change, PeriodResult, Probe, Reason, Work};
 
 use super::*;
 
-/// Returns the status fields of a node that has a record of the installation of the package `a`.
 fn with_record(mut status: Value, fields: &Value) -> Value {
     let mut record = json!({ "transaction": "0123456789abcdef", "packages": [package("a")] });
     let fields = fields.as_object().unwrap().clone();

@@ -9,7 +9,6 @@ use crate::due::trial::DueTrial;
 use crate::input::versions;
 use crate::steps::TransactionBuilder;
 
-/// The place of the drain in an update of packages.
 #[derive(Clone, Copy)]
 pub(super) enum Drain {
     /// Only the listed packages can require a drain.

@@ -37,7 +37,6 @@ fn next_step(node: Host) -> Option<WatchStep> {
     )
 }
 
-/// Returns the watch that the planner stores without new evidence.
 fn stored_watch(node: Host) -> Watch {
     match next_step(node) {
         Some(WatchStep::Store {
