@@ -123,16 +123,12 @@ pub fn yaml_host(host: &str) -> String {
 
 /// Returns a smartup command line. Adds the [`k3s_flags`] for `init` and `join`.
 pub fn smartup_command(args: &[&str]) -> Vec<String> {
-    let creates_node = matches!(args, ["init" | "join", ..]);
-    let flags = k3s_flags()
-        .iter()
-        .filter(|_| creates_node)
-        .map(|flag| format!("--k3s-arg={flag}"));
-    std::iter::once("smartup")
-        .chain(args.iter().copied())
-        .map(str::to_owned)
-        .chain(flags)
-        .collect()
+    let mut command = vec!["smartup".to_owned()];
+    command.extend(args.iter().copied().map(str::to_owned));
+    if matches!(args, ["init" | "join", ..]) {
+        command.extend(k3s_flags().iter().map(|flag| format!("--k3s-arg={flag}")));
+    }
+    command
 }
 
 /// Returns the path of the smartup binary for the hosts of new labs. Uses `$SMARTUP_LAB_BIN` if

@@ -72,7 +72,10 @@ impl ApiTargetArgs {
     pub async fn open_nodes(&self, names: &[String]) -> Result<(UpdateObjects, Vec<String>)> {
         let (route, hosts) = Box::pin(self.find_route(REQUEST_TIMEOUT)).await?;
         let objects = Box::pin(UpdateObjects::find(route, self.dry_run)).await?;
-        let Some(hosts) = hosts.filter(|_| !names.is_empty()) else {
+        if names.is_empty() {
+            return Ok((objects, Vec::new()));
+        }
+        let Some(hosts) = hosts else {
             return Ok((objects, names.to_vec()));
         };
 

@@ -65,11 +65,11 @@ struct RotateCommand {
 
 fn describe_rotation(report: &RotationReport) -> String {
     let hosts = HostResult::describe_all(&report.hosts, |_| "uses the new tokens".into());
-    match report
-        .hosts
-        .first()
-        .filter(|_| !report.pending_servers.is_empty())
-    {
+    if report.pending_servers.is_empty() {
+        return hosts;
+    }
+
+    match report.hosts.first() {
         Some(this) => format!(
             "{hosts}\nThe other servers ({}) cannot restart until they have the new tokens. \
                  Run this command on each of them:\n  \

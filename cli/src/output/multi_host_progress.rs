@@ -258,8 +258,8 @@ impl HostProgress for MultiHostProgress {
             live.handle_activity(host, activity);
             // The live line shows the progress. Only results and failures get a permanent line.
             let line = self.permanent_line(host, activity);
-            if let Some(line) =
-                line.filter(|_| self.verbose || matches!(activity, HostActivity::Ended(_)))
+            if let Some(line) = line
+                && (self.verbose || matches!(activity, HostActivity::Ended(_)))
             {
                 let _ = all.println(format!(
                     "{:<width$}  {line}",

@@ -38,9 +38,14 @@ pub fn exit_code(results: &RunResults<'_>) -> u8 {
 
 /// Returns the first failure of a run, or `None` if all hosts succeeded.
 pub fn first_failure(results: &RunResults<'_>) -> Option<ApplyFailure> {
-    let causes = describe_causes(results).into_iter();
-    let cause = causes.chain([summarize_outcomes(results)]).next();
-    let message = cause.filter(|_| !results.all_succeeded())?;
+    if results.all_succeeded() {
+        return None;
+    }
+
+    let message = describe_causes(results)
+        .into_iter()
+        .next()
+        .unwrap_or_else(|| summarize_outcomes(results));
     let rolled_back = failed_hosts(results)
         .iter()
         .any(|(_, error)| error.is(ErrorReason::RolledBack));
@@ -158,10 +163,12 @@ pub fn describe_changes(
     let mut planned = Vec::new();
     let mut hides_details = false;
     for (position, (host, _, outcome)) in results.hosts.iter().enumerate() {
-        let steps = changes
-            .get(host)
-            .filter(|_| matches!(outcome, Some(HostOutcome::WouldChange)));
-        let Some(steps) = steps else { continue };
+        if !matches!(outcome, Some(HostOutcome::WouldChange)) {
+            continue;
+        }
+        let Some(steps) = changes.get(host) else {
+            continue;
+        };
 
         let all = steps.iter().flat_map(|(_, of_step)| of_step);
         let all: Vec<StateChange> = all.cloned().collect();

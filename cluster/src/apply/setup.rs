@@ -91,7 +91,7 @@ pub async fn run_apply(
     let upgrade_to = releases.as_ref().map(|releases| &releases.target);
     let (mut orchestrator, mut hosts, upgrade_is_due) = set_up(upgrade_to, agreed).await?;
 
-    if let Some(releases) = releases.filter(|_| upgrade_is_due) {
+    if upgrade_is_due && let Some(releases) = releases {
         // Hosts that still have the previous API address accept only jobs that carry the CA.
         remote.pin_ca(orchestrator.cluster_ca());
         let upgrade = ClusterUpgrade {

@@ -109,7 +109,9 @@ impl<A: AsyncFn(&Deployment) -> Result<Option<ApplyFailure>>> ApplyWatch<'_, A> 
     /// check reported the same error.
     fn report_source_error(&mut self, error: Option<&Error>) {
         let text = error.map(Error::chain);
-        if let Some(error) = error.filter(|_| text != self.source_error) {
+        if text != self.source_error
+            && let Some(error) = error
+        {
             self.console.error(error);
         }
         self.source_error = text;
@@ -181,9 +183,10 @@ impl<A: AsyncFn(&Deployment) -> Result<Option<ApplyFailure>>> ApplyWatch<'_, A> 
     /// Waits until the config may have changed, or until the next fetch or retry is due.
     async fn wait(&mut self) {
         self.write_status().await;
-        let retry = self.retry_at.iter().filter(|_| self.source_error.is_none());
-        let pauses = retry.map(|at| at.saturating_duration_since(Instant::now()));
-        let pause = pauses.fold(FETCH_INTERVAL, Duration::min);
+        let pause = match (self.retry_at, &self.source_error) {
+            (Some(at), None) => FETCH_INTERVAL.min(at.saturating_duration_since(Instant::now())),
+            _ => FETCH_INTERVAL,
+        };
         self.source.wait(pause).await;
     }
 }

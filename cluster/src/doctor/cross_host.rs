@@ -213,9 +213,10 @@ fn check_clocks(hosts: &[HostFindings]) -> Vec<HostFinding> {
         .map(|c| c.ahead)
         .collect();
     all.sort_unstable();
-    let Some(median) = all.get(all.len() / 2).copied().filter(|_| all.len() > 1) else {
+    if all.len() < 2 {
         return Vec::new();
-    };
+    }
+    let median = all[all.len() / 2];
 
     let findings = hosts.iter().filter_map(|host_findings| {
         let clock = host_findings.clock?;

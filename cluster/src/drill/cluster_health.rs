@@ -91,13 +91,11 @@ pub fn find_fault_target(
                 voters: survey.voters,
                 healthy: survey.healthy,
             };
-            problems.extend(
-                quorum
-                    .survives(name)
-                    .err()
-                    .filter(|_| survey.voters > 0)
-                    .map(|e| e.message),
-            );
+            if survey.voters > 0
+                && let Err(error) = quorum.survives(name)
+            {
+                problems.push(error.message);
+            }
         }
     }
 

@@ -190,7 +190,11 @@ impl<'a> DrillSession<'a> {
     fn new(remote: &'a RemoteHosts, reporter: EventReporter, stop: CancellationToken) -> Self {
         let agent = remote.cluster.hosts.iter().find(|h| h.role == Role::Agent);
         let (input, inputs) = unbounded_channel();
-        let first_api_server = remote.cluster.servers().position(HostSpec::runs_api);
+        let fixed_target = if remote.cluster.api.vip().is_some() {
+            None
+        } else {
+            remote.cluster.servers().position(HostSpec::runs_api)
+        };
 
         Self {
             remote,
@@ -200,7 +204,7 @@ impl<'a> DrillSession<'a> {
                 .chain(agent)
                 .map(PeerLink::not_connected)
                 .collect(),
-            fixed_target: first_api_server.filter(|_| remote.cluster.api.vip().is_none()),
+            fixed_target,
             inputs,
             input,
             sessions: JoinSet::new(),

@@ -101,9 +101,12 @@ pub async fn resolve_node_names(
     let mut resolved = Vec::new();
     for name in names {
         let host = hosts.all().iter().find(|host| host.host.as_str() == name);
-        let Some(host) = host.filter(|_| !nodes.contains(name)) else {
-            resolved.push(name.clone());
-            continue;
+        let host = match host {
+            Some(host) if !nodes.contains(name) => host,
+            _ => {
+                resolved.push(name.clone());
+                continue;
+            }
         };
 
         let node = query_node_name(hosts, host).await.map_err(|e| {

@@ -193,7 +193,9 @@ impl Deployment {
 
                 let mut job = self.request(&setup)?;
                 // Only `apply` can move the API address. The orchestrator compares the CAs.
-                if let Some(identity) = job.cluster.as_mut().filter(|_| self.reconciles_cluster()) {
+                if self.reconciles_cluster()
+                    && let Some(identity) = job.cluster.as_mut()
+                {
                     identity.api = None;
                 }
 
@@ -253,7 +255,10 @@ impl Deployment {
             plan,
             build: host::version::Build::own().id.to_owned(),
             options: self.host_options(host),
-            auth_pass: self.auth_pass.clone().filter(|_| host.role == Role::Server),
+            auth_pass: match host.role {
+                Role::Server => self.auth_pass.clone(),
+                Role::Agent => None,
+            },
             unicast: self.cluster.unicast.clone(),
             images: self.image_archives(host),
             registries: host

@@ -52,8 +52,11 @@ pub async fn reset_hosts(
     packages: bool,
     progress: ProgressOptions,
 ) -> Result<Vec<HostResult<ResetReport>>> {
-    let shown = hosts.iter().filter(|_| !remote.is_dry_run());
-    let names = shown.map(|host| host.name().to_owned()).collect();
+    let names = if remote.is_dry_run() {
+        Vec::new()
+    } else {
+        hosts.iter().map(|host| host.name().to_owned()).collect()
+    };
     let progress = RefCell::new(remote.console.host_progress(names, progress));
 
     let job = ResetHost {
@@ -119,7 +122,9 @@ async fn refuse_unlisted_servers(remote: &RemoteHosts, hosts: &[SurveyedHost<'_>
             Err(e) => failure = Some(e.on_host(&server.host)),
         }
     }
-    if let Some(cause) = failure.filter(|_| running.is_empty()) {
+    if running.is_empty()
+        && let Some(cause) = failure
+    {
         return Err(
             Error::refused("cannot verify that cluster.yaml lists every running server")
                 .because(cause)

@@ -154,10 +154,14 @@ pub async fn remove_unlisted(
 
 /// Returns the nodes to prune, with agent nodes first. The list is empty without `--prune`.
 fn departing_nodes(orchestrator: &Orchestrator) -> Vec<ClusterNode> {
-    let nodes = orchestrator.unlisted_nodes().unwrap_or_default();
-    let mut nodes: Vec<_> = nodes
+    if !orchestrator.prunes() {
+        return Vec::new();
+    }
+
+    let mut nodes: Vec<_> = orchestrator
+        .unlisted_nodes()
+        .unwrap_or_default()
         .into_iter()
-        .filter(|_| orchestrator.prunes())
         .cloned()
         .collect();
     nodes.sort_by_key(|node| node.role == Role::Server);

@@ -140,11 +140,13 @@ impl RestorePlan {
                 .filter(|n| all[*n].state.is_err() && !without.contains(&all[*n].host))
                 .collect(),
             resumes,
-            healthy: all
-                .iter()
-                .filter_map(|o| o.state.as_ref().ok()?.quorum)
-                .find(|q| q.is_met())
-                .filter(|_| !resumes),
+            healthy: if resumes {
+                None
+            } else {
+                all.iter()
+                    .filter_map(|o| o.state.as_ref().ok()?.quorum)
+                    .find(|q| q.is_met())
+            },
         })
     }
 

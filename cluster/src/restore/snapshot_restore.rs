@@ -290,9 +290,11 @@ impl SnapshotRestore {
 
         let mut lines = Vec::new();
         if remote.is_dry_run() {
-            let local =
-                reported_state(&restore.candidates, plan.first).filter(|_| remote.is_local());
-            lines.extend(local.map(|state| stop_instruction(&state.others)));
+            if remote.is_local()
+                && let Some(state) = reported_state(&restore.candidates, plan.first)
+            {
+                lines.push(stop_instruction(&state.others));
+            }
         } else {
             let created = source.created.unwrap_or(found.snapshot.created);
             let mut loss = describe_loss(created, Timestamp::now()).to_string();

@@ -68,7 +68,9 @@ pub fn read_recipients(path: &Path) -> Result<Vec<AgeRecipient>> {
 /// Fails if a server belongs to another cluster, or if a local run or a dry run fails.
 pub async fn save_snapshots(hosts: &dyn HostSet, mut job: SaveSnapshot) -> Result<SnapshotList> {
     hosts.survey(hosts.servers()).await?;
-    if let Some(config) = hosts.config().filter(|_| job.recipients.is_empty()) {
+    if job.recipients.is_empty()
+        && let Some(config) = hosts.config()
+    {
         job.recipients
             .clone_from(&config.cluster.snapshot_recipients);
     }
@@ -103,7 +105,12 @@ pub async fn list_snapshots(hosts: &dyn HostSet, all_clusters: bool) -> Result<S
     })?;
 
     if let Some(config) = hosts.config() {
-        let stored = list_stored(config, cluster.as_deref().filter(|_| !all_clusters)).await?;
+        let only_cluster = if all_clusters {
+            None
+        } else {
+            cluster.as_deref()
+        };
+        let stored = list_stored(config, only_cluster).await?;
         list.rows.extend(stored.rows);
         list.complete &= stored.complete;
     }

@@ -76,7 +76,7 @@ pub async fn rotate_tokens(
         pending_servers: Vec::new(),
     };
 
-    if let Some(leader) = leader.filter(|_| servers_succeeded) {
+    if servers_succeeded && let Some(leader) = leader {
         // A server can have joined in the meantime, and a resumed run can start without the list.
         report.pending_servers = pending_servers(hosts, &surveyed).await?;
         hosts.change_all([leader], &FinishRotation).await?;
@@ -177,7 +177,9 @@ async fn restart_hosts<'a, 'b>(
 
     let restart = async |host: &SurveyedHost<'_>| {
         host.reached()?;
-        if let Some(leader) = leader.filter(|_| host.role() == Role::Agent) {
+        if host.role() == Role::Agent
+            && let Some(leader) = leader
+        {
             let job = CreateJoinToken {
                 role: Role::Agent,
                 addresses: Vec::new(),

@@ -148,8 +148,11 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
 
     let mut shown = BTreeSet::new();
     for past in all {
-        let section = past.output_section(zone);
-        sections.extend(section.filter(|_| shown.insert(&past.node)));
+        if let Some(section) = past.output_section(zone)
+            && shown.insert(&past.node)
+        {
+            sections.push(section);
+        }
     }
 
     let mut runs = all.iter().filter_map(|past| past.record.run());

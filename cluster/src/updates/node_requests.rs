@@ -146,7 +146,7 @@ fn describe_failure(request: &NodeRequest, run: &UpdateRun) -> Option<String> {
         .failure
         .as_ref()
         .map(|f| format!("{}: {}", f.reason, f.message));
-    let Some(rollback) = run.rollback.as_ref().filter(|_| request.rollback.is_some()) else {
+    let (Some(_), Some(rollback)) = (&request.rollback, &run.rollback) else {
         return failure;
     };
 

@@ -61,7 +61,9 @@ pub fn format_status(view: StatusView<'_>) -> String {
     };
 
     let mut notes = Vec::new();
-    if let Some(overview) = overview.as_ref().filter(|_| view.has_controller) {
+    if view.has_controller
+        && let Some(overview) = overview.as_ref()
+    {
         // A finding without a reason is a notice, such as a newer k3s.
         let causes = findings
             .iter()

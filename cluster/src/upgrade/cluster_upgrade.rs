@@ -68,9 +68,10 @@ impl UpgradeReport {
         }
 
         let succeeded = self.results().all_succeeded();
-        self.last_result
-            .filter(|_| succeeded)
-            .ok_or_else(|| Error::failed("the upgrade was interrupted").hint(RESUME_HINT))
+        match self.last_result {
+            Some(result) if succeeded => Ok(result),
+            _ => Err(Error::failed("the upgrade was interrupted").hint(RESUME_HINT)),
+        }
     }
 
     /// Returns the outcome of each host, and the nodes that the cluster config does not list.
@@ -197,7 +198,11 @@ impl ClusterUpgrade {
                 timeout: self.timeout.unwrap_or_else(|| host.spec.timeout.get()),
             },
             parallel_drains: self.parallel_drains,
-            gated: remote.config().filter(|_| self.health_checks),
+            gated: if self.health_checks {
+                remote.config()
+            } else {
+                None
+            },
         };
 
         let plan = upgrade.check(first_phase(self.dry_run)).await;
@@ -215,13 +220,13 @@ impl ClusterUpgrade {
             .any(|o| matches!(o, HostOutcome::Changed | HostOutcome::Failed { .. }))
             && !remote.is_local()
             && !self.progress.events;
-        let snapshot = upgrade.describe_snapshot().filter(|_| announces);
+        let snapshot = upgrade.describe_snapshot();
 
         let mut progress = upgrade.progress.into_inner();
         if let Some(progress) = &mut progress {
             progress.finish();
         }
-        if let Some(line) = snapshot {
+        if announces && let Some(line) = snapshot {
             remote.console.notice(&line);
         }
 

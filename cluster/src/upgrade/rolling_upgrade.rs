@@ -300,7 +300,7 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
 
         // A pending server can only have a snapshot from an earlier attempt, which can be weeks old.
         let is_upgraded = phase == UpgradePhase::Apply || result.summary.changed == 0;
-        if let Some(snapshot) = result.snapshot.clone().filter(|_| is_upgraded) {
+        if is_upgraded && let Some(snapshot) = result.snapshot.clone() {
             let mut snapshots = self.snapshots.borrow_mut();
             snapshots.insert(host.name().to_owned(), snapshot);
         }

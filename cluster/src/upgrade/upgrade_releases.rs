@@ -192,11 +192,14 @@ impl OfferedReleases {
     /// # Errors
     /// Refuses if an intermediate release is missing.
     pub async fn plan(&mut self, nodes: Option<&[RunningNode]>) -> Result<Vec<UpgradeLeg>> {
-        let Some(nodes) = nodes.filter(|_| self.intermediates != Intermediates::None) else {
-            return Ok(vec![UpgradeLeg {
-                version: self.target.clone(),
-                agents: true,
-            }]);
+        let nodes = match nodes {
+            Some(nodes) if self.intermediates != Intermediates::None => nodes,
+            _ => {
+                return Ok(vec![UpgradeLeg {
+                    version: self.target.clone(),
+                    agents: true,
+                }]);
+            }
         };
 
         let refused = match self.plan_with_known(nodes) {
@@ -237,15 +240,18 @@ impl OfferedReleases {
 /// Returns the only version in `versions`. A single target ensures that no agent node becomes newer
 /// than the servers.
 fn common_version(mut versions: BTreeSet<K3sVersion>) -> Result<K3sVersion> {
+    if versions.len() == 1
+        && let Some(version) = versions.pop_first()
+    {
+        return Ok(version);
+    }
+
     let names: Vec<String> = versions.iter().map(ToString::to_string).collect();
-    let version = versions.pop_first().filter(|_| names.len() == 1);
-    version.ok_or_else(|| {
-        Error::invalid(format!(
-            "the cluster config specifies different k3s versions: {}",
-            names.join(", ")
-        ))
-        .hint("specify the same k3s version for all hosts")
-    })
+    Err(Error::invalid(format!(
+        "the cluster config specifies different k3s versions: {}",
+        names.join(", ")
+    ))
+    .hint("specify the same k3s version for all hosts"))
 }
 
 /// Runs a k3s binary on the workstation to get its version. Fails if the binary cannot run, or if the

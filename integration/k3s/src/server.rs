@@ -91,7 +91,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     }
     let passwords = passwd::ensure(layout, server_token.as_deref(), agent_token.as_deref())?;
     passwd::write_tokens(layout, &passwords)?;
-    if let Some(etcd) = etcd.as_mut().filter(|_| reset) {
+    if reset && let Some(etcd) = etcd.as_mut() {
         return reset_cluster(
             layout,
             etcd,
@@ -282,7 +282,9 @@ fn check_reset(layout: &Layout, reset: bool, flags: &Parsed) -> Result<()> {
         );
     }
     // With this flag, k3s treats the path as an object name. The stand-in has no S3 client.
-    if let Some(path) = restore.filter(|_| flags.is("etcd-s3")) {
+    if flags.is("etcd-s3")
+        && let Some(path) = restore
+    {
         bail!("cannot download {path} from S3: no bucket is configured");
     }
     if reset && marker.exists() {

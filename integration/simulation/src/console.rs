@@ -80,10 +80,11 @@ impl Console for RecordingConsole {
 
     fn require_confirmation(&self, target: &str, question: &str) -> Result<()> {
         self.require_interactive()?;
-        let confirmed = self.confirm(target, question)?;
-        confirmed
-            .then_some(())
-            .ok_or_else(|| Error::refused("not confirmed"))
+        if self.confirm(target, question)? {
+            Ok(())
+        } else {
+            Err(Error::refused("not confirmed"))
+        }
     }
 
     fn stop_token(&self) -> Result<CancellationToken> {

@@ -183,9 +183,11 @@ impl EtcdEndpoint for Endpoint {
 
         let mut state = self.world.state();
         // An isolated member loses its leader after an election timeout.
-        let leader = state
-            .etcd_leader(cluster)
-            .filter(|_| state.is_up(cluster, &member));
+        let leader = if state.is_up(cluster, &member) {
+            state.etcd_leader(cluster)
+        } else {
+            None
+        };
         let EtcdState {
             size,
             alarms,

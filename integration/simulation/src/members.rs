@@ -22,8 +22,11 @@ impl State {
     /// Returns true if a member of `cluster` is running and reachable.
     pub fn is_up(&self, cluster: usize, member: &Member) -> bool {
         let host = &self.hosts[member.host];
-        let process = host.k3s.as_ref().filter(|_| !host.is_isolated);
-        process.is_some_and(|k3s| k3s.cluster == Some(cluster) && k3s.member == Some(member.id))
+        !host.is_isolated
+            && host
+                .k3s
+                .as_ref()
+                .is_some_and(|k3s| k3s.cluster == Some(cluster) && k3s.member == Some(member.id))
     }
 
     /// Returns true if a majority of the voting members of `cluster` is running.

@@ -285,8 +285,10 @@ impl World {
                 result = Box::pin(operation(self)) => Some(result),
             }
         });
-        let result = result.filter(|_| !interrupted.is_cancelled());
-        result.unwrap_or_else(|| Err(Error::failed("the run was interrupted")))
+        match result {
+            Some(result) if !interrupted.is_cancelled() => result,
+            _ => Err(Error::failed("the run was interrupted")),
+        }
     }
 
     /// Runs an operation that advances the time itself. No position is recorded until

@@ -78,9 +78,8 @@ pub(crate) fn mount(layout: &LabLayout, host: &HostPlan) -> Result<()> {
             .arg(&root))?;
     }
     let k3s = direct(layout, &name, "rancher");
-    if let Some(size) = host
-        .k3s_disk
-        .filter(|_| mounts_below(&k3s).is_ok_and(|mounts| mounts.is_empty()))
+    if let Some(size) = host.k3s_disk
+        && mounts_below(&k3s).is_ok_and(|mounts| mounts.is_empty())
     {
         run(Command::new("mount")
             .args([

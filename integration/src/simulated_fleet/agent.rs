@@ -113,12 +113,15 @@ impl Agent {
 }
 
 fn first_report(check: &Value, is_outdated: bool, now: Timestamp) -> Value {
-    let available: Vec<_> = (0..OTHER_PACKAGES)
-        .map(package)
-        .chain([KERNEL.to_owned()])
-        .filter(|_| is_outdated)
-        .map(|name| json!({ "name": name, "since": "2026-01-01T00:00:00Z" }))
-        .collect();
+    let available: Vec<_> = if is_outdated {
+        (0..OTHER_PACKAGES)
+            .map(package)
+            .chain([KERNEL.to_owned()])
+            .map(|name| json!({ "name": name, "since": "2026-01-01T00:00:00Z" }))
+            .collect()
+    } else {
+        Vec::new()
+    };
     json!({
         "agentVersion": env!("CARGO_PKG_VERSION"),
         "bootId": "00000001-0000-4000-8000-000000000000",

@@ -114,8 +114,11 @@ pub async fn look_up_cves(
     let nodes = sources.read_records(selected).await?;
     let mut requested = match &sources.api {
         Some(api) => {
-            let names = nodes.iter().map(|node| node.node.clone());
-            let names: BTreeSet<_> = names.filter(|_| !selected.is_empty()).collect();
+            let names = if selected.is_empty() {
+                BTreeSet::new()
+            } else {
+                nodes.iter().map(|node| node.node.clone()).collect()
+            };
             Box::pin(request_lookup(api, names, cves, console)).await?
         }
         None => BTreeMap::new(),

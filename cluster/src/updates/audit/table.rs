@@ -227,7 +227,7 @@ fn summary(nodes: &[NodeReport], rows: &[Row<'_>], has_verdict: bool) -> Vec<Str
     };
     let mut lines = Vec::new();
 
-    if let Some(lacking) = names(|node| !node.missing.is_empty()).filter(|_| !has_verdict) {
+    if !has_verdict && let Some(lacking) = names(|node| !node.missing.is_empty()) {
         let fixes = missing_fixes(nodes).map(|(_, entry)| entry.fix.to.name());
         let packages = pluralize(fixes.collect::<BTreeSet<_>>().len(), "package");
         lines.push(match rows.len() {

@@ -130,7 +130,11 @@ impl NodeProgress<'_> {
     pub(super) fn activity(&self, outcomes: &[FixOutcome]) -> String {
         if let Some(t) = self.update.and_then(|u| u.spec.transaction.as_ref()) {
             let failure = t.failure.as_ref().map(|failure| failure.reason.as_str());
-            let pods = t.waiting_for.as_deref().filter(|_| t.step.evicts());
+            let pods = if t.step.evicts() {
+                t.waiting_for.as_deref()
+            } else {
+                None
+            };
             return match failure.or(pods) {
                 Some(cause) => format!("{} ({cause})", describe_phase(t)),
                 None => describe_phase(t).to_owned(),
@@ -203,7 +207,10 @@ impl NodeProgress<'_> {
         status: &NodeUpdateStatus,
         listing: &UpdateListing<PackageName>,
     ) -> Option<Verdict> {
-        builds.missing.first()?;
+        if builds.missing.is_empty() {
+            return None;
+        }
+
         let names = describe_builds(&builds.missing);
         let provides =
             |update: &AvailableUpdate<_>| builds.missing.iter().any(|b| update.provides(b));
@@ -212,9 +219,12 @@ impl NodeProgress<'_> {
             return Some((FixState::Failed, describe_failure(failure)));
         }
         if listing.available.iter().any(provides) {
-            let wait = self.wait.as_ref().filter(|_| self.request.install);
-            let wait = wait.map(|reason| format!(" ({})", reason.clause()));
-            let details = format!("waiting to install {names}{}", wait.unwrap_or_default());
+            let details = match &self.wait {
+                Some(reason) if self.request.install => {
+                    format!("waiting to install {names} ({})", reason.clause())
+                }
+                _ => format!("waiting to install {names}"),
+            };
             return Some((FixState::Pending, details));
         }
 
@@ -239,8 +249,11 @@ impl NodeProgress<'_> {
     ) -> Verdict {
         let names = describe_builds(&builds.installed);
         // After an installation, an unrelated repository does not call the fix into question.
-        let unreachable = listing.unreachable.first();
-        let unreachable = unreachable.filter(|_| builds.missing.is_empty());
+        let unreachable = if builds.missing.is_empty() {
+            listing.unreachable.first()
+        } else {
+            None
+        };
         if let Some(error) = builds.error.as_ref().or(unreachable) {
             let details = format!("the lookup is incomplete: {error}");
             return (FixState::Unknown, details);

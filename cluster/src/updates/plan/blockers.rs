@@ -84,10 +84,11 @@ pub(crate) async fn find_blockers(
         )
         .await
         .map_err(|e| api_error(format!("cannot check the pods on node {node}"), e))?;
-        let rebooted = statuses
-            .get(node)
-            .copied()
-            .filter(|_| disruption == Disruption::Reboot);
+        let rebooted = if disruption == Disruption::Reboot {
+            statuses.get(node).copied()
+        } else {
+            None
+        };
         Ok(blockers_of(node, spec, &pods.blockers, rebooted))
     };
 

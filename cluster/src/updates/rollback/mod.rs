@@ -40,7 +40,9 @@ impl<'a> RollbackPlan<'a> {
         let selection = Selection::of(&objects.read_node_updates().await?, &nodes, package);
         if selection.possible.is_empty() {
             let mut reasons = selection.describe_impossible();
-            if let Some(package) = package.filter(|_| reasons.is_empty()) {
+            if reasons.is_empty()
+                && let Some(package) = package
+            {
                 reasons.push(format!(
                     "no selected node has {package} from a recent update"
                 ));

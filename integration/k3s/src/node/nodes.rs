@@ -28,7 +28,7 @@ const LEASE: &str = "k3s-etcd";
 /// Nodes. Unless this server is a witness, also runs for election to remove etcd members. Never
 /// returns.
 pub async fn run_controller(client: Client, local_name: String, etcd: Option<Etcd>, witness: bool) {
-    if let Some(etcd) = etcd.as_ref().filter(|_| !witness) {
+    if !witness && let Some(etcd) = etcd.as_ref() {
         tokio::spawn(run_as_leader(client.clone(), etcd.clone()));
     }
     loop {

@@ -144,11 +144,14 @@ fn number(text: &str) -> Option<String> {
 /// Converts a lowercase integer of at most 64 bits to decimal. A leading zero means octal.
 fn integer(text: &str) -> Option<String> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let (digits, radix) = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)]
-        .into_iter()
-        .find_map(|(prefix, radix)| Some((unsigned.strip_prefix(prefix)?, radix)))
-        .filter(|_| unsigned != "0")
-        .unwrap_or((unsigned, 10));
+    let (digits, radix) = if unsigned == "0" {
+        (unsigned, 10)
+    } else {
+        [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)]
+            .into_iter()
+            .find_map(|(prefix, radix)| Some((unsigned.strip_prefix(prefix)?, radix)))
+            .unwrap_or((unsigned, 10))
+    };
     if digits.starts_with('+') {
         return None;
     }

@@ -83,10 +83,12 @@ fn secret_name(id: &str) -> String {
 
 async fn create(api: &Api<Secret>, flags: &Parsed, ca: &[u8]) -> Result<String> {
     let token = flags.rest.first().cloned().map_or_else(generate, Ok)?;
-    let (id, secret) = token
-        .split_once('.')
-        .filter(|_| is_bootstrap(&token))
-        .with_context(|| format!("the bootstrap token {token:?} was not of the form \"\\\\A([a-z0-9]{{6}})\\\\.([a-z0-9]{{16}})\\\\z\""))?;
+    let (id, secret) = match token.split_once('.') {
+        Some(parts) if is_bootstrap(&token) => parts,
+        _ => bail!(
+            "the bootstrap token {token:?} was not of the form \"\\\\A([a-z0-9]{{6}})\\\\.([a-z0-9]{{16}})\\\\z\""
+        ),
+    };
     let mut groups = flags.comma_separated("groups");
     if groups.is_empty() {
         groups = vec![format!("{GROUP}:k3s:default-node-token")];
@@ -198,7 +200,10 @@ pub async fn authenticate_bootstrap_token(
     client: &Client,
     token: &str,
 ) -> Result<Option<Identity>> {
-    let Some((id, secret)) = token.split_once('.').filter(|_| is_bootstrap(token)) else {
+    if !is_bootstrap(token) {
+        return Ok(None);
+    }
+    let Some((id, secret)) = token.split_once('.') else {
         return Ok(None);
     };
     let api: Api<Secret> = Api::namespaced(client.clone(), "kube-system");

@@ -89,8 +89,10 @@ impl State {
         host: HostId,
         description: &str,
     ) -> Result<String, String> {
-        let serving = self.running_member(host).filter(|_| self.serves_api(host));
-        let (cluster, _) = serving.ok_or("connection refused")?;
+        if !self.serves_api(host) {
+            return Err("connection refused".into());
+        }
+        let (cluster, _) = self.running_member(host).ok_or("connection refused")?;
         let id = format!("{:06}", self.next_id());
 
         let cluster = &mut self.clusters[cluster];

@@ -25,8 +25,11 @@ impl State {
         let Some(name) = flags.iter().find_map(|flag| flag.strip_prefix("--name=")) else {
             return Ok("OPTIONS: --etcd-server --snapshot-compress".into());
         };
-        let serving = self.running_member(host).filter(|_| self.serves_api(host));
-        let cluster = &self.clusters[serving.ok_or("connection refused")?.0];
+        if !self.serves_api(host) {
+            return Err("connection refused".into());
+        }
+        let (cluster, _) = self.running_member(host).ok_or("connection refused")?;
+        let cluster = &self.clusters[cluster];
         let process = self.hosts[host].k3s.as_ref().unwrap();
 
         let mut file = format!("{:0HEADER_BYTES$}", self.snapshots.len()).into_bytes();

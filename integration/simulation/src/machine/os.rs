@@ -106,9 +106,11 @@ impl Os for Process {
             KUBELET_PORT => state.hosts[peer].k3s.as_ref().is_some_and(|k3s| k3s.ready),
             _ => false,
         };
-        is_listening
-            .then_some(())
-            .ok_or(io::ErrorKind::ConnectionRefused.into())
+        if is_listening {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::ConnectionRefused.into())
+        }
     }
 
     async fn serve_password(

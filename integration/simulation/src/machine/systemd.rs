@@ -100,10 +100,11 @@ impl ServiceManager for Process {
     async fn unit_command(&self, unit: &str) -> Result<Option<UnitCommand>> {
         let mut state = self.query(&format!("command {unit}"))?;
         let is_masked = state.unit(self.host, unit).is_masked;
-        Ok(state
-            .load_unit(self.host, unit)
-            .filter(|_| !is_masked)
-            .and_then(|file| file.command()))
+        let file = state.load_unit(self.host, unit);
+        if is_masked {
+            return Ok(None);
+        }
+        Ok(file.and_then(|file| file.command()))
     }
 
     async fn unit_of_process(&self, process: u32) -> Result<Option<String>> {

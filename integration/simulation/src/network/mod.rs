@@ -49,16 +49,16 @@ impl State {
         let is_candidate = |host: &HostId| {
             self.is_vrrp_router(*host) && !self.network.with_other_vip.contains(host)
         };
-        let current = self
-            .network
-            .holder
-            .filter(|_| self.network.unready_seconds < UNREADY_TIMEOUT);
+        if self.network.unready_seconds < UNREADY_TIMEOUT
+            && let Some(holder) = self.network.holder
+            && is_candidate(&holder)
+        {
+            return Some(holder);
+        }
 
-        current.filter(is_candidate).or_else(|| {
-            (0..self.hosts.len())
-                .filter(is_candidate)
-                .find(|host| self.serves_api(*host))
-        })
+        (0..self.hosts.len())
+            .filter(is_candidate)
+            .find(|host| self.serves_api(*host))
     }
 
     /// Returns the server that holds [`OTHER_VIP`].

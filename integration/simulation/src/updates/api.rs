@@ -102,8 +102,10 @@ impl Connection {
                 .map(|server| state.hosts[server].address),
         };
         let server = address.and_then(|address| state.host_at(self.host, address));
-        let server = server.filter(|_| self.is_alive.load(Ordering::Relaxed));
-        server.ok_or(ErrorKind::ConnectionRefused.into())
+        match server {
+            Some(server) if self.is_alive.load(Ordering::Relaxed) => Ok(server),
+            _ => Err(ErrorKind::ConnectionRefused.into()),
+        }
     }
 
     /// Waits until a watch has events. The client starts another watch after each response.
@@ -225,9 +227,8 @@ pub(super) fn write_custom_resource(
     if request.method == "POST" {
         request.body["metadata"]["creationTimestamp"] = json!(now);
         request.body["metadata"]["generation"] = json!(1);
-    } else if let Some(object) = objects
-        .get(&request.path)
-        .filter(|_| !request.body["spec"].is_null())
+    } else if !request.body["spec"].is_null()
+        && let Some(object) = objects.get(&request.path)
     {
         let generation = object["metadata"]["generation"].as_u64().unwrap();
         request.body["metadata"]["generation"] = json!(generation + 1);

@@ -27,11 +27,11 @@ fn installed_files(state: &State) -> BTreeSet<String> {
             pending.extend(host.disk.list(&path));
 
             let is_generated = path.ends_with("k3s.yaml") || path.ends_with("password");
-            let text = host
-                .disk
-                .read(&path)
-                .filter(|_| !is_generated)
-                .unwrap_or_default();
+            let text = if is_generated {
+                String::new()
+            } else {
+                host.disk.read(&path).unwrap_or_default()
+            };
             let settings = text
                 .lines()
                 .filter(|line| !line.trim_start().starts_with('#'));

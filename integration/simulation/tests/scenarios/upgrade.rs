@@ -129,9 +129,11 @@ fn sweep_local_upgrade_with_a_server_down() {
         .goal(|state| {
             state.check_healthy(&NODES)?;
             let version = &state.hosts[S2].k3s.as_ref().unwrap().version;
-            (version == NEXT_MINOR)
-                .then_some(())
-                .ok_or(format!("s2 runs {version}"))
+            if version == NEXT_MINOR {
+                Ok(())
+            } else {
+                Err(format!("s2 runs {version}"))
+            }
         })
         .run(40);
 }

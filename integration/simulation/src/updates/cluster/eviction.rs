@@ -21,7 +21,9 @@ impl Workloads {
         let is_pending =
             matches!(pod.shown.container, Container::Waiting(..)) && pod.shown.restarts == 0;
 
-        if let Some(app) = pod.app().filter(|_| !is_pending && !pod.is_deleted())
+        if !is_pending
+            && !pod.is_deleted()
+            && let Some(app) = pod.app()
             && let Some(required) = self.apps[app].required_pods()
         {
             let healthy = self.pods_of(app).filter(|pod| pod.seems_ready()).count();

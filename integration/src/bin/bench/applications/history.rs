@@ -61,8 +61,11 @@ pub fn periods<S: Ord + Clone>(
     let mut open: BTreeMap<&str, BTreeMap<S, Duration>> = BTreeMap::new();
     let mut periods = Vec::new();
     for event in events {
-        let mut current = states(&event.object);
-        current.retain(|_| !event.is_deleted);
+        let current = if event.is_deleted {
+            Vec::new()
+        } else {
+            states(&event.object)
+        };
 
         let uid = text(&event.object["metadata"]["uid"]);
         let starts = open.entry(uid).or_default();
