@@ -80,9 +80,6 @@ pub struct InitCommand {
     /// IP addresses of all other servers. Enables unicast VRRP, for networks without multicast
     #[arg(long, value_name = "ADDR", num_args = 1.., requires = "vip")]
     unicast_peer: Vec<std::net::IpAddr>,
-    /// Store Secrets unencrypted in etcd and in etcd snapshots
-    #[arg(long)]
-    no_secrets_encryption: bool,
     #[command(flatten)]
     availability: AvailabilityOptions,
     #[command(flatten)]
@@ -117,7 +114,6 @@ impl InitCommand {
                 .setup_request(Role::Server, true, api, self.port, token, vrrp)?;
         request.options.dns_name = self.dns_name;
         request.options.router_id = self.router_id;
-        request.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
         request.options.availability = self.availability;
 
         Box::pin(local_run::run_setup(machine, request, &self.host, verbose)).await
