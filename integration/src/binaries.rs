@@ -117,8 +117,9 @@ pub(crate) fn smartup() -> Result<Vec<(String, PathBuf)>> {
 fn built(name: &str, package: &str) -> Result<PathBuf> {
     let binary = directory()?.join(name);
     let hint = format!("hint: cargo build -p {package}");
-    let built_at = fs::metadata(&binary).and_then(|meta| meta.modified());
-    let built_at = built_at.map_err(|_| anyhow!("there is no {}; {hint}", binary.display()))?;
+    let built_at = fs::metadata(&binary)
+        .and_then(|meta| meta.modified())
+        .map_err(|_| anyhow!("there is no {}; {hint}", binary.display()))?;
     // Cargo lists the source files in a dep-info file next to the binary.
     let sources = fs::read_to_string(binary.with_extension("d")).unwrap_or_default();
     if let Some(newer) = newer(&sources, built_at) {
@@ -134,12 +135,14 @@ fn built(name: &str, package: &str) -> Result<PathBuf> {
 /// `HEAD` files, so that a commit does not fail the running tests.
 fn newer(dep_info: &str, built_at: SystemTime) -> Option<&str> {
     let (_, sources) = dep_info.split_once(": ")?;
-    let sources = sources.split_whitespace();
-    sources.filter(|s| !s.ends_with("/HEAD")).find(|source| {
-        fs::metadata(source)
-            .and_then(|meta| meta.modified())
-            .is_ok_and(|modified_at| modified_at > built_at)
-    })
+    sources
+        .split_whitespace()
+        .filter(|s| !s.ends_with("/HEAD"))
+        .find(|source| {
+            fs::metadata(source)
+                .and_then(|meta| meta.modified())
+                .is_ok_and(|modified_at| modified_at > built_at)
+        })
 }
 
 #[cfg(test)]

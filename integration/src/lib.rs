@@ -134,8 +134,7 @@ pub fn smartup_command(args: &[&str]) -> Vec<String> {
 /// Returns the path of the smartup binary for the hosts of new labs. Uses `$SMARTUP_LAB_BIN` if
 /// set, and otherwise the Cargo build.
 pub fn smartup() -> anyhow::Result<std::path::PathBuf> {
-    let binaries = binaries::smartup()?.into_iter();
-    let mut paths = binaries.map(|(_, path)| path);
+    let mut paths = binaries::smartup()?.into_iter().map(|(_, path)| path);
     paths.next().context("smartup binary not found")
 }
 

@@ -14,8 +14,10 @@ use crate::{Host, Lab};
 
 /// Returns the language and content of each fenced code block of a Markdown page.
 pub fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
-    let fenced = page.split("```").skip(1).step_by(2);
-    fenced.filter_map(|block| block.split_once('\n'))
+    page.split("```")
+        .skip(1)
+        .step_by(2)
+        .filter_map(|block| block.split_once('\n'))
 }
 
 /// Splits a page into steps, so that a test can act between two steps. A step consists of a command

@@ -249,11 +249,14 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
         ])
         .collect();
     let find = |name: &String| {
-        let found = known.iter().find(|(known, _)| known == name);
-        found.map(|(_, recipe)| *recipe).with_context(|| {
-            let names: Vec<_> = known.iter().map(|(name, _)| *name).chain([DEBS]).collect();
-            format!("unknown tree '{name}'; the trees are {}", names.join(", "))
-        })
+        known
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, recipe)| *recipe)
+            .with_context(|| {
+                let names: Vec<_> = known.iter().map(|(name, _)| *name).chain([DEBS]).collect();
+                format!("unknown tree '{name}'; the trees are {}", names.join(", "))
+            })
     };
     names.iter().map(find).collect()
 }

@@ -88,8 +88,7 @@ pub fn deploy_applications(server: &Host, timeout: Duration) -> Result<()> {
     );
     until("the applications are deployed", timeout, || {
         let apply = ["k3s", "kubectl", "apply", "-f", "-"];
-        let outcome = server.exec_with(apply, manifests.as_bytes())?;
-        outcome.checked()?;
+        server.exec_with(apply, manifests.as_bytes())?.checked()?;
         Ok(Some(()))
     })
 }

@@ -200,10 +200,10 @@ impl Host {
         if state != "active" {
             return Ok(Snapshot(BTreeMap::from([("state".to_owned(), state)])));
         }
-        let output = self
+        let text = self
             .exec_with(["python3", "-"], include_bytes!("firewall.py"))?
-            .checked();
-        let text = output.with_context(|| format!("cannot query firewalld on {}", self.name()))?;
+            .checked()
+            .with_context(|| format!("cannot query firewalld on {}", self.name()))?;
         Ok(Snapshot(
             serde_json::from_str(&text).context("cannot parse the firewalld configuration")?,
         ))

@@ -140,8 +140,9 @@ impl ApplyCommand {
         if self.watch {
             let load = || self.common.load(true);
             let apply = async |remote: &Deployment| {
-                let applied = self.apply_once(remote, verbose).await;
-                applied.map(|(_, failure)| failure)
+                self.apply_once(remote, verbose)
+                    .await
+                    .map(|(_, failure)| failure)
             };
             let file = self.common.config.path();
             Box::pin(apply_changes(&file, &Terminal, &load, apply)).await?;

@@ -116,8 +116,12 @@ impl ConfigCommand {
 /// `smartup config validate -o`.
 fn summary_data(name: &str, cluster: &ClusterSpec) -> serde_json::Value {
     let names = |role| {
-        let hosts = cluster.hosts.iter().filter(|host| host.role == role);
-        hosts.map(|host| host.host.as_str()).collect::<Vec<_>>()
+        cluster
+            .hosts
+            .iter()
+            .filter(|host| host.role == role)
+            .map(|host| host.host.as_str())
+            .collect::<Vec<_>>()
     };
     let api_key = match cluster.api {
         ApiAddress::Vip(_) => "vip",

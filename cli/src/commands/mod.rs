@@ -246,8 +246,9 @@ mod tests {
         if !command.has_subcommands() {
             return vec![(name.to_owned(), command.clone())];
         }
-        let visible = command.get_subcommands().filter(|c| !c.is_hide_set());
-        visible
+        command
+            .get_subcommands()
+            .filter(|c| !c.is_hide_set())
             .flat_map(|c| leaf_commands(&format!("{name} {}", c.get_name()), c))
             .collect()
     }
@@ -285,8 +286,8 @@ mod tests {
 
     /// Returns the smartup command lines in shell code, including those that follow `ssh` or `sudo`.
     pub(super) fn smartup_invocations(code: &str) -> Vec<Vec<String>> {
-        let commands = shell_commands(code).into_iter();
-        commands
+        shell_commands(code)
+            .into_iter()
             .filter_map(|mut words| {
                 let start = words.iter().position(|word| word == "smartup")?;
                 Some(words.split_off(start))
@@ -368,8 +369,10 @@ mod tests {
     fn every_command_that_changes_something_has_a_dry_run() {
         let mut without_dry_run = Vec::new();
         for (name, command) in leaf_commands("", &Cli::command()) {
-            let mut flags = command.get_arguments();
-            if !flags.any(|flag| flag.get_long() == Some("dry-run")) {
+            if !command
+                .get_arguments()
+                .any(|flag| flag.get_long() == Some("dry-run"))
+            {
                 without_dry_run.push(name.trim_start().to_owned());
             }
         }

@@ -266,8 +266,12 @@ impl SaveCommand {
         if self.upload {
             return self.run_upload(machine).await;
         }
-        let from_file = self.recipients_file.as_deref().map(read_recipients);
-        let mut recipients = from_file.transpose()?.unwrap_or_default();
+        let mut recipients = self
+            .recipients_file
+            .as_deref()
+            .map(read_recipients)
+            .transpose()?
+            .unwrap_or_default();
         recipients.extend(self.recipient);
         let job = SaveSnapshot {
             name: self.name,
@@ -351,8 +355,9 @@ impl RestoreCommand {
             .token_file
             .as_ref()
             .map(|f| read_secret(f, "token"))
+            .transpose()?
+            .map(|t| JoinToken::parse(&t))
             .transpose()?;
-        let token = token.map(|t| JoinToken::parse(&t)).transpose()?;
 
         let scope = Scope::config_if(!self.without.is_empty());
         let output = &self.reach.output;
@@ -416,8 +421,9 @@ impl RejoinCommand {
             .join_token_file
             .as_ref()
             .map(|f| read_secret(f, "join token"))
+            .transpose()?
+            .map(|t| JoinCredentials::parse(&t))
             .transpose()?;
-        let join_token = join_token.map(|t| JoinCredentials::parse(&t)).transpose()?;
         let job = RejoinCluster {
             join_token: join_token.map(|t| t.expose()).transpose()?.map(WireSecret),
             finish: true,

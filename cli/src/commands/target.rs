@@ -195,8 +195,9 @@ mod tests {
     #[test]
     fn a_missing_target_is_a_usage_error() {
         for scope in [Scope::ConfigOrLocal, Scope::Api] {
-            let chosen = target_args("").resolve_in(environment(""), scope, None);
-            let error = chosen.unwrap_err();
+            let error = target_args("")
+                .resolve_in(environment(""), scope, None)
+                .unwrap_err();
             assert_eq!(error.kind, ErrorKind::Invalid);
             let hint = error.hint.unwrap();
             for name in ["-f", "$SMARTUP_CONFIG", "--local"] {

@@ -37,8 +37,10 @@ pub async fn describe_cluster(
         .hosts
         .first()
         .ok_or_else(|| Error::failed("no server was specified"))?;
-    let description = remote.call(spec, &DescribeCluster { api }).await;
-    description.map_err(|e| e.on_host(&server.host))
+    remote
+        .call(spec, &DescribeCluster { api })
+        .await
+        .map_err(|e| e.on_host(&server.host))
 }
 
 /// Returns a cluster config that lists only `server`.

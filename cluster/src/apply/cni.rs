@@ -25,8 +25,10 @@ pub async fn report(
     orchestrator: &Orchestrator,
     hosts: &mut dyn HostProgress,
 ) -> bool {
-    let mut servers = remote.cluster.api_servers();
-    let is_external = servers.any(|host| host.k3s_config.value("flannel-backend") == Some("none"));
+    let is_external = remote
+        .cluster
+        .api_servers()
+        .any(|host| host.k3s_config.value("flannel-backend") == Some("none"));
     if !is_external || !orchestrator.results().all_succeeded() {
         return false;
     }

@@ -113,8 +113,10 @@ fn select_server<'a>(
     remote: &'a Deployment,
     orchestrator: &Orchestrator,
 ) -> Option<(HostId, &'a HostSpec)> {
-    let mut outcomes = orchestrator.host_outcomes();
-    if outcomes.any(|(_, _, outcome)| matches!(outcome, Some(HostOutcome::NotStarted(_)))) {
+    if orchestrator
+        .host_outcomes()
+        .any(|(_, _, outcome)| matches!(outcome, Some(HostOutcome::NotStarted(_))))
+    {
         return None;
     }
 
@@ -127,8 +129,9 @@ fn select_server<'a>(
     });
 
     // In a plan, k3s can be stopped or missing on a server with pending changes.
-    let best = candidates.min_by_key(|(pending, id, _)| (*pending, !orchestrator.is_member(*id)));
-    best.map(|(_, id, server)| (id, server))
+    candidates
+        .min_by_key(|(pending, id, _)| (*pending, !orchestrator.is_member(*id)))
+        .map(|(_, id, server)| (id, server))
 }
 
 fn unlisted_warning(unlisted: &[ObjectRef]) -> RunEvent {

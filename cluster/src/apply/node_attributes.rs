@@ -127,11 +127,11 @@ fn attribute_targets(cluster: &ClusterSpec, orchestrator: &Orchestrator) -> Vec<
 /// Returns the pending label and taint changes. The API is queried only for nodes that already
 /// exist.
 async fn compare_attributes(remote: &RemoteHosts, targets: &[AttributeTarget]) -> Result<Changes> {
-    let new = targets
+    let mut changes: Changes = targets
         .iter()
         .filter(|t| !t.is_existing)
-        .map(|t| (t.node.clone(), k3s::changes_of_a_new_node(&t.attributes)));
-    let mut changes: Changes = new.collect();
+        .map(|t| (t.node.clone(), k3s::changes_of_a_new_node(&t.attributes)))
+        .collect();
     if targets.iter().any(|t| t.is_existing) {
         changes.extend(
             run_attributes_job(remote, targets.iter().filter(|t| t.is_existing), true).await?,

@@ -178,8 +178,9 @@ pub async fn enable_from_config(
         }
 
         // An unchanged operator takes over only the hosts that a plan would add.
-        let outcomes = orchestrator.host_outcomes();
-        let new = outcomes.filter(|(id, ..)| agreed.is_none() && !orchestrator.is_member(*id));
+        let new = orchestrator
+            .host_outcomes()
+            .filter(|(id, ..)| agreed.is_none() && !orchestrator.is_member(*id));
         let new: Vec<_> = new.map(|(_, host, _)| host.name.as_str()).collect();
         let affected: Vec<_> = (remote.cluster.hosts.iter())
             .filter(|host| !preview.changes.is_empty() || new.contains(&host.host.as_str()))
@@ -256,8 +257,9 @@ pub async fn enable_from_config(
 /// Warns if a run has changed hosts of an existing cluster whose operator needs the image of another
 /// build. A setup imports only the image of this binary, so a new host could not be updated.
 pub async fn warn_about_other_build(remote: &RemoteHosts, orchestrator: &Orchestrator) {
-    let mut outcomes = orchestrator.host_outcomes();
-    let has_changed = outcomes.any(|(_, _, outcome)| matches!(outcome, Some(HostOutcome::Changed)));
+    let has_changed = orchestrator
+        .host_outcomes()
+        .any(|(_, _, outcome)| matches!(outcome, Some(HostOutcome::Changed)));
     if !has_changed || orchestrator.cluster_ca().is_none() {
         return;
     }
@@ -299,8 +301,9 @@ fn choose_server<'a>(
         return None;
     }
     let servers = remote.cluster.api_servers().filter_map(|server| {
-        let mut hosts = orchestrator.host_outcomes();
-        let (id, ..) = hosts.find(|(_, listed, _)| listed.name == server.host.as_str())?;
+        let (id, ..) = orchestrator
+            .host_outcomes()
+            .find(|(_, listed, _)| listed.name == server.host.as_str())?;
         Some((id, server))
     });
     servers.min_by_key(|(id, _)| !orchestrator.is_member(*id))

@@ -73,15 +73,15 @@ fn has_lost_canary(results: &RunResults<'_>) -> bool {
 /// Returns the failed hosts with their errors. Refusals come last, because a refusal is often the
 /// consequence of another failure.
 pub(super) fn failed_hosts<'a>(results: &RunResults<'a>) -> Vec<(&'a str, &'a Error)> {
-    let failure = results
+    let mut failures: Vec<_> = results
         .hosts
         .iter()
         .copied()
         .filter_map(|(_, listed, outcome)| match outcome {
             Some(HostOutcome::Failed { error, .. }) => Some((listed.name.as_str(), error)),
             _ => None,
-        });
-    let mut failures: Vec<_> = failure.collect();
+        })
+        .collect();
     failures.sort_by_key(|(_, error)| error.kind == ErrorKind::Refused);
     failures
 }
@@ -170,8 +170,11 @@ pub fn describe_changes(
             continue;
         };
 
-        let all = steps.iter().flat_map(|(_, of_step)| of_step);
-        let all: Vec<StateChange> = all.cloned().collect();
+        let all: Vec<StateChange> = steps
+            .iter()
+            .flat_map(|(_, of_step)| of_step)
+            .cloned()
+            .collect();
         let shown = if verbose {
             all.clone()
         } else {
@@ -294,8 +297,10 @@ const OUTCOMES: [(&str, &str); 7] = [
 /// Returns the human-readable label of a host outcome.
 fn outcome_label(outcome: Option<&HostOutcome>) -> &'static str {
     let word = outcome.map_or("unknown", outcome_name);
-    let found = OUTCOMES.iter().find(|(known, _)| *known == word);
-    found.map_or(word, |(_, text)| text)
+    OUTCOMES
+        .iter()
+        .find(|(known, _)| *known == word)
+        .map_or(word, |(_, text)| text)
 }
 
 /// Returns a summary line with the total number of hosts and the count for each outcome.
@@ -436,8 +441,10 @@ mod tests {
     fn a_short_plan_omits_expected_wait_reasons_and_operator_objects() {
         let shorten = |step: &str, lines: [&str; 2]| -> Vec<String> {
             let steps = [(step.to_owned(), Vec::from(lines.map(StateChange::new)))];
-            let shown = without_details(&steps).into_iter();
-            shown.map(|change| change.description).collect()
+            without_details(&steps)
+                .into_iter()
+                .map(|change| change.description)
+                .collect()
         };
 
         let waits = ["wait for etcd: no leader", "wait until ready: timed out"];

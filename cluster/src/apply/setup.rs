@@ -81,8 +81,8 @@ pub async fn run_apply(
 
     // If the config has no single k3s version, each host refuses a version change.
     let releases = if reconciles {
-        let releases = OfferedReleases::of_config(remote).await;
-        releases
+        OfferedReleases::of_config(remote)
+            .await
             .inspect_err(|e| tracing::debug!("skipping the k3s upgrade: {}", e.chain()))
             .ok()
     } else {

@@ -158,8 +158,9 @@ impl<A: AsyncFn(&Deployment) -> Result<Option<ApplyFailure>>> ApplyWatch<'_, A> 
         self.remote = Some(remote.clone());
         self.status = Some(apply_status(revision, ApplyState::Applying, None));
         self.write_status().await;
-        let applied = (self.apply_once)(&remote).await;
-        let failure = applied.map_err(|e| report_failure(self.console, &e))?;
+        let failure = (self.apply_once)(&remote)
+            .await
+            .map_err(|e| report_failure(self.console, &e))?;
         failure.map_or(Ok(()), Err)
     }
 

@@ -134,8 +134,10 @@ impl PayloadFiles {
 
     /// Returns the CNI plugin of the first manifest that names a known plugin.
     pub fn cni(&self, cluster: &ClusterSpec) -> Option<Cni> {
-        let mut manifests = cluster.manifests.iter();
-        manifests.find_map(|manifest| Cni::named_in(&self.contents.get(&manifest.source)?.0))
+        cluster
+            .manifests
+            .iter()
+            .find_map(|manifest| Cni::named_in(&self.contents.get(&manifest.source)?.0))
     }
 
     /// Returns the environment variables and files that smartup sends to a host.
@@ -221,8 +223,12 @@ mod tests {
         let cluster = ClusterSpec::parse(&text, |_| None).unwrap();
         let files = PayloadFiles::read(&cluster, directory.path())
             .map_err(|errors| errors.iter().map(Error::chain).collect::<Vec<_>>())?;
-        let hosts = cluster.hosts.iter().take(3);
-        Ok(hosts.map(|h| files.payload(h).unwrap()).collect())
+        Ok(cluster
+            .hosts
+            .iter()
+            .take(3)
+            .map(|h| files.payload(h).unwrap())
+            .collect())
     }
 
     #[test]

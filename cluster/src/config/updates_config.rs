@@ -115,8 +115,10 @@ pub fn describe_schedule(spec: &Value) -> String {
 pub fn schedule_warnings(spec: &Value) -> Vec<String> {
     let schedule: UpdateSchedule = read_or_default(spec);
     let of_groups = schedule.groups.iter().flat_map(|g| &g.maintenance_windows);
-    let windows = schedule.maintenance_windows.iter().chain(of_groups);
-    windows
+    schedule
+        .maintenance_windows
+        .iter()
+        .chain(of_groups)
         .filter_map(|window| window.schedule.parse::<CronSchedule>().ok()?.warning())
         .collect()
 }
@@ -148,8 +150,11 @@ mod tests {
 
     #[test]
     fn the_example_is_a_valid_spec() {
-        let lines = EXAMPLE.lines().skip_while(|line| *line != "# updates:");
-        let lines: Vec<&str> = lines.map_while(|line| line.strip_prefix("# ")).collect();
+        let lines: Vec<&str> = EXAMPLE
+            .lines()
+            .skip_while(|line| *line != "# updates:")
+            .map_while(|line| line.strip_prefix("# "))
+            .collect();
         let spec = parse(&lines.join("\n")).unwrap();
         insta::assert_snapshot!(describe_schedule(&spec), @"Updates and reboots can start in these maintenance windows: '0 2 * * 6' for 4h (Europe/Berlin).");
     }

@@ -478,8 +478,9 @@ pub fn check_connectivity(
         let address = other
             .and_then(|o| o.examination.address)
             .map(|a| a.to_string())
-            .filter(|a| a != name);
-        let address = address.map(|a| format!(" ({a})")).unwrap_or_default();
+            .filter(|a| a != name)
+            .map(|a| format!(" ({a})"))
+            .unwrap_or_default();
         let message = format!("to {name}{address}, {}: {reason}", ports.join(", "));
 
         host_finding(
@@ -559,8 +560,10 @@ fn probe_outcome(
     };
 
     // The probe does not show whether the tunnel or the traffic inside the tunnel is blocked.
-    let mut networks = from.examination.networks.iter();
-    let network = networks
+    let network = from
+        .examination
+        .networks
+        .iter()
         .find(|network| network.contains(&probe.at.ip()))
         .map_or_else(|| "the pod network".to_owned(), ToString::to_string);
     Err((

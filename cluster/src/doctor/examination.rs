@@ -33,10 +33,9 @@ pub async fn examine_this_host(
     let examined = ExaminedHost::this_host(k3s, None, stop).await;
     let examined = Arc::new(examined.map_err(suggest_file)?);
     let mut found = examine_host(&examined, checks).await;
-    let skipped = checks
+    let skipped: Vec<DoctorFinding> = checks
         .iter()
-        .filter(|check| !found.iter().any(|f| f.check == **check));
-    let skipped: Vec<DoctorFinding> = skipped
+        .filter(|check| !found.iter().any(|f| f.check == **check))
         .map(|check| DoctorFinding::unknown(check, "requires a cluster config (`-f FILE`)", None))
         .collect();
     found.extend(skipped);

@@ -44,8 +44,7 @@ pub async fn write_bundle(
     let mut archive = archive.context(&message).map_err(into_invalid)?;
     let files = stop
         .run_until_cancelled(collect_files(remote, only, console, stop))
-        .await;
-    let files = files
+        .await
         .ok_or_else(|| Error::failed("interrupted before the support bundle was written"))??;
     write_archive(&mut archive, &files, now).context(&message)?;
     archive.persist_noclobber(path).context(&message)?;

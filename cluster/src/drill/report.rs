@@ -184,8 +184,12 @@ impl FaultReport {
 /// Formats a table with a row for each fault, followed by the failover details and the remaining
 /// problems.
 pub fn format_reports(all: &[FaultReport]) -> String {
-    let first = all.iter().take(1).flat_map(FaultReport::cells);
-    let head: Vec<&str> = first.map(|(title, _)| title).collect();
+    let head: Vec<&str> = all
+        .iter()
+        .take(1)
+        .flat_map(FaultReport::cells)
+        .map(|(title, _)| title)
+        .collect();
     let rows = all
         .iter()
         .map(|r| r.cells().into_iter().map(|(_, cell)| cell).collect());

@@ -102,11 +102,13 @@ fn measure_host(
     }
 
     let failures = || failed().filter(|at| affected.contains(at));
-    let outage = failures().min().zip(failures().max());
-    let outage = outage.map_or(0..0, |(first, last)| {
-        let next_success = sent().filter(|at| *at > last).min();
-        first..next_success.map_or(fault.end, |at| at.min(fault.end))
-    });
+    let outage = failures()
+        .min()
+        .zip(failures().max())
+        .map_or(0..0, |(first, last)| {
+            let next_success = sent().filter(|at| *at > last).min();
+            first..next_success.map_or(fault.end, |at| at.min(fault.end))
+        });
     Ok(ServiceOutage {
         probed_from: host.to_owned(),
         duration_ms: to_ms(outage.end - outage.start),

@@ -26,10 +26,9 @@ pub fn tunnelled_client(
         async move {
             // The brackets around an IPv6 address are URL syntax and not part of the address.
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-            let stream = tunnel
+            tunnel
                 .open_stream(host, uri.port_u16().unwrap_or(443))
-                .await;
-            stream
+                .await
                 .map(TokioIo::new)
                 .map_err(|e| BoxError::from(e.chain()))
         }

@@ -143,8 +143,11 @@ impl Deployment {
     pub fn file_paths(&self) -> impl Iterator<Item = PathBuf> {
         let url_file = self.cluster.notify_url_file.as_deref();
         let sources = self.payload_files.sources().chain(url_file);
-        let others = self.files.keys().chain(self.registries.keys()).cloned();
-        others.chain(sources.map(|source| self.local_path(source)))
+        self.files
+            .keys()
+            .chain(self.registries.keys())
+            .cloned()
+            .chain(sources.map(|source| self.local_path(source)))
     }
 
     /// Returns true if the config specifies a k3s source other than `source` for any host. Hosts

@@ -159,18 +159,20 @@ pub fn reachable_servers<'a>(
     surveyed: &[SurveyedHost<'a>],
     consequence: &str,
 ) -> Result<Vec<&'a HostSpec>> {
-    let servers = surveyed.iter().filter(|host| host.role() == Role::Server);
-    let checked = servers.map(|server| match server.reached() {
-        Ok(_) => Ok(server.spec),
-        Err(e) if e.is(ErrorReason::HostUnreachable) => {
-            Err(e.on_host(server.name()).hint(format!(
-                "make the server reachable, because {consequence}. If the server is \
+    let checked = surveyed
+        .iter()
+        .filter(|host| host.role() == Role::Server)
+        .map(|server| match server.reached() {
+            Ok(_) => Ok(server.spec),
+            Err(e) if e.is(ErrorReason::HostUnreachable) => {
+                Err(e.on_host(server.name()).hint(format!(
+                    "make the server reachable, because {consequence}. If the server is \
              permanently lost, run `smartup remove -f FILE HOST`, put a new server in its \
                  place in cluster.yaml, and run `smartup apply -f FILE`"
-            )))
-        }
-        Err(e) => Err(hosts.on_host(server.spec, e)),
-    });
+                )))
+            }
+            Err(e) => Err(hosts.on_host(server.spec, e)),
+        });
     checked.collect()
 }
 
@@ -182,17 +184,21 @@ pub async fn other_servers(
     hosts: &dyn HostSet,
     surveyed: &[SurveyedHost<'_>],
 ) -> Result<Vec<String>> {
-    let nodes = list_nodes(hosts).await;
-    let nodes = nodes.map_err(|e| e.within("cannot determine the servers of the cluster"))?;
+    let nodes = list_nodes(hosts)
+        .await
+        .map_err(|e| e.within("cannot determine the servers of the cluster"))?;
 
     let is_surveyed = |name: &String| {
-        let mut servers = surveyed.iter().filter(|host| host.role() == Role::Server);
-        servers.any(|server| server.node().is_some_and(|node| node == name))
+        surveyed
+            .iter()
+            .filter(|host| host.role() == Role::Server)
+            .any(|server| server.node().is_some_and(|node| node == name))
     };
-    let others = nodes
+    Ok(nodes
         .into_iter()
-        .filter(|node| node.role == Role::Server && !is_surveyed(&node.name));
-    Ok(others.map(|node| node.name).collect())
+        .filter(|node| node.role == Role::Server && !is_surveyed(&node.name))
+        .map(|node| node.name)
+        .collect())
 }
 
 /// Checks that `surveyed` includes every server of the cluster. `consequence` describes what would
@@ -255,8 +261,8 @@ impl<T> HostResult<T> {
 
     /// Converts the outcomes of a rolling operation into one printable result per host.
     pub fn from_outcomes(outcomes: Vec<(&SurveyedHost<'_>, Outcome<T>)>) -> Vec<Self> {
-        let outcomes = outcomes.into_iter();
         outcomes
+            .into_iter()
             .map(|(host, outcome)| Self::new(host.name(), outcome))
             .collect()
     }

@@ -422,8 +422,11 @@ impl JobRunner {
         hosts: impl IntoIterator<Item = &'a HostSpec>,
         job: &J,
     ) -> Result<Vec<J::Output>> {
-        let results = self.call_all(hosts, job).await.into_iter();
-        let named = results.map(|(host, result)| result.map_err(|e| self.on_host(host, e)));
+        let named = self
+            .call_all(hosts, job)
+            .await
+            .into_iter()
+            .map(|(host, result)| result.map_err(|e| self.on_host(host, e)));
         named.collect()
     }
 }

@@ -29,13 +29,16 @@ pub struct HostOutput {
 /// # Errors
 /// Fails if a host is unknown or unreachable.
 pub async fn preview(remote: &RemoteHosts, only: &[String], line: &str) -> Result<Vec<String>> {
-    let hosts = remote.selected_hosts(only)?.into_iter();
-    let checks = hosts.map(async |host| {
-        let reachable = remote.check_reachable(host).await;
-        reachable.map(|()| format!("{}: run `{line}`", host.host))
+    let checks = remote.selected_hosts(only)?.into_iter().map(async |host| {
+        remote
+            .check_reachable(host)
+            .await
+            .map(|()| format!("{}: run `{line}`", host.host))
     });
-    let checks = futures::stream::iter(checks).buffered(remote.parallel);
-    checks.try_collect().await
+    futures::stream::iter(checks)
+        .buffered(remote.parallel)
+        .try_collect()
+        .await
 }
 
 /// Runs the shell command `line` on the selected hosts in parallel. Calls `on_result` as soon as
@@ -49,12 +52,13 @@ pub async fn run_on_all(
     line: &str,
     on_result: impl Fn(&HostOutput),
 ) -> Result<Vec<HostOutput>> {
-    let ssh = remote.transport.ssh_options();
-    let ssh = ssh.ok_or_else(|| Error::invalid("a shell command requires an SSH connection"))?;
+    let ssh = remote
+        .transport
+        .ssh_options()
+        .ok_or_else(|| Error::invalid("a shell command requires an SSH connection"))?;
     let permits = Semaphore::new(remote.parallel);
 
-    let selected = remote.selected_hosts(only)?.into_iter();
-    let run = selected.map(async |host| {
+    let run = remote.selected_hosts(only)?.into_iter().map(async |host| {
         let _permit = permits.acquire().await;
         let target = remote.ssh_target(host);
         let done = run_command_line(ssh, &target, line).await;

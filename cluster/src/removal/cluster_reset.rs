@@ -33,8 +33,9 @@ pub async fn survey_for_reset(remote: &RemoteHosts) -> Result<Vec<SurveyedHost<'
     let hosts = remote.survey(&remote.cluster.hosts).await?;
     refuse_unlisted_servers(remote, &hosts).await?;
 
-    let servers = hosts.iter().filter(|host| host.role() == Role::Server);
-    let origins: Vec<_> = servers
+    let origins: Vec<_> = hosts
+        .iter()
+        .filter(|host| host.role() == Role::Server)
         .filter_map(|host| Some((host.name(), origin_of(host)?)))
         .collect();
     check_server_origins(&origins)?;

@@ -35,8 +35,10 @@ pub async fn find_departing_host(hosts: &dyn HostSet, name: &str) -> Result<Depa
 
     // Only the matching agent node is surveyed, so that the others cannot block the removal.
     if found.is_none() && !agents.is_empty() {
-        let answers = hosts.call_all(agents, &GetHostInfo).await.into_iter();
-        let named = answers
+        let named = hosts
+            .call_all(agents, &GetHostInfo)
+            .await
+            .into_iter()
             .map(|(spec, info)| SurveyedHost { spec, info })
             .find(has_node_name);
         if let Some(agent) = named {

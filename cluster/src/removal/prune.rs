@@ -62,8 +62,8 @@ pub fn report_refusal(orchestrator: &mut Orchestrator, hosts: &mut dyn HostProgr
 /// Returns one line per pruned node for the confirmation prompt. The list is empty without
 /// `--prune`.
 pub fn describe_departing(orchestrator: &Orchestrator) -> Vec<String> {
-    let nodes = departing_nodes(orchestrator).into_iter();
-    nodes
+    departing_nodes(orchestrator)
+        .into_iter()
         .map(|n| {
             format!(
                 "  {} ({}): remove the node, because cluster.yaml does not list the node",

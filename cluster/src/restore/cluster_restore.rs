@@ -260,8 +260,10 @@ impl<'a> ClusterRestore<'a> {
         let mut job = FinishRestore {
             stale_nodes: plan.stale_nodes(&self.candidates),
         };
-        let changes = self.call(first, &job, "finishing the restore").await;
-        let changes = changes.map_err(|e| self.remote.on_host(first.spec, e))?;
+        let changes = self
+            .call(first, &job, "finishing the restore")
+            .await
+            .map_err(|e| self.remote.on_host(first.spec, e))?;
 
         job.stale_nodes.clear();
         let others = self.select(&plan.rejoin).map(|host| host.spec);

@@ -154,11 +154,9 @@ impl RestorePlan {
     /// another host uses is never included.
     pub fn stale_nodes(&self, all: &[RestoreCandidate]) -> Vec<NodeName> {
         let states = || all.iter().flat_map(|host| &host.state);
-        let stale = self
-            .not_set_up
+        self.not_set_up
             .iter()
-            .filter_map(|n| reported_state(all, *n));
-        stale
+            .filter_map(|n| reported_state(all, *n))
             .map(|state| state.node.clone())
             .filter(|name| !states().any(|other| other.role.is_some() && other.node == *name))
             .collect()
@@ -221,11 +219,10 @@ impl RestoreTarget {
 
 /// Returns the index and the state of each reachable server in cluster.yaml, except witnesses.
 fn reachable_servers(all: &[RestoreCandidate]) -> impl Iterator<Item = (usize, &RestoreState)> {
-    let servers = all
-        .iter()
+    all.iter()
         .enumerate()
-        .filter(|(_, o)| o.role == Role::Server && !o.witness);
-    servers.filter_map(|(n, o)| Some((n, o.state.as_ref().ok()?)))
+        .filter(|(_, o)| o.role == Role::Server && !o.witness)
+        .filter_map(|(n, o)| Some((n, o.state.as_ref().ok()?)))
 }
 
 /// Returns the server on which an earlier run started the restore, or otherwise the first server

@@ -11,8 +11,8 @@ use crate::hosts::remote::RemoteHosts;
 pub async fn list_stores(
     remote: &RemoteHosts,
 ) -> Result<Vec<(String, Result<Vec<StoredSnapshot>>)>> {
-    let stores = remote.snapshot_stores()?;
-    let listings = stores
+    let listings = remote
+        .snapshot_stores()?
         .into_iter()
         .map(|(url, store)| async move { (url, store.list().await) });
     Ok(futures::future::join_all(listings).await)
@@ -27,8 +27,11 @@ pub async fn fetch_stored(
     name: &StoredName,
     identities: &[AgeIdentity],
 ) -> Result<OpenedSnapshot> {
-    let stores = remote.snapshot_stores()?;
-    let stores: Vec<OpenStore> = stores.into_iter().map(|(_, store)| store).collect();
+    let stores: Vec<OpenStore> = remote
+        .snapshot_stores()?
+        .into_iter()
+        .map(|(_, store)| store)
+        .collect();
     let report = |line: &str| remote.console.notice(line);
     fetch_snapshot(&stores, name, identities, report).await
 }

@@ -30,8 +30,7 @@ pub struct Renewal {
 impl Renewal {
     /// Describes for the user whether the certificates were renewed, and until when they are valid.
     pub fn describe(&self) -> String {
-        let expires_at = self.expires_at.map(date);
-        let expires_at = expires_at.map_or_else(
+        let expires_at = self.expires_at.map(date).map_or_else(
             || "no certificates found".into(),
             |date| format!("valid until {date}"),
         );

@@ -102,8 +102,10 @@ async fn find_interrupted<'a>(
         .chain(adopted_agents.map(|host| host.spec));
     let surveys = hosts.require_all(checked, &SurveyTokens).await?;
 
-    let mut surveys = servers.iter().zip(surveys);
-    Ok(surveys.find_map(|(server, in_progress)| in_progress.then_some(*server)))
+    Ok(servers
+        .iter()
+        .zip(surveys)
+        .find_map(|(server, in_progress)| in_progress.then_some(*server)))
 }
 
 /// Returns the servers to which the user must pass the new tokens after a local run. Refuses if
@@ -126,8 +128,9 @@ async fn start_rotation<'a>(
     servers: &[&HostSpec],
     interrupted: Option<&'a HostSpec>,
 ) -> Result<&'a HostSpec> {
-    let leader = interrupted.or(hosts.api_servers().first().copied());
-    let leader = leader.ok_or_else(|| Error::invalid("cluster.yaml lists no server"))?;
+    let leader = interrupted
+        .or(hosts.api_servers().first().copied())
+        .ok_or_else(|| Error::invalid("cluster.yaml lists no server"))?;
 
     let config = hosts.config();
     let begin = BeginRotation {
@@ -157,10 +160,10 @@ async fn start_rotation<'a>(
     if let Some(join_token) = join_token.map_err(|e| hosts.on_host(leader, e))?.flatten() {
         // A server cannot start with the old token, so this step comes first and needs no API.
         let others = servers.iter().copied().filter(|s| s.host != leader.host);
-        let adopted = hosts
+        hosts
             .change_all(others, &adopt(join_token, &begin.recipients))
-            .await;
-        adopted.map_err(|e| e.hint(RESUME_HINT))?;
+            .await
+            .map_err(|e| e.hint(RESUME_HINT))?;
     }
 
     hosts.change_all([leader], &RevokeJoinTokens).await?;

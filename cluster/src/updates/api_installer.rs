@@ -129,8 +129,9 @@ impl<'a> ApiInstaller<'a> {
 
     /// Unlike later requests, this request is not retried, so that a wrong kubeconfig fails at once.
     async fn read_build(&self) -> Result<Option<String>> {
-        let build = installed_build(&self.client).await;
-        build.map_err(|e| k3s::api_failure("cannot read the operator's version", &e))
+        installed_build(&self.client)
+            .await
+            .map_err(|e| k3s::api_failure("cannot read the operator's version", &e))
     }
 
     fn waiter(

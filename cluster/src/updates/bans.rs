@@ -60,8 +60,11 @@ pub async fn unban(
     }
 
     // The annotation names the failures that were read, so the patch needs no `resourceVersion`.
-    let previous = manager.metadata.annotations.as_ref();
-    let previous = previous.and_then(|all| all.get(RELEASE_ANNOTATION));
+    let previous = manager
+        .metadata
+        .annotations
+        .as_ref()
+        .and_then(|all| all.get(RELEASE_ANNOTATION));
     let annotation = canary.release_annotation(&released, previous.map_or("", String::as_str));
     let patch = json!({ "metadata": { "annotations": { RELEASE_ANNOTATION: annotation } } });
     objects
@@ -150,8 +153,10 @@ fn available_items(updates: Vec<NodeUpdate>) -> BTreeSet<UpdateItem> {
 /// cannot parse.
 fn ban_entries(manager: &Value) -> impl Iterator<Item = (&'static str, String)> {
     let BanLists { packages, patches } = spec_of(manager);
-    let packages = packages.into_iter().map(|text| ("package", text));
-    packages.chain(patches.into_iter().map(|text| ("live patch", text)))
+    packages
+        .into_iter()
+        .map(|text| ("package", text))
+        .chain(patches.into_iter().map(|text| ("live patch", text)))
 }
 
 /// The time, node and evidence of an automatic ban or of a suspect.

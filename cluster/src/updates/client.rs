@@ -173,11 +173,11 @@ impl ApiRoute {
         }
 
         let kubeconfig = fetch_admin_access(remote).await?.0.expose()?;
-        let client = remote
+        remote
             .connector
             .kubernetes(&kubeconfig, None, k3s::ApiUsage::Requests)
-            .await;
-        client.map_err(|e| Error::failed(format!("cannot use the server's kubeconfig: {e}")))
+            .await
+            .map_err(|e| Error::failed(format!("cannot use the server's kubeconfig: {e}")))
     }
 
     async fn from_a_server(remote: &RemoteHosts, always_tunnel: bool) -> Result<Self> {
@@ -239,8 +239,10 @@ impl ApiRoute {
     /// # Errors
     /// Fails if the credentials of the route are invalid.
     pub fn into_client(self) -> Result<Client> {
-        let builder = self.client_builder().context("cannot use the kubeconfig")?;
-        Ok(builder.build())
+        Ok(self
+            .client_builder()
+            .context("cannot use the kubeconfig")?
+            .build())
     }
 
     fn client_builder(mut self) -> kube::Result<ClientBuilder<ApiService>> {
@@ -294,14 +296,20 @@ fn retrying_client(route: ApiRoute) -> kube::Result<Client> {
 /// Checks that the cluster serves the API of smartup's operator. `context` starts the message if a
 /// request fails.
 async fn require_operator(client: &Client, context: &str) -> Result<()> {
-    let groups = client.list_api_groups().await;
-    let groups = groups.map_err(|e| api_error(context, e))?.groups;
+    let groups = client
+        .list_api_groups()
+        .await
+        .map_err(|e| api_error(context, e))?
+        .groups;
     let group = groups.iter().find(|group| group.name == GROUP);
     let versions = &group.ok_or_else(missing_manager)?.versions;
 
     if let Some(served) = versions.iter().find(|served| served.version == VERSION) {
-        let list = client.list_api_group_resources(&served.group_version).await;
-        let resources = list.map_err(|e| api_error(context, e))?.resources;
+        let resources = client
+            .list_api_group_resources(&served.group_version)
+            .await
+            .map_err(|e| api_error(context, e))?
+            .resources;
         if resources.iter().any(|served| served.kind == "NodeUpdate") {
             return Ok(());
         }

@@ -28,8 +28,9 @@ pub fn groups_table(
         return None;
     }
 
-    let clusters = standings.upstream_clusters.iter();
-    let rows: Vec<_> = clusters
+    let rows: Vec<_> = standings
+        .upstream_clusters
+        .iter()
         .map(|cluster| cluster_row(cluster, now))
         .chain(
             groups

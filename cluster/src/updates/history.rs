@@ -46,8 +46,12 @@ impl PastUpdate {
     /// Returns the section with the output of the package manager, if the update has any.
     fn output_section(&self, zone: &TimeZone) -> Option<String> {
         // A compromised node must not send escape sequences to the terminal.
-        let lines = self.record.output()?.lines();
-        let lines: Vec<_> = lines.map(|l| l.replace(char::is_control, " ")).collect();
+        let lines: Vec<_> = self
+            .record
+            .output()?
+            .lines()
+            .map(|l| l.replace(char::is_control, " "))
+            .collect();
         Some(format!(
             "Last output of the package manager on {}, {}:\n  {}",
             self.node,
@@ -66,9 +70,10 @@ impl PastUpdate {
         };
 
         let failure = run.failure.as_ref();
-        let rollback = run.rollback.as_ref();
-        let finished_rollback =
-            rollback.filter(|r| failure.is_some() && r.outcome != RollbackOutcome::Pending);
+        let finished_rollback = run
+            .rollback
+            .as_ref()
+            .filter(|r| failure.is_some() && r.outcome != RollbackOutcome::Pending);
         let details = [
             run.operation.clone(),
             failure.map(|failure| failure.message.clone()),
@@ -155,8 +160,11 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
         }
     }
 
-    let mut runs = all.iter().filter_map(|past| past.record.run());
-    if runs.any(|run| run.changes_omitted) {
+    if all
+        .iter()
+        .filter_map(|past| past.record.run())
+        .any(|run| run.changes_omitted)
+    {
         let note = "Some versions are omitted. To read them from the hosts, pass `-f FILE`.";
         sections.push(note.to_owned());
     }

@@ -112,8 +112,9 @@ pub async fn preview_request(
     }
 
     let updates = objects.read_node_updates().await?;
-    let changes = nodes.iter().map(|node| describe_request(node, request));
-    Ok(changes
+    Ok(nodes
+        .iter()
+        .map(|node| describe_request(node, request))
         .chain(lines)
         .chain(updates.iter().filter_map(describe_broken))
         .collect())
@@ -121,8 +122,7 @@ pub async fn preview_request(
 
 /// Describes a `Broken` node. Returns `None` for any other node.
 fn describe_broken(update: &NodeUpdate) -> Option<String> {
-    let transaction = update.spec.transaction.as_ref();
-    let broken = transaction.filter(|t| t.is_broken())?;
+    let broken = update.spec.transaction.as_ref().filter(|t| t.is_broken())?;
     let cause = match broken.rollback() {
         Some(rollback) => Some(format!(" ({})", rollback.describe())),
         None => broken
@@ -368,8 +368,11 @@ impl RequestProgress {
     /// Detects that the request waits behind a broken node. Observing the stall covers every limit
     /// of the scheduler: `maxUnavailable`, servers, node groups and topology domains.
     fn observe_stall(&mut self, updates: &[NodeUpdate]) {
-        let active = updates.iter().filter(|u| u.spec.transaction.is_some());
-        let all_broken: Option<Vec<_>> = active.map(describe_broken).collect();
+        let all_broken: Option<Vec<_>> = updates
+            .iter()
+            .filter(|u| u.spec.transaction.is_some())
+            .map(describe_broken)
+            .collect();
         let broken = all_broken.and_then(|nodes| nodes.into_iter().next());
 
         self.stalled_polls = if broken.is_some() {
@@ -426,11 +429,12 @@ impl RequestProgress {
             }
         }
 
-        let lost = self
+        let lost: Vec<String> = self
             .open
             .iter()
-            .filter(|(_, open)| open.missing >= MAX_MISSING_POLLS);
-        let lost: Vec<String> = lost.map(|(node, _)| node.clone()).collect();
+            .filter(|(_, open)| open.missing >= MAX_MISSING_POLLS)
+            .map(|(node, _)| node.clone())
+            .collect();
         for node in lost {
             self.end(
                 &node,
@@ -456,8 +460,11 @@ impl RequestProgress {
     }
 
     fn not_started(&self) -> Vec<String> {
-        let waiting = self.open.iter().filter(|(_, open)| open.phase.is_none());
-        waiting.map(|(node, _)| node.clone()).collect()
+        self.open
+            .iter()
+            .filter(|(_, open)| open.phase.is_none())
+            .map(|(node, _)| node.clone())
+            .collect()
     }
 
     /// Records a result for the nodes on which the withdrawn request never started. If

@@ -171,11 +171,11 @@ fn disruptions(updates: &[PlannedUpdate]) -> BTreeMap<&str, Disruption> {
 /// another node with the same name.
 fn simulated_node(node: &Node, update: Option<NodeUpdate>) -> SimulatedNode {
     let uid = node.uid().unwrap_or_default();
-    let mut conditions = node
+    let ready = node
         .status
         .iter()
-        .flat_map(|s| s.conditions.iter().flatten());
-    let ready = conditions.find(|c| c.type_ == "Ready");
+        .flat_map(|s| s.conditions.iter().flatten())
+        .find(|c| c.type_ == "Ready");
     let unschedulable = node
         .spec
         .as_ref()
@@ -329,11 +329,9 @@ impl ShownPlan {
     }
 
     fn plan_items(&self) -> BTreeSet<UpdateItem> {
-        let packages = self
-            .updates
+        self.updates
             .iter()
-            .flat_map(|u| u.packages.iter().cloned().map(UpdateItem::Package));
-        packages
+            .flat_map(|u| u.packages.iter().cloned().map(UpdateItem::Package))
             .chain(
                 self.updates
                     .iter()

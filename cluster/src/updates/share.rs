@@ -157,9 +157,10 @@ async fn read_credential(client: &Client) -> Result<Credential> {
     let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
     let poll = async {
         loop {
-            let secret = secrets.get(READER).await;
-            let secret =
-                secret.map_err(|e| api_error("cannot read the ServiceAccount token", e))?;
+            let secret = secrets
+                .get(READER)
+                .await
+                .map_err(|e| api_error("cannot read the ServiceAccount token", e))?;
             if let Some(credential) = Credential::of_secret(secret) {
                 return Ok(credential);
             }

@@ -33,12 +33,13 @@ const CHECK_PODS_HINT: &str = "check the operator with `kubectl -n vz-maintenanc
 /// # Errors
 /// Fails if the port is unavailable.
 pub async fn listen(port: u16) -> Result<TcpListener> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-    listener.map_err(|e| {
-        Error::failed(format!("cannot listen on port {port}"))
-            .because(e)
-            .hint("omit --port to use any free port")
-    })
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+        .await
+        .map_err(|e| {
+            Error::failed(format!("cannot listen on port {port}"))
+                .because(e)
+                .hint("omit --port to use any free port")
+        })
 }
 
 /// An HTTP proxy for the controller pod that is currently the leader. Each request looks up the
@@ -110,8 +111,9 @@ impl PageProxy {
                 "not found: open the complete URL that `smartup ui` printed".into(),
             );
         };
-        let response = self.fetch(request.method(), &format!("/{file}")).await;
-        response.unwrap_or_else(|e| text_response(StatusCode::BAD_GATEWAY, e.chain_with_hint()))
+        self.fetch(request.method(), &format!("/{file}"))
+            .await
+            .unwrap_or_else(|e| text_response(StatusCode::BAD_GATEWAY, e.chain_with_hint()))
     }
 
     async fn fetch(&self, method: &http::Method, path: &str) -> Result<Response<Full<Bytes>>> {
@@ -125,27 +127,35 @@ impl PageProxy {
 
         let pod = self.leader_pod().await?;
         let message = format!("cannot get the status page from pod {pod}");
-        let forward = self.pods.portforward(&pod, &[STATUS_PAGE_PORT]).await;
-        let mut forward = forward.map_err(|e| api_error(&message, e))?;
+        let mut forward = self
+            .pods
+            .portforward(&pod, &[STATUS_PAGE_PORT])
+            .await
+            .map_err(|e| api_error(&message, e))?;
         let stream = forward
             .take_stream(STATUS_PAGE_PORT)
             .ok_or_else(|| Error::failed(&message))?;
 
         let response = tokio::time::timeout(REQUEST_TIMEOUT, send_request(stream, request)).await;
         forward.abort();
-        let response = response.unwrap_or_else(|_| Err("the request timed out".into()));
-        response.map_err(|e| Error::failed(message).because(e).hint(CHECK_PODS_HINT))
+        response
+            .unwrap_or_else(|_| Err("the request timed out".into()))
+            .map_err(|e| Error::failed(message).because(e).hint(CHECK_PODS_HINT))
     }
 
     async fn leader_pod(&self) -> Result<String> {
-        let lease = self.leases.get_opt(CONTROLLER_LEASE).await;
-        let lease =
-            lease.map_err(|e| api_error("cannot read the operator's leader election Lease", e))?;
-        let holder = lease.and_then(|lease| lease.spec?.holder_identity);
-        holder.filter(|pod| !pod.is_empty()).ok_or_else(|| {
-            Error::failed("status page unavailable: the operator has no leader")
-                .hint(CHECK_PODS_HINT)
-        })
+        let lease = self
+            .leases
+            .get_opt(CONTROLLER_LEASE)
+            .await
+            .map_err(|e| api_error("cannot read the operator's leader election Lease", e))?;
+        lease
+            .and_then(|lease| lease.spec?.holder_identity)
+            .filter(|pod| !pod.is_empty())
+            .ok_or_else(|| {
+                Error::failed("status page unavailable: the operator has no leader")
+                    .hint(CHECK_PODS_HINT)
+            })
     }
 }
 

@@ -259,8 +259,11 @@ fn describe_unreported(
         ),
     ];
     let is_reported = |reason: &Reason| findings.iter().any(|f| f.reason.as_ref() == Some(reason));
-    let lines = lines.into_iter().filter(|(reason, _)| !is_reported(reason));
-    lines.filter_map(|(_, line)| line).collect()
+    lines
+        .into_iter()
+        .filter(|(reason, _)| !is_reported(reason))
+        .filter_map(|(_, line)| line)
+        .collect()
 }
 
 /// The spec and the status of a valid `NodeUpdate` whose update agent has reported.
@@ -272,8 +275,9 @@ fn report_of<'r>(node: &str, reports: &'r Reports) -> Option<Reported<'r>> {
 }
 
 fn all_reported(reports: &Reports) -> impl Iterator<Item = (&str, Reported<'_>)> {
-    let nodes = reports.keys();
-    nodes.filter_map(|node| Some((node.as_str(), report_of(node, reports)?)))
+    reports
+        .keys()
+        .filter_map(|node| Some((node.as_str(), report_of(node, reports)?)))
 }
 
 /// Describes the failures and waits of the updates in progress, and the deferred reboots.
@@ -370,8 +374,8 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
         }
     }
 
-    let lines = needs.into_iter();
-    lines
+    needs
+        .into_iter()
         .map(|(need, nodes)| format!("On {}: {need}", nodes.join(", ")))
         .collect()
 }

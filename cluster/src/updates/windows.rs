@@ -68,8 +68,11 @@ fn next_openings(
     blackouts: &[Blackout],
     now: Timestamp,
 ) -> Vec<Timestamp> {
-    let openings = window.openings_outside(blackouts, now);
-    openings.take(3).map(|opening| opening.from).collect()
+    window
+        .openings_outside(blackouts, now)
+        .take(3)
+        .map(|opening| opening.from)
+        .collect()
 }
 
 /// Formats a table of the maintenance windows, with the next three start times after `now` in the

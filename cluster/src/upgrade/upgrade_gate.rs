@@ -264,8 +264,7 @@ impl UpgradeGate {
     }
 
     fn timeout(&self, node: &GatedNode<'_>) -> Duration {
-        let settings = self.settings.as_ref();
-        settings.map_or(node.timeout, |spec| {
+        self.settings.as_ref().map_or(node.timeout, |spec| {
             spec.timeouts.workloads.get().unsigned_abs()
         })
     }

@@ -232,8 +232,10 @@ impl OfferedReleases {
     /// # Errors
     /// Fails if the version is not available.
     pub fn source(&self, version: &K3sVersion) -> Result<Option<K3sSource>> {
-        let source = self.sources.get(version).cloned();
-        source.ok_or_else(|| Error::invalid(format!("k3s {version} is not available")))
+        self.sources
+            .get(version)
+            .cloned()
+            .ok_or_else(|| Error::invalid(format!("k3s {version} is not available")))
     }
 }
 
@@ -320,8 +322,10 @@ mod tests {
                 .await
                 .unwrap();
             let path = offered.plan(Some(&nodes)).await.unwrap();
-            let versions = path.iter().map(|leg| leg.version.to_string());
-            versions.collect::<Vec<_>>().join(" ")
+            path.iter()
+                .map(|leg| leg.version.to_string())
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         assert_eq!(
             upgrade_path(directory.path()).await,

@@ -11,15 +11,15 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use system::{CommandOutput, Commands, Machine};
 use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
+use serde_json::json;
+use system::{CommandOutput, Commands, Machine};
+use updates_api::{BannedPackages, FoundUpdate, PackageName};
 use updates_packages::{
     PackageManager, ReadyKernel, ReplacedFiles, needs_reboot, rollback, supported_managers,
     updates_not_running,
 };
-use serde_json::json;
-use updates_api::{BannedPackages, FoundUpdate, PackageName};
 
 fuzz_target!(|data: &[u8]| -> Corpus {
     let Some((parser, text)) = split_input(data) else {
@@ -76,8 +76,11 @@ fn host(text: &str) -> Machine {
         None,
     ];
     let response = |part: &str| {
-        let code = part.bytes().next().and_then(|b| b.checked_sub(2));
-        let code = code.and_then(|n| CODES.get(usize::from(n)));
+        let code = part
+            .bytes()
+            .next()
+            .and_then(|b| b.checked_sub(2))
+            .and_then(|n| CODES.get(usize::from(n)));
         let output = if code.is_some() { &part[1..] } else { part };
         let (stdout, stderr) = output.split_once('\u{1}').unwrap_or((output, ""));
         CommandOutput {

@@ -207,8 +207,10 @@ impl Addons {
 
     /// Makes `addon` the owner of the object, also if another Addon owned the object before.
     async fn claim(&self, addon: &DynamicObject, id: &ObjectId) -> Result<()> {
-        let api = self.api_of(id).await?;
-        let api = api.with_context(|| format!("the kind {} is not served", id.gvk.kind))?;
+        let api = self
+            .api_of(id)
+            .await?
+            .with_context(|| format!("the kind {} is not served", id.gvk.kind))?;
         let patch = Patch::Merge(json!({"metadata": {"annotations": {OWNER: addon.name_any()}}}));
         with_timeout(api.patch(&id.name, &PatchParams::default(), &patch)).await?;
         Ok(())

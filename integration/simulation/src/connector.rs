@@ -195,11 +195,9 @@ fn socket_address(url: &Uri) -> Result<SocketAddr, BoxError> {
 
 /// Returns a value of a kubeconfig with a single cluster. A YAML parser would dominate the run time.
 fn field<'a>(kubeconfig: &'a str, key: &str) -> Result<&'a str, BoxError> {
-    let mut values = kubeconfig
+    Ok(kubeconfig
         .lines()
-        .filter_map(|line| line.trim_start().strip_prefix(key)?.strip_prefix(": "));
-    Ok(values
-        .next()
+        .find_map(|line| line.trim_start().strip_prefix(key)?.strip_prefix(": "))
         .ok_or("the kubeconfig is incomplete")?
         .trim_matches(['"', '\'']))
 }

@@ -59,8 +59,9 @@ impl Disk {
 
     /// Returns the sorted host paths of the entries of a directory. A missing directory is empty.
     pub fn list(&self, directory: impl AsRef<Path>) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.path(&directory)).into_iter().flatten();
-        let mut paths: Vec<_> = entries
+        let mut paths: Vec<_> = fs::read_dir(self.path(&directory))
+            .into_iter()
+            .flatten()
             .map(|entry| directory.as_ref().join(entry.unwrap().file_name()))
             .collect();
         paths.sort();
@@ -81,9 +82,11 @@ impl Tree {
         if found.is_symlink() {
             Self::Symlink(path.read_link().unwrap())
         } else if found.is_dir() {
-            let entries = path.read_dir().unwrap().map(Result::unwrap);
-            let entries =
-                entries.map(|entry| (entry.file_name().into(), Self::read(&entry.path())));
+            let entries = path
+                .read_dir()
+                .unwrap()
+                .map(Result::unwrap)
+                .map(|entry| (entry.file_name().into(), Self::read(&entry.path())));
             Self::Directory(found.permissions(), entries.collect())
         } else {
             Self::File(

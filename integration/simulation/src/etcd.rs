@@ -66,8 +66,10 @@ impl State {
 
     /// Returns the oldest running voter of a cluster that has quorum.
     fn etcd_leader(&self, cluster: usize) -> Option<MemberId> {
-        let mut members = self.clusters[cluster].members.iter();
-        let leader = members.find(|member| !member.learner && self.is_up(cluster, member))?;
+        let leader = self.clusters[cluster]
+            .members
+            .iter()
+            .find(|member| !member.learner && self.is_up(cluster, member))?;
         self.has_quorum(cluster).then_some(MemberId(leader.id))
     }
 }

@@ -18,8 +18,11 @@ impl World {
             .unwrap_or_else(|| panic!("no hint: {}", error.chain()));
 
         // A quoted flag or a single word names an option, and is not a command.
-        let quoted = hint.split('`').skip(1).step_by(2);
-        let commands = quoted.filter(|text| text.contains(' ') && !text.starts_with('-'));
+        let commands = hint
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .filter(|text| text.contains(' ') && !text.starts_with('-'));
         for command in commands.flat_map(|line| line.split(" && ")) {
             if let Err(failure) = self.execute(host, command) {
                 panic!(
@@ -91,8 +94,11 @@ impl World {
             }
             ["kubectl", "-n", namespace, "delete", "secret", name] => {
                 let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
-                let removed = self.state().cluster_mut().objects.remove(&path);
-                removed.ok_or_else(|| Error::failed("not found"))?;
+                self.state()
+                    .cluster_mut()
+                    .objects
+                    .remove(&path)
+                    .ok_or_else(|| Error::failed("not found"))?;
             }
             _ => return Err(Error::failed("the simulation cannot execute this command")),
         }

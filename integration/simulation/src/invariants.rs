@@ -31,8 +31,8 @@ impl State {
             let process = self.hosts[host]
                 .k3s
                 .as_ref()
-                .filter(|k3s| k3s.ready && k3s.cluster == Some(cluster));
-            let process = process.ok_or(format!("k3s on {name} is not ready in the cluster"))?;
+                .filter(|k3s| k3s.ready && k3s.cluster == Some(cluster))
+                .ok_or(format!("k3s on {name} is not ready in the cluster"))?;
             let node = self
                 .node(&process.node_name)
                 .ok_or(format!("{name} has no Node"))?;

@@ -111,13 +111,13 @@ impl World {
     }
 
     fn connect(&self, name: &str) -> Result<InProcessHost> {
-        let reached = self
+        let host = self
             .host_named(name)
-            .filter(|host| self.query(*host, Layer::Transport, "connect").is_ok());
-        let host = reached.ok_or_else(|| {
-            Error::failed(format!("cannot connect to {name}"))
-                .hint("check that the host is running")
-        })?;
+            .filter(|host| self.query(*host, Layer::Transport, "connect").is_ok())
+            .ok_or_else(|| {
+                Error::failed(format!("cannot connect to {name}"))
+                    .hint("check that the host is running")
+            })?;
 
         let killed = self.faults.lock().unwrap().interrupted.clone();
         Ok(InProcessHost {

@@ -131,8 +131,9 @@ impl World {
         for host in NODES.into_iter().filter(|host| !nodes.contains(host)) {
             let address = format!("{},", world.state().hosts[host].address);
             world.edit_config(|yaml| {
-                let lines = yaml.split_inclusive('\n');
-                lines.filter(|line| !line.contains(&address)).collect()
+                yaml.split_inclusive('\n')
+                    .filter(|line| !line.contains(&address))
+                    .collect()
             });
         }
 
@@ -235,8 +236,12 @@ impl World {
         let (result, record) = self.run_recorded(operation);
         result.unwrap();
 
-        let changes = record.passed.iter().filter(|position| position.is_change);
-        changes.map(ToString::to_string).collect()
+        record
+            .passed
+            .iter()
+            .filter(|position| position.is_change)
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// Runs an operation that must succeed and make no change, apart from temporary files.
@@ -333,8 +338,11 @@ fn paused_runtime() -> tokio::runtime::Runtime {
 
 fn on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
-        let result = thread.spawn_scoped(scope, work).unwrap().join();
+        let result = std::thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn_scoped(scope, work)
+            .unwrap()
+            .join();
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

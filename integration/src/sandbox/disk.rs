@@ -173,11 +173,10 @@ fn mounts_below(directory: &Path) -> Result<Vec<PathBuf>> {
 
     let mounts =
         fs::read_to_string("/proc/self/mountinfo").context("cannot read the machine's mounts")?;
-    let points = mounts
+    Ok(mounts
         .lines()
         .filter_map(|line| line.split(' ').nth(4))
-        .map(|point| PathBuf::from(unescape_mount_field(point)));
-    Ok(points
+        .map(|point| PathBuf::from(unescape_mount_field(point)))
         .filter(|point| point.starts_with(&directory))
         .collect())
 }
@@ -288,8 +287,10 @@ fn real_time_drop_in() -> String {
 fn hosts_file(hosts: &[HostPlan]) -> String {
     let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n");
     for number in 1..=MAX_HOSTS {
-        let host = hosts.iter().find(|host| host.number == number);
-        let address = host.map_or(Segment::Main.host(number), HostPlan::address);
+        let address = hosts
+            .iter()
+            .find(|host| host.number == number)
+            .map_or(Segment::Main.host(number), HostPlan::address);
         text.extend([
             format!("{} h{number}\n", address.v4),
             format!("{} h{number}\n", address.v6),

@@ -216,8 +216,10 @@ impl<'a> Server<'a> {
     }
 
     fn log(&self, unit: &str) -> String {
-        let log = self.0.run(["journalctl", "-o", "cat", "-n20", "-u", unit]);
-        let log = log.unwrap_or_else(|error| format!("{error:#}"));
+        let log = self
+            .0
+            .run(["journalctl", "-o", "cat", "-n20", "-u", unit])
+            .unwrap_or_else(|error| format!("{error:#}"));
         format!("the log of {unit} ends with:\n{log}\n")
     }
 }

@@ -263,8 +263,9 @@ impl Simulator {
         source.pods = source.pods.saturating_sub(1);
         let source = source.index;
 
-        let nodes = self.nodes.values_mut();
-        let target = nodes
+        let target = self
+            .nodes
+            .values_mut()
             .filter(|node| node.index != source && node.phase.is_none())
             .min_by_key(|node| (node.pods, Reverse(node.index)))
             .context("no node can run the replacement of a pod")?;

@@ -18,8 +18,11 @@ pub(crate) struct Lock {
 impl Lock {
     /// Creates and locks a file. Fails if the file already exists.
     pub(crate) fn on_new(path: &Path) -> Result<Self> {
-        let opened = File::options().create_new(true).write(true).open(path);
-        let file = opened.with_context(|| format!("cannot create the lock {}", path.display()))?;
+        let file = File::options()
+            .create_new(true)
+            .write(true)
+            .open(path)
+            .with_context(|| format!("cannot create the lock {}", path.display()))?;
         flock(&file, FlockOperation::NonBlockingLockExclusive)
             .with_context(|| format!("cannot lock {}", path.display()))?;
         Ok(Self { _file: file })
@@ -27,12 +30,12 @@ impl Lock {
 
     /// Blocks until the lock is acquired. Creates the file if necessary.
     pub(crate) fn wait(path: &Path) -> Result<Self> {
-        let opened = File::options()
+        let file = File::options()
             .create(true)
             .truncate(false)
             .write(true)
-            .open(path);
-        let file = opened.with_context(|| format!("cannot open the lock {}", path.display()))?;
+            .open(path)
+            .with_context(|| format!("cannot open the lock {}", path.display()))?;
         block(&file, path)?;
         Ok(Self { _file: file })
     }

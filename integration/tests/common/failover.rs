@@ -20,8 +20,10 @@ pub fn failover(lab: &Lab, servers: &[&Host], agents: &[&Host]) -> Result<()> {
 fn cut_power_and_write(lab: &Lab, servers: &[&Host], failed: &Host) -> Result<()> {
     failed.power_cut()?;
     wait_for_api(lab)?;
-    let survivor = servers.iter().find(|server| server.is_up());
-    let survivor = survivor.context("no server is left")?;
+    let survivor = servers
+        .iter()
+        .find(|server| server.is_up())
+        .context("no server is left")?;
     let write = format!(
         "k3s kubectl --cache-dir /tmp/kubectl --server {} --request-timeout 2s annotate --overwrite namespace default failed={}",
         Site::current().api_url(),

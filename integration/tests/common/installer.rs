@@ -146,8 +146,10 @@ pub fn is_active(host: &Host, unit: &str) -> Result<bool> {
 
 /// Returns the ID of the unit's main process. Fails if the unit has no such process.
 pub fn main_pid(host: &Host, unit: &str) -> Result<u32> {
-    let pid = host.run(["systemctl", "show", "-P", "MainPID", unit])?;
-    let pid: u32 = pid.trim().parse()?;
+    let pid: u32 = host
+        .run(["systemctl", "show", "-P", "MainPID", unit])?
+        .trim()
+        .parse()?;
     ensure!(pid != 0, "{unit} is not running on {}", host.name());
     Ok(pid)
 }

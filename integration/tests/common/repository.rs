@@ -12,8 +12,7 @@ pub fn packages(host: &Host, manager: &str, table: &str) -> Result<()> {
         0o755,
         include_str!("repository.sh"),
     )?;
-    let outcome = host.exec_with(["repository.sh", manager], table.as_bytes())?;
-    outcome
+    host.exec_with(["repository.sh", manager], table.as_bytes())?
         .checked()
         .map(drop)
         .with_context(|| format!("{}: cannot build the packages for {manager}", host.name()))

@@ -34,8 +34,10 @@ pub fn ensure_same_order(timeline: &str, observed: &[String]) -> Result<()> {
     let lines: Vec<_> = lines.collect();
 
     let agrees = lines.iter().any(|(host, _)| {
-        let own = lines.iter().filter(|(other, _)| other == host);
-        let mut simulated = own.flat_map(|(_, phases)| phases.split(" > "));
+        let mut simulated = lines
+            .iter()
+            .filter(|(other, _)| other == host)
+            .flat_map(|(_, phases)| phases.split(" > "));
         observed.iter().all(|phase| simulated.any(|p| p == phase))
     });
     ensure!(

@@ -88,11 +88,10 @@ pub fn name(object: &Value) -> &str {
 }
 
 pub fn is_ready(node: &Value) -> bool {
-    let conditions = node["status"]["conditions"]
+    node["status"]["conditions"]
         .as_array()
         .map(Vec::as_slice)
-        .unwrap_or_default();
-    conditions
+        .unwrap_or_default()
         .iter()
         .any(|c| c["type"] == "Ready" && c["status"] == "True")
 }
@@ -227,6 +226,13 @@ impl<'a> Admin<'a> {
         .map(drop)
     }
 
+    /// Sets the stage label of `nodes`, which is a list of names separated by spaces.
+    pub fn set_stage(&self, nodes: &str, stage: &str) -> Result<()> {
+        let label = updates_api::names::POLICY_LABEL;
+        self.kubectl(&format!("label node {nodes} {label}={stage} --overwrite"))
+            .map(drop)
+    }
+
     /// Runs `smartup updates` with `args`, and returns stdout. Fails on a non-zero exit code.
     pub fn updates(&self, args: &[&str]) -> Result<String> {
         smartup(
@@ -241,8 +247,9 @@ impl<'a> Admin<'a> {
         let args = ["updates", "bans", "-o", "json", "--kubeconfig", KUBECONFIG];
         let listed: Vec<Value> =
             serde_json::from_str(&smartup(self.control.host, &args)?.checked()?)?;
-        let versions = listed.iter().filter(|version| version["state"] == state);
-        Ok(versions
+        Ok(listed
+            .iter()
+            .filter(|version| version["state"] == state)
             .map(|version| text(&version["item"]).to_owned())
             .collect())
     }
@@ -302,11 +309,13 @@ impl<'a> Admin<'a> {
             WAIT_TIMEOUT,
             || {
                 last = self.update_of(host)?;
-                let available = last["status"]["packages"]["available"]
+                let names: Vec<_> = last["status"]["packages"]["available"]
                     .as_array()
                     .map(Vec::as_slice)
-                    .unwrap_or_default();
-                let names: Vec<_> = available.iter().map(|a| text(&a["name"])).collect();
+                    .unwrap_or_default()
+                    .iter()
+                    .map(|a| text(&a["name"]))
+                    .collect();
                 Ok(
                     (names == expected && last["status"]["check"] == last["spec"]["check"])
                         .then_some(()),

@@ -73,8 +73,10 @@ pub fn silent_node(nodes: &Nodes<'_>) -> Result<()> {
     let names = all_replicas()?;
     for server in nodes.servers {
         let replies = || -> Result<u64> {
-            let count = server.sh("awk '/^Icmp: [0-9]/ { print $11 }' /proc/net/snmp")?;
-            Ok(count.trim().parse()?)
+            Ok(server
+                .sh("awk '/^Icmp: [0-9]/ { print $11 }' /proc/net/snmp")?
+                .trim()
+                .parse()?)
         };
         let before = replies()?;
         until("the server receives echo replies", WAIT_TIMEOUT, || {
@@ -83,8 +85,11 @@ pub fn silent_node(nodes: &Nodes<'_>) -> Result<()> {
     }
 
     // The agent node is last, and its partition causes no etcd election.
-    let mut hosts = nodes.all().into_iter().rev();
-    let silent = hosts.find(|host| names.iter().any(|name| name == host.name()));
+    let silent = nodes
+        .all()
+        .into_iter()
+        .rev()
+        .find(|host| names.iter().any(|name| name == host.name()));
     let (silent, observer) = (silent.unwrap_or(nodes.agent), nodes.servers[0]);
 
     silent.partition()?;

@@ -14,8 +14,11 @@ pub fn hosts_with_planned_step(control: &Control<'_>, step: &str) -> Result<usiz
     ensure!(plan.code == 3, "{plan:?}");
     let hosts: Vec<Value> = serde_json::from_str(&plan.stdout)?;
     let has_step = |host: &&Value| {
-        let mut changes = host["changes"].as_array().into_iter().flatten();
-        changes.any(|change| change["step"] == step)
+        host["changes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|change| change["step"] == step)
     };
     Ok(hosts.iter().filter(has_step).count())
 }

@@ -126,8 +126,9 @@ impl Observer {
                 });
             }
         }
-        let slots = of_kind("Lease").filter(|lease| name(lease).starts_with("smartup-update-"));
-        let slots = slots.count();
+        let slots = of_kind("Lease")
+            .filter(|lease| name(lease).starts_with("smartup-update-"))
+            .count();
         self.require(disrupted.len() <= 1 && slots <= 1, || {
             format!("several nodes at a time: {disrupted:?}, {slots} update slots")
         });

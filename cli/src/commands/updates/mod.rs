@@ -87,20 +87,6 @@ Examples:
   # List all bans
   smartup updates bans")]
     Bans(WithTarget<bans::ListBansCommand>),
-    /// Set the stage of nodes, which determines how soon the nodes get updates
-    ///
-    /// Each node is in one of three stages: fast, slow or stable. The stage sets how long the node
-    /// waits before installing a new update. The default delays are 0 days for fast, 14 days for
-    /// slow, and 42 days for stable. To change the delays, set `stageDelays` in the update settings
-    /// (the UpdateManager resource).
-    #[command(after_help = "\
-Examples:
-  # Use two nodes as canaries
-  smartup updates set-stage node1 node2 fast
-
-  # Let the operator choose the stage of node3
-  smartup updates set-stage node3 auto")]
-    SetStage(WithDryRun<nodes::SetStageCommand>),
     /// Pause updates for the cluster or for specific nodes
     ///
     /// No new update starts until you run `smartup updates resume`. Updates in progress continue,
@@ -211,9 +197,9 @@ Examples:
     /// nodes are updated before any other waiting node. The request expires if the update cannot
     /// start within one hour.
     ///
-    /// Bans and exclusions still apply, and so does the delay of the node's stage (see `smartup
-    /// updates set-stage`). A node also still waits while updates are suspended, or while a safety
-    /// check blocks the update, such as PodDisruptionBudgets or the etcd quorum check.
+    /// Bans and exclusions still apply, and so does the delay of the node's stage. A node also still
+    /// waits while updates are suspended, or while a safety check blocks the update, such as
+    /// PodDisruptionBudgets or the etcd quorum check.
     ///
     /// With --package or --cve, the nodes install only that fix and its dependencies, regardless of
     /// delays and soak times. A canary goes first, and every safety check applies. The command
@@ -324,7 +310,6 @@ impl UpdatesCommand {
             UpdatesAction::Ban(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Unban(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Bans(c) => c.command.run(&c.target).await,
-            UpdatesAction::SetStage(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Suspend(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Resume(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Check(c) => c.command.run(&c.api.into_target()).await,

@@ -1,32 +1,14 @@
-//! `smartup updates set-stage`, `suspend` and `resume`.
+//! `smartup updates suspend` and `resume`.
 
 use clap::Args;
 use cluster::updates::edits::{patch_manager, patch_node_labels};
 use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, Unit, Zoned};
 use system::Result;
-use updates_api::NodePolicy;
 use updates_api::edit::{ManagerEdit, NodeEdit};
 
-use super::{parse_argument, print_line};
+use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
-
-#[derive(Debug, Args)]
-pub struct SetStageCommand {
-    /// Names of the nodes
-    #[arg(value_name = "NODE", required = true)]
-    nodes: Vec<String>,
-    /// Stage of the nodes: fast, slow, stable, or auto to let the operator choose
-    #[arg(value_name = "STAGE", value_parser = parse_argument::<NodePolicy>)]
-    policy: NodePolicy,
-}
-
-impl SetStageCommand {
-    pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
-        let (objects, nodes) = target.open_nodes(&self.nodes).await?;
-        patch_node_labels(&objects, &nodes, NodeEdit::Policy(self.policy), print_line).await
-    }
-}
 
 #[derive(Debug, Args)]
 pub struct SuspendCommand {

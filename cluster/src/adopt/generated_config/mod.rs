@@ -117,8 +117,11 @@ pub(super) fn ssh_lines(server: &SshDestination) -> Vec<String> {
 
 /// Returns a YAML key with an indented body, or nothing if the body is empty.
 fn section(key: &str, body: Vec<String>) -> Vec<String> {
-    let header = (!body.is_empty()).then(|| format!("{key}:"));
-    header.into_iter().chain(indent(body)).collect()
+    (!body.is_empty())
+        .then(|| format!("{key}:"))
+        .into_iter()
+        .chain(indent(body))
+        .collect()
 }
 
 fn indent(lines: Vec<String>) -> impl Iterator<Item = String> {
@@ -228,8 +231,11 @@ fn warnings(server: &SshHost, cluster: &ClusterDescription, roles: [&K3sConfig; 
             k3s::paths::REGISTRIES
         ));
     }
-    let mut names = cluster.env.keys();
-    if names.any(|name| name.to_ascii_uppercase().ends_with("_PROXY")) {
+    if cluster
+        .env
+        .keys()
+        .any(|name| name.to_ascii_uppercase().ends_with("_PROXY"))
+    {
         warnings.push(format!(
             "the proxy variables of {server} apply only to servers; if agent nodes need the \
              proxy, also set the variables in `roles.agent.env`"

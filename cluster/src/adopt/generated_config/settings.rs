@@ -76,8 +76,11 @@ pub(super) fn shared_settings(nodes: &[&DescribedNode]) -> K3sConfig {
 /// Returns the `k3s.config` entries that turn the `inherited` k3s settings into the `desired`
 /// settings.
 pub(super) fn entries(desired: &K3sConfig, inherited: &K3sConfig) -> Vec<Entry> {
-    let all = desired.iter().chain(inherited.iter());
-    let keys: BTreeSet<&str> = all.map(|(key, _)| key).collect();
+    let keys: BTreeSet<&str> = desired
+        .iter()
+        .chain(inherited.iter())
+        .map(|(key, _)| key)
+        .collect();
 
     let entry = |key: &str| {
         let own = items_of(desired, key);
@@ -105,8 +108,9 @@ pub(super) fn is_appended(key: &str) -> bool {
 
 /// Returns true if the text contains a URL with a user name or a password.
 pub(super) fn has_credentials(text: &str) -> bool {
-    let mut urls = text.split("://").skip(1);
-    urls.any(|url| url.split('/').next().is_some_and(|host| host.contains('@')))
+    text.split("://")
+        .skip(1)
+        .any(|url| url.split('/').next().is_some_and(|host| host.contains('@')))
 }
 
 /// Returns the absolute path in an item of the k3s setting `key`. Returns `None` if the item is not

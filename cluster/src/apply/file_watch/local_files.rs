@@ -76,9 +76,9 @@ impl LocalFiles {
     }
 
     fn stamps(&self) -> BTreeMap<PathBuf, FileStamp> {
-        let paths = self.seen.keys().cloned();
-        paths
-            .map(|path| (path.clone(), file_stamp(&path)))
+        self.seen
+            .keys()
+            .map(|path| (path.clone(), file_stamp(path)))
             .collect()
     }
 }

@@ -64,10 +64,9 @@ fn cluster(runs: bool) -> Vec<HostFindings> {
 }
 
 fn describe_problems(found: &[HostFinding]) -> Vec<String> {
-    let problems = found
+    found
         .iter()
-        .filter(|f| f.finding.verdict != DoctorVerdict::Ok);
-    problems
+        .filter(|f| f.finding.verdict != DoctorVerdict::Ok)
         .map(|f| {
             format!(
                 "{} {:?} {}: {}",

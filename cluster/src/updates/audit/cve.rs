@@ -130,12 +130,16 @@ pub async fn look_up_cves(
             None if node.responded => sources.check(node, cves).await,
             None => Err(Error::failed(node.errors.join("; ")).within("cannot query the host")),
         };
-        let answers = cves.iter().map(|id| CveAnswer::new(id, &node.node, &check));
-        answers.collect::<Vec<_>>()
+        cves.iter()
+            .map(|id| CveAnswer::new(id, &node.node, &check))
+            .collect::<Vec<_>>()
     };
     let answers = nodes.iter().map(|n| answer(n, requested.remove(&n.node)));
-    let answers = futures::future::join_all(answers).await;
-    Ok(answers.into_iter().flatten().collect())
+    Ok(futures::future::join_all(answers)
+        .await
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 /// Formats one line for each ID and result, starting with the worst result, and the next command.

@@ -34,8 +34,9 @@ impl Report {
 
     /// Returns true if a recent check of each node has succeeded, and each history was readable.
     pub fn is_complete(&self) -> bool {
-        let mut nodes = self.nodes.iter();
-        nodes.all(|node| node.missing_count.is_some() && node.errors.is_empty())
+        self.nodes
+            .iter()
+            .all(|node| node.missing_count.is_some() && node.errors.is_empty())
     }
 }
 
@@ -220,8 +221,10 @@ fn installed_fixes(record: &UpdateRecord) -> impl Iterator<Item = InstalledEntry
         Some(Some(failure)) => format!("the update ended with {}", failure.reason),
     };
 
-    let changes = record.changes().iter();
-    let installed = changes.filter(|change| change.outcome == ChangeOutcome::Installed);
+    let installed = record
+        .changes()
+        .iter()
+        .filter(|change| change.outcome == ChangeOutcome::Installed);
     installed.filter_map(move |change| {
         let security = change.security.as_ref()?;
         Some(InstalledEntry {
@@ -270,8 +273,9 @@ pub async fn read_report(sources: &AuditSources, selected: &[String]) -> Result<
     });
     let reports = futures::future::join_all(reports).await;
 
-    let hosts = reports.iter();
-    let hosts = hosts.filter_map(|(n, releases)| Some((n.node.as_str(), releases.as_ref()?)));
+    let hosts = reports
+        .iter()
+        .filter_map(|(n, releases)| Some((n.node.as_str(), releases.as_ref()?)));
     notices.extend(host_notices(hosts, Timestamp::now()));
     notices.sort_by_key(|notice| notice.kind);
 

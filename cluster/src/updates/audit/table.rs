@@ -213,8 +213,8 @@ fn errors(nodes: &[NodeReport]) -> Vec<String> {
         }
     }
 
-    let errors = errors.into_iter();
     errors
+        .into_iter()
         .map(|(error, nodes)| format!("{}: {error}", list(nodes)))
         .collect()
 }

@@ -83,8 +83,9 @@ fn the_report_distinguishes_missing_installed_and_unknown() {
         ]
     };
 
-    let verdicts = nodes().map(|node| report(vec![node]));
-    let verdicts = verdicts.map(|report| (report.is_complete(), report.lacks_fixes()));
+    let verdicts = nodes()
+        .map(|node| report(vec![node]))
+        .map(|report| (report.is_complete(), report.lacks_fixes()));
     assert_eq!(verdicts, [(true, true), (true, false), (false, false)]);
 
     let report = report(nodes().into());

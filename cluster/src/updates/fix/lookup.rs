@@ -60,8 +60,12 @@ async fn wait_for_lookups(
     loop {
         let nodes = objects.nodes.list(&ListParams::default()).await;
         let nodes = nodes.map_err(|e| api_error("cannot list the nodes", e))?;
-        let updates = objects.read_node_updates().await?.into_iter();
-        let mut updates: BTreeMap<_, _> = updates.map(|u| (u.name_any(), u)).collect();
+        let mut updates: BTreeMap<_, _> = objects
+            .read_node_updates()
+            .await?
+            .into_iter()
+            .map(|u| (u.name_any(), u))
+            .collect();
 
         let mut lookups = BTreeMap::new();
         let mut waiting = Vec::new();

@@ -231,8 +231,9 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
     }
 
     let stored = FixRollout::from_annotations(&manager.metadata.annotations.unwrap_or_default());
-    let transactions = updates.values().filter_map(|u| u.spec.transaction.as_ref());
-    let phases: Vec<_> = transactions
+    let phases: Vec<_> = updates
+        .values()
+        .filter_map(|u| u.spec.transaction.as_ref())
         .filter(|t| !t.is_broken())
         .map(|t| t.step.phase())
         .collect();

@@ -228,8 +228,10 @@ impl NodeProgress<'_> {
             return Some((FixState::Pending, details));
         }
 
-        let mut blocked = listing.blocked.iter();
-        let blocked = blocked.find(|b| b.cause != BlockCause::NotRunning && provides(&b.update));
+        let blocked = listing
+            .blocked
+            .iter()
+            .find(|b| b.cause != BlockCause::NotRunning && provides(&b.update));
         if let Some(blocked) = blocked {
             return Some((FixState::Failed, blocked.message.clone()));
         }
@@ -259,8 +261,11 @@ impl NodeProgress<'_> {
             return (FixState::Unknown, details);
         }
 
-        let mut cves = self.request.cves.iter();
-        let is_cve = cves.any(|cve| cve.as_str() == builds.target);
+        let is_cve = self
+            .request
+            .cves
+            .iter()
+            .any(|cve| cve.as_str() == builds.target);
         if builds.installed.is_empty() && is_cve {
             let details = "no changelog or advisory of the host's packages names this ID";
             return (FixState::Unknown, details.into());

@@ -42,8 +42,11 @@ impl Recovery {
             return Self::Unknown;
         };
         let planned_among = |names: &[String]| {
-            let names = names.iter().map(String::as_str);
-            let names: Vec<_> = names.filter(|name| planned.contains(name)).collect();
+            let names: Vec<_> = names
+                .iter()
+                .map(String::as_str)
+                .filter(|name| planned.contains(name))
+                .collect();
             (!names.is_empty()).then(|| shorten_names(&names))
         };
 
@@ -122,11 +125,12 @@ pub(super) fn predict_recovery(
 pub(super) fn format_recovery(nodes: &[NodeRecovery]) -> Option<String> {
     let mut groups = BTreeMap::<_, Vec<&str>>::new();
     for node in nodes {
-        let packages = node
+        for text in node
             .package_rollback
             .iter()
-            .map(|r| r.describe("package rollback"));
-        for text in packages.chain([node.kernel_fallback.describe("kernel fallback")]) {
+            .map(|r| r.describe("package rollback"))
+            .chain([node.kernel_fallback.describe("kernel fallback")])
+        {
             groups
                 .entry(text.replace(char::is_control, " "))
                 .or_default()

@@ -155,8 +155,10 @@ fn format_forecast(forecast: &UpdateForecast, nodes: &[String]) -> String {
 }
 
 fn describe_updates(planned: &PlannedUpdate) -> String {
-    let packages = planned.packages.iter().map(ToString::to_string);
-    let names: Vec<_> = packages
+    let names: Vec<_> = planned
+        .packages
+        .iter()
+        .map(ToString::to_string)
         .chain(planned.patches.iter().map(ToString::to_string))
         .collect();
     if names.is_empty() {

@@ -154,8 +154,13 @@ impl<'a> RollbackPlan<'a> {
     }
 
     async fn ban(&self, report: impl Fn(&str)) -> Result<()> {
-        let items = self.bans().into_iter().cloned().map(UpdateItem::Package);
-        let edits: Vec<_> = items.map(ManagerEdit::Ban).collect();
+        let edits: Vec<_> = self
+            .bans()
+            .into_iter()
+            .cloned()
+            .map(UpdateItem::Package)
+            .map(ManagerEdit::Ban)
+            .collect();
         patch_manager(self.objects, &edits, report).await
     }
 

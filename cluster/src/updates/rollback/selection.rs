@@ -51,8 +51,8 @@ impl Selection {
     }
 
     pub fn describe_impossible(&self) -> Vec<String> {
-        let nodes = self.impossible.iter();
-        nodes
+        self.impossible
+            .iter()
             .map(|(node, reason)| format!("cannot roll back {node}: {reason}"))
             .collect()
     }

@@ -158,8 +158,9 @@ fn peer(object: &NodeObject) -> Option<Peer> {
 /// address or the interface differs.
 async fn device(node: &Node, subnet: ipnet::Ipv4Net) -> Result<String> {
     let local = node.ip.to_string();
-    let existing = run("ip", &["-j", "-d", "link", "show", DEVICE]).await.ok();
-    let existing: serde_json::Value = existing
+    let existing: serde_json::Value = run("ip", &["-j", "-d", "link", "show", DEVICE])
+        .await
+        .ok()
         .and_then(|t| serde_json::from_str(&t).ok())
         .unwrap_or_default();
     let data = &existing[0]["linkinfo"]["info_data"];

@@ -129,11 +129,10 @@ fn modified_at(path: &Path) -> Result<Timestamp> {
 /// # Errors
 /// Fails if an existing file cannot be read.
 pub fn read(layout: &Layout) -> Result<BTreeMap<String, SharedFile>> {
-    let paths = BOOTSTRAP
+    BOOTSTRAP
         .iter()
         .map(|(name, path)| (*name, layout.server(path)))
-        .filter(|(_, path)| path.exists());
-    paths
+        .filter(|(_, path)| path.exists())
         .map(|(name, path)| Ok((name.to_owned(), SharedFile::read(&path)?)))
         .collect()
 }

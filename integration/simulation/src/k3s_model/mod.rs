@@ -64,8 +64,9 @@ impl State {
 
     /// Returns a server of `cluster` whose API is ready.
     pub(crate) fn api_server(&self, cluster: usize) -> Option<HostId> {
-        let mut members = self.clusters[cluster].members.iter();
-        members
+        self.clusters[cluster]
+            .members
+            .iter()
             .find(|member| self.is_up(cluster, member) && self.serves_api(member.host))
             .map(|member| member.host)
     }

@@ -132,8 +132,9 @@ impl State {
                 continue;
             }
 
-            let nodes = self.clusters[cluster].objects.under(NODES);
-            let names: Vec<String> = nodes
+            let names: Vec<String> = self.clusters[cluster]
+                .objects
+                .under(NODES)
                 .map(|(path, _)| path[NODES.len()..].to_owned())
                 .collect();
             for name in names {
@@ -150,8 +151,11 @@ impl State {
     }
 
     pub(crate) fn runs_kubelet(&self, cluster: usize, node: &str) -> bool {
-        let connected = self.hosts.iter().filter(|host| !host.is_isolated);
-        let mut processes = connected.filter_map(|host| host.k3s.as_ref());
+        let mut processes = self
+            .hosts
+            .iter()
+            .filter(|host| !host.is_isolated)
+            .filter_map(|host| host.k3s.as_ref());
         processes.any(|k3s| k3s.ready && k3s.cluster == Some(cluster) && k3s.node_name == node)
     }
 

@@ -70,10 +70,9 @@ impl State {
 
     /// Returns the paths of the certificates that k3s has issued on `host`.
     pub fn certificates(&self, host: HostId) -> Vec<String> {
-        let paths = SERVER_CERTIFICATES
+        SERVER_CERTIFICATES
             .iter()
-            .map(|name| format!("{DATA}/{name}.crt"));
-        paths
+            .map(|name| format!("{DATA}/{name}.crt"))
             .filter(|path| self.hosts[host].disk.exists(path))
             .collect()
     }

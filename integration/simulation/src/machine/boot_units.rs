@@ -48,8 +48,10 @@ impl State {
 
     /// Returns the name and the `OnBootSec` of each active timer.
     fn boot_timers(&self, host: HostId) -> impl Iterator<Item = (&String, Duration)> {
-        let units = self.hosts[host].machine.units.iter();
-        units
+        self.hosts[host]
+            .machine
+            .units
+            .iter()
             .filter(|(_, unit)| unit.phase == Phase::Running)
             .filter_map(|(name, unit)| {
                 let seconds = unit.loaded.as_ref()?.value("OnBootSec")?.parse().ok()?;
@@ -85,8 +87,10 @@ impl State {
         &self,
         host: HostId,
     ) -> impl Iterator<Item = (&String, u32, &str)> {
-        let units = self.hosts[host].machine.units.iter();
-        units
+        self.hosts[host]
+            .machine
+            .units
+            .iter()
             .filter(|(_, unit)| unit.phase.has_process())
             .filter_map(|(name, unit)| {
                 let (_, arguments) = unit

@@ -86,10 +86,10 @@ impl Commands for Process {
 
     fn which(&self, name: &OsStr) -> Option<PathBuf> {
         let disk = self.world.disk(self.host);
-        let mut candidates = SEARCH_PATH
+        SEARCH_PATH
             .iter()
-            .map(|directory| Path::new(directory).join(name));
-        candidates.find(|path| disk.exists(path))
+            .map(|directory| Path::new(directory).join(name))
+            .find(|path| disk.exists(path))
     }
 }
 
@@ -121,15 +121,15 @@ fn links(state: &State, host: HostId) -> String {
 }
 
 fn journal(state: &State, host: HostId, unit: &str, options: &[&str]) -> String {
-    let since = options
+    let since: i64 = options
         .iter()
-        .find_map(|option| option.strip_prefix("--since=@"));
-    let since: i64 = since.map_or(0, |second| second.parse().unwrap());
+        .find_map(|option| option.strip_prefix("--since=@"))
+        .map_or(0, |second| second.parse().unwrap());
     let limit = options
         .iter()
         .skip_while(|option| **option != "--lines")
-        .nth(1);
-    let limit = limit.map_or(usize::MAX, |lines| lines.parse().unwrap());
+        .nth(1)
+        .map_or(usize::MAX, |lines| lines.parse().unwrap());
 
     let unit = state.hosts[host].machine.units.get(unit);
     let lines: Vec<&str> = unit

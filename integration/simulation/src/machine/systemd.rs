@@ -15,14 +15,16 @@ use crate::{Layer, State};
 
 impl Process {
     fn query(&self, operation: &str) -> Result<MutexGuard<'_, State>> {
-        let passed = self.world.query(self.host, Layer::Systemd, operation);
-        passed.context(format_args!("cannot query systemd ({operation})"))?;
+        self.world
+            .query(self.host, Layer::Systemd, operation)
+            .context(format_args!("cannot query systemd ({operation})"))?;
         Ok(self.world.state())
     }
 
     fn change(&self, operation: &str) -> Result<MutexGuard<'_, State>> {
-        let passed = self.world.change(self.host, Layer::Systemd, operation);
-        passed.context(format_args!("cannot {operation}"))?;
+        self.world
+            .change(self.host, Layer::Systemd, operation)
+            .context(format_args!("cannot {operation}"))?;
         Ok(self.world.state())
     }
 }
@@ -194,8 +196,9 @@ impl ServiceManager for Process {
     ) -> Result<()> {
         let mut state = self.change(&format!("run {name}"))?;
         let source = state.load_unit(self.host, source_unit);
-        let copy = source.and_then(|file| file.transient_copy(extra_args, unset));
-        let copy = copy.ok_or_else(|| Error::failed(format!("{source_unit} has no command")))?;
+        let copy = source
+            .and_then(|file| file.transient_copy(extra_args, unset))
+            .ok_or_else(|| Error::failed(format!("{source_unit} has no command")))?;
         state.start_transient_unit(self.host, name, copy)
     }
 }

@@ -24,10 +24,10 @@ pub(super) struct UnitFile {
 
 impl UnitFile {
     pub fn read(disk: &Disk, unit: &str) -> Option<Self> {
-        let mut candidates = SEARCH_PATH
+        let fragment = SEARCH_PATH
             .iter()
-            .map(|directory| Path::new(directory).join(unit));
-        let fragment = candidates.find(|path| disk.exists(path))?;
+            .map(|directory| Path::new(directory).join(unit))
+            .find(|path| disk.exists(path))?;
         let mut drop_ins = SEARCH_PATH
             .map(|directory| disk.list(format!("{directory}/{unit}.d")))
             .concat();

@@ -63,8 +63,11 @@ impl State {
 
     /// Returns the server that holds [`OTHER_VIP`].
     pub fn other_vip_holder(&self) -> Option<HostId> {
-        let mut hosts = self.network.with_other_vip.iter().copied();
-        hosts.find(|host| self.is_vrrp_router(*host) && self.serves_api(*host))
+        self.network
+            .with_other_vip
+            .iter()
+            .copied()
+            .find(|host| self.is_vrrp_router(*host) && self.serves_api(*host))
     }
 
     fn is_vrrp_router(&self, host: HostId) -> bool {
@@ -104,10 +107,11 @@ impl State {
     /// Makes a unit read its config, at a start or at a reload.
     pub(crate) fn network_unit_started(&mut self, host: HostId, unit: &str) {
         if unit == KEEPALIVED {
-            let config = self.hosts[host]
+            if self.hosts[host]
                 .disk
-                .read("/etc/keepalived/keepalived.conf");
-            if config.is_some_and(|text| text.contains(&format!("{OTHER_VIP}/"))) {
+                .read("/etc/keepalived/keepalived.conf")
+                .is_some_and(|text| text.contains(&format!("{OTHER_VIP}/")))
+            {
                 self.network.with_other_vip.insert(host);
             } else {
                 self.network.with_other_vip.remove(&host);

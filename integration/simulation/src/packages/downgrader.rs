@@ -20,10 +20,9 @@ impl Downgrader for ModelManager {
         builds: &BTreeSet<PackageName>,
     ) -> Result<BTreeMap<PackageName, u64>> {
         let revision = known_revision(host)?;
-        let offered = builds
+        Ok(builds
             .iter()
-            .filter(|build| self.repository.offers(revision, build));
-        Ok(offered
+            .filter(|build| self.repository.offers(revision, build))
             .map(|build| (build.clone(), file_size(build)))
             .collect())
     }

@@ -131,12 +131,11 @@ impl Catalog {
         let id = &build.id;
         let installed = self.installed(id);
 
-        let marked = self
+        let mut fixes = self
             .offered
             .iter()
             .filter(|b| b.is_security_fix)
-            .map(|b| &b.id);
-        let mut fixes = marked
+            .map(|b| &b.id)
             .chain(&build.changelog_fixes)
             .chain(known_fixes.iter().map(|(fix, _)| fix));
         let includes_fix = fixes.any(|fix| {

@@ -363,8 +363,9 @@ impl PackageManager for ModelManager {
             }
         }
 
-        let configured = self.configure(host).await;
-        configured.map_err(|e| e.within("cannot repair partially installed packages"))
+        self.configure(host)
+            .await
+            .map_err(|e| e.within("cannot repair partially installed packages"))
     }
 
     fn held_lock(&self, _host: &Machine) -> Result<Option<&'static str>> {
@@ -404,8 +405,9 @@ impl PackageManager for ModelManager {
     }
 
     async fn source_names(&self, host: &Machine) -> Result<BTreeMap<String, String>> {
-        let builds = Database::read(host)?.builds.into_iter();
-        Ok(builds
+        Ok(Database::read(host)?
+            .builds
+            .into_iter()
             .map(|(name, id)| (name, self.repository.build(&id).source.clone()))
             .collect())
     }

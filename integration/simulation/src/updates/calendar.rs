@@ -68,8 +68,9 @@ impl Windows {
         let duration = window["duration"]
             .as_str()
             .unwrap_or_default()
-            .parse::<SignedDuration>();
-        let duration = duration.map_err(|error| error.to_string())?.unsigned_abs();
+            .parse::<SignedDuration>()
+            .map_err(|error| error.to_string())?
+            .unsigned_abs();
         Ok(Self { period, duration })
     }
 

@@ -250,11 +250,10 @@ impl Model {
     }
 
     fn observe_bans(&mut self, state: &State) {
-        let automatic = manager(state)["status"]["canary"]["bans"]
+        let bans: BTreeSet<_> = manager(state)["status"]["canary"]["bans"]
             .as_array()
             .into_iter()
-            .flatten();
-        let bans: BTreeSet<_> = automatic
+            .flatten()
             .map(|ban| &ban["versions"])
             .chain([&manager(state)["spec"]["bannedPackages"]])
             .filter_map(Value::as_array)
@@ -300,10 +299,9 @@ impl Model {
             installed.clone(),
         );
         let list = |is_included: fn(&u32, &u32) -> bool| {
-            let changed = installed
+            installed
                 .iter()
-                .filter(|(name, version)| is_included(version, &before[*name]));
-            changed
+                .filter(|(name, version)| is_included(version, &before[*name]))
                 .map(|(name, version)| format!("{name}={version}"))
                 .collect::<Vec<_>>()
         };
@@ -314,8 +312,12 @@ impl Model {
                 .change(now, id, format_args!("install {}", newer.join(" ")));
             self.judge_installation(now, id, &before);
 
-            let builds = self.builds.iter_mut().enumerate();
-            for (index, build) in builds.filter(|(_, build)| newer.contains(&build.to_string())) {
+            for (index, build) in self
+                .builds
+                .iter_mut()
+                .enumerate()
+                .filter(|(_, build)| newer.contains(&build.to_string()))
+            {
                 build.installations += 1;
                 let immune_to = &mut self.hosts.get_mut(&id).unwrap().immune_to;
                 if build.harmless_installation == Some(build.installations) {

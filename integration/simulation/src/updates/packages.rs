@@ -68,12 +68,13 @@ impl Packages {
 
 /// Returns the version of each package of the script whose files are on a host.
 pub(super) fn installed_versions(disk: &Disk) -> Versions {
-    let builds = packages::unpacked_builds(disk).into_iter();
-    let named = builds.filter_map(|(name, build)| match name.as_str() {
-        KERNEL_METAPACKAGE => Some((KERNEL.to_owned(), build)),
-        _ if name.starts_with("linux-image-") => None,
-        _ => Some((name, build)),
-    });
+    let named = packages::unpacked_builds(disk)
+        .into_iter()
+        .filter_map(|(name, build)| match name.as_str() {
+            KERNEL_METAPACKAGE => Some((KERNEL.to_owned(), build)),
+            _ if name.starts_with("linux-image-") => None,
+            _ => Some((name, build)),
+        });
     named
         .map(|(name, build)| (name, build.version().parse().unwrap()))
         .collect()

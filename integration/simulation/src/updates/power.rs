@@ -22,11 +22,12 @@ impl Model {
 
                 state.power_off(id);
                 let installed = &self.hosts[&id].installed;
-                let builds = self
+                let delay = self
                     .builds
                     .iter()
-                    .filter(|build| installed[&build.name] == build.version);
-                let delay = builds.filter_map(|build| build.boot_time).max();
+                    .filter(|build| installed[&build.name] == build.version)
+                    .filter_map(|build| build.boot_time)
+                    .max();
                 self.set_power(id, Power::Booting(state.now + delay.unwrap_or(BOOT_DELAY)));
             } else if matches!(self.hosts[&id].power, Power::Booting(at) if at <= state.now) {
                 self.boot(state, id);

@@ -78,17 +78,17 @@ impl Processes {
 
     /// Returns the hosts on which a unit runs smartup.
     pub fn busy_hosts(&self) -> impl Iterator<Item = HostId> {
-        let units = self
-            .running
+        self.running
             .keys()
-            .filter(|(_, id)| matches!(id, Id::Unit(..)));
-        units.map(|(host, _)| *host)
+            .filter(|(_, id)| matches!(id, Id::Unit(..)))
+            .map(|(host, _)| *host)
     }
 
     /// Returns true if a task unit is running on any host.
     pub fn has_task(&self) -> bool {
-        let mut processes = self.running.values();
-        processes.any(|process| matches!(process.command, Command::Task(_)))
+        self.running
+            .values()
+            .any(|process| matches!(process.command, Command::Task(_)))
     }
 
     /// Reports the exits to the kubelet and to systemd, and starts and stops processes as those
@@ -103,8 +103,7 @@ impl Processes {
                 if is_finished && wanted.contains_key(key) {
                     let result = (&mut process.task)
                         .now_or_never()
-                        .expect("the task has finished");
-                    let result = result
+                        .expect("the task has finished")
                         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
                     record_exit(
                         &mut model,

@@ -390,8 +390,11 @@ impl Run {
         }
 
         let waits = |id: HostId| {
-            let workloads = node_update(&state, id)["spec"]["disrupted"]["workloads"].as_array();
-            let waits = workloads.into_iter().flatten().map(|entry| &entry["wait"]);
+            let waits = node_update(&state, id)["spec"]["disrupted"]["workloads"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(|entry| &entry["wait"]);
             waits.filter(|wait| !wait.is_null())
         };
 
@@ -542,11 +545,11 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
         Some(time(&node_update(state, *host)["status"]["packages"]["checkedAt"])? + CHECK_INTERVAL)
     });
     // Outside a window, the end of a wait only changes the status.
-    let nodes = manager(state)["status"]["nodes"]
+    let waits = manager(state)["status"]["nodes"]
         .as_array()
         .into_iter()
-        .flatten();
-    let waits = nodes.filter_map(|node| time(&node["rpmPackages"]["until"]));
+        .flatten()
+        .filter_map(|node| time(&node["rpmPackages"]["until"]));
     let waits = waits.filter(|until| model.windows.is_open(*until));
 
     let onsets = model
@@ -560,15 +563,15 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
         .map(|host| &node_update(state, *host)["spec"]["watch"])
         .filter(|watch| watch["subject"] != "Update")
         .filter_map(|watch| time(&watch["until"]));
-    let stops = checks
+    checks
         .chain(waits)
         .chain(experiments)
         .chain(onsets)
-        .filter(|stop| now < *stop);
-    stops.fold(
-        calendar::next_multiple(now, period).min(now + CHECK_INTERVAL),
-        Timestamp::min,
-    )
+        .filter(|stop| now < *stop)
+        .fold(
+            calendar::next_multiple(now, period).min(now + CHECK_INTERVAL),
+            Timestamp::min,
+        )
 }
 
 /// Creates the objects that the operator needs. The settings are the defaults, apart from a weekly

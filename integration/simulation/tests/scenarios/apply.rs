@@ -134,8 +134,11 @@ fn a_plan_shows_the_restart_after_a_config_change() {
 fn an_omitted_port_selects_the_default() {
     let world = World::cluster();
     let path = "/var/lib/smartup/membership.json";
-    let record = world.disk(A1).read(path).unwrap();
-    let record = record.replace("\"port\": 9443", "\"port\": 6443");
+    let record = world
+        .disk(A1)
+        .read(path)
+        .unwrap()
+        .replace("\"port\": 9443", "\"port\": 6443");
     world.disk(A1).write(path, record);
 
     failure(world.run(World::apply), "keep the current value");

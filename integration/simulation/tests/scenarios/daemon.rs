@@ -34,8 +34,11 @@ fn run_another_build(world: &World, hosts: &[HostId]) {
 
 fn has_filter(world: &World, host: HostId) -> bool {
     let args = ["list", "table", "inet", "smartup_nodes"];
-    let listing = world.state().run_network_tool(host, "nft", &args);
-    listing.unwrap().is_ok()
+    world
+        .state()
+        .run_network_tool(host, "nft", &args)
+        .unwrap()
+        .is_ok()
 }
 
 /// Applies the config. Asserts that the run restarts `count` daemons, and changes no other unit, no

@@ -110,8 +110,11 @@ pub(crate) fn doctor(world: &World, host: HostId, check: &str) -> String {
 pub(crate) fn cluster_hints(world: &World, check: &str) -> String {
     let found =
         in_real_time(async { examine_cluster(&world.hosts().unwrap(), &[check.to_owned()]).await });
-    let found = found.unwrap().into_iter();
-    found.filter_map(|host| host.finding.hint).collect()
+    found
+        .unwrap()
+        .into_iter()
+        .filter_map(|host| host.finding.hint)
+        .collect()
 }
 
 #[track_caller]

@@ -93,19 +93,21 @@ fn check_restored(state: &State, hosts: &[HostId]) -> Result<(), String> {
     for &host in hosts {
         let name = NAMES[host];
         let disk = &state.hosts[host].disk;
-        let mut process = state.hosts[host].k3s.iter();
-        if !process.any(|k3s| k3s.ready && k3s.cluster == Some(state.clusters.len() - 1)) {
+        if !state.hosts[host]
+            .k3s
+            .iter()
+            .any(|k3s| k3s.ready && k3s.cluster == Some(state.clusters.len() - 1))
+        {
             return Err(format!("{name} is not in the restored cluster"));
         }
         if disk.exists(RestoreMarker::path()) {
             return Err(format!("{name} still has a restore marker"));
         }
 
-        let archives = disk
+        let mut logs = disk
             .list(format!("{DATA}/server"))
             .into_iter()
-            .map(|path| path.join("etcd"));
-        let mut logs = archives
+            .map(|path| path.join("etcd"))
             .chain(disk.list(format!("{DATA}/server/db")))
             .filter_map(|path| disk.read(path.join("member/wal/0.wal")));
         if SERVERS.contains(&host) && !logs.any(|log| log.starts_with("0 ")) {

@@ -361,8 +361,12 @@ fn the_hint_for_a_lost_server_lets_the_rotation_start() {
     world.power_off(S3);
     world.wait(120);
 
-    let hint = world.run(rotate).unwrap_err().hint.unwrap();
-    let hint = hint.replace("HOST", "10.79.0.13");
+    let hint = world
+        .run(rotate)
+        .unwrap_err()
+        .hint
+        .unwrap()
+        .replace("HOST", "10.79.0.13");
     let mut commands = hint.split('`').skip(1).step_by(2);
     world.execute(S1, commands.next().unwrap()).unwrap();
     world.edit_config(|yaml| yaml.replace("10.79.0.13", "10.79.0.16"));

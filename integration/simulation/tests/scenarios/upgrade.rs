@@ -217,10 +217,10 @@ fn a_cluster_is_downgraded_with_the_snapshot_that_the_upgrade_names() {
     let (_, named) = output.split_once("Snapshot for a downgrade: ").unwrap();
     let (snapshot, rest) = named.split_once(" on ").unwrap();
     // The checks report the same step before the upgrade starts.
-    let mut saves = output
+    let first = output
         .lines()
-        .filter(|line| line.contains(": etcd snapshot: save"));
-    let first = saves.nth_back(SERVERS.len() - 1);
+        .filter(|line| line.contains(": etcd snapshot: save"))
+        .nth_back(SERVERS.len() - 1);
     assert_eq!(rest.lines().next(), first.unwrap().split(':').next());
 
     let previous = k3s_binary(K3S_VERSION);

@@ -80,8 +80,11 @@ macro_rules! scenarios {
 
         #[test]
         fn every_script_has_a_test() {
-            let files = fs::read_dir(path("scenarios")).unwrap().map(|entry| entry.unwrap().path());
-            let found: BTreeSet<_> = files.map(|file| file.file_stem().unwrap().to_string_lossy().replace('-', "_")).collect();
+            let found: BTreeSet<_> = fs::read_dir(path("scenarios"))
+                .unwrap()
+                .map(|entry| entry.unwrap().path())
+                .map(|file| file.file_stem().unwrap().to_string_lossy().replace('-', "_"))
+                .collect();
             assert_eq!(found, [$(stringify!($name),)* $(stringify!($edge_case),)*].map(str::to_owned).into());
         }
     };

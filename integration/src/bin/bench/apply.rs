@@ -115,8 +115,11 @@ pub fn table(results: &[ApplyResults]) -> Table {
     };
     let memory = |name: &str, of: fn(&Runs) -> u64| {
         let peak = |runs: &[&Runs]| {
-            let peak = runs.iter().copied().map(of).max();
-            peak.map_or_else(|| NOT_MEASURED.to_owned(), mebibytes)
+            runs.iter()
+                .copied()
+                .map(of)
+                .max()
+                .map_or_else(|| NOT_MEASURED.to_owned(), mebibytes)
         };
         row([name, "", &peak(&ansible), &peak(&smartup)])
     };

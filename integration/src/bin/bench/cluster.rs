@@ -47,8 +47,10 @@ impl<'a> ClusterHosts<'a> {
 
     /// Returns each host with its k3s role, in startup order.
     pub fn roles(&self) -> impl Iterator<Item = (&'a Host, &'static str)> {
-        let servers = self.servers.iter().map(|host| (host, "server"));
-        servers.chain(self.agents.iter().map(|host| (host, "agent")))
+        self.servers
+            .iter()
+            .map(|host| (host, "server"))
+            .chain(self.agents.iter().map(|host| (host, "agent")))
     }
 }
 

@@ -81,8 +81,11 @@ pub fn measure(binary: &Binary) -> Result<Crowd> {
     // ready if the API does not respond in time.
     let plan = binary.command(&["plan", "--exit-code"], &file);
     run_until_success("`plan` reports no changes", &plan)?;
-    let states = lab.hosts().iter().map(|host| host.sh(HOST_STATE));
-    let states = states.collect::<Result<Vec<_>>>()?;
+    let states = lab
+        .hosts()
+        .iter()
+        .map(|host| host.sh(HOST_STATE))
+        .collect::<Result<Vec<_>>>()?;
     let unchanged = control.peak_memory(|| control.apply(binary, &file))?;
     eprintln!("memory: {joining:?} while the agent nodes join, {unchanged:?} without changes");
     let key = control.key().display().to_string();

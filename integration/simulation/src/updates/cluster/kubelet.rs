@@ -161,8 +161,7 @@ impl Workloads {
             })
         };
         let reaches_agent = |address| {
-            let mut agents = self.pods_with(Software::UpdateAgent);
-            agents
+            self.pods_with(Software::UpdateAgent)
                 .any(|pod| pod.host() == Some(host_of(address)) && pod.is_running() && reaches(pod))
         };
         let result = |passes| {

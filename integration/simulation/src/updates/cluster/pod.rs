@@ -78,8 +78,9 @@ fn address_on(host: HostId) -> IpAddr {
 
 /// Returns the host of the pods with this address.
 pub(crate) fn host_of(address: IpAddr) -> HostId {
-    let found = (0..NAMES.len()).find(|host| address_on(*host) == address);
-    found.expect("no pod has this address")
+    (0..NAMES.len())
+        .find(|host| address_on(*host) == address)
+        .expect("no pod has this address")
 }
 
 impl Pod {

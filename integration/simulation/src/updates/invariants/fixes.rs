@@ -107,8 +107,8 @@ impl Model {
             return Vec::new();
         }
 
-        let suspects = manager(state)["status"]["canary"]["suspects"].as_array();
-        let reported: BTreeSet<_> = suspects
+        let reported: BTreeSet<_> = manager(state)["status"]["canary"]["suspects"]
+            .as_array()
             .into_iter()
             .flatten()
             .filter(|suspect| suspect["trialNode"].is_null())
@@ -145,8 +145,12 @@ impl Model {
             let fails = host.own_effect.is_some() || !host.harmed_by.is_empty();
             host.is_out() || fails && host.broken_since.is_some()
         };
-        let lost = self.hosts.iter().filter(|(_, host)| is_lost(host));
-        let out: Vec<_> = lost.map(|(id, _)| *id).collect();
+        let out: Vec<_> = self
+            .hosts
+            .iter()
+            .filter(|(_, host)| is_lost(host))
+            .map(|(id, _)| *id)
+            .collect();
 
         let is_recent = |other: &HostId| {
             let host = &self.hosts[other];
@@ -173,42 +177,43 @@ impl Model {
 
     /// Returns true if applications that can run only on their node cannot start on two nodes.
     fn has_lost_pinned_applications(&self) -> bool {
-        let lost = self
+        let hosts: BTreeSet<_> = self
             .workloads
             .apps
             .iter()
-            .filter(|app| app.lacks_config || app.own_effect.is_some());
-        let hosts: BTreeSet<_> = lost.filter_map(|app| app.pinned).collect();
+            .filter(|app| app.lacks_config || app.own_effect.is_some())
+            .filter_map(|app| app.pinned)
+            .collect();
         hosts.len() > 1
     }
 
     /// Returns true if a host has a pod of a workload that must not lose another pod.
     fn has_protected_pod(&self, id: HostId) -> bool {
-        let local = self
-            .workloads
+        self.workloads
             .pods
             .iter()
-            .filter(|pod| pod.host() == Some(id));
-        local.filter_map(Pod::app).any(|index| {
-            let app = &self.workloads.apps[index];
-            let ready = self.workloads.ready_pods(index);
+            .filter(|pod| pod.host() == Some(id))
+            .filter_map(Pod::app)
+            .any(|index| {
+                let app = &self.workloads.apps[index];
+                let ready = self.workloads.ready_pods(index);
 
-            let is_weak = self.judge.debts.contains_key(&index)
-                || app
-                    .required_pods()
-                    .is_some_and(|required| ready <= required);
-            // The wait for a pod that only has to start is part of every rollout.
-            let cannot_recover = app.lacks_config
-                || app.own_effect.is_some()
-                || app.image_only_on.is_some()
-                || self
-                    .workloads
-                    .pods_of(index)
-                    .any(|pod| pod.is_sealed && pod.is_running())
-                || self.hosts.values().any(Host::has_own_problem);
-            (app.is_rejected && app.kind != Kind::DaemonSet)
-                || is_weak && (cannot_recover || ready == app.replicas)
-        })
+                let is_weak = self.judge.debts.contains_key(&index)
+                    || app
+                        .required_pods()
+                        .is_some_and(|required| ready <= required);
+                // The wait for a pod that only has to start is part of every rollout.
+                let cannot_recover = app.lacks_config
+                    || app.own_effect.is_some()
+                    || app.image_only_on.is_some()
+                    || self
+                        .workloads
+                        .pods_of(index)
+                        .any(|pod| pod.is_sealed && pod.is_running())
+                    || self.hosts.values().any(Host::has_own_problem);
+                (app.is_rejected && app.kind != Kind::DaemonSet)
+                    || is_weak && (cannot_recover || ready == app.replicas)
+            })
     }
 
     /// Checks the last window after its summary, or before the next window opens.

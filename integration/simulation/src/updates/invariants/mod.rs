@@ -108,8 +108,10 @@ impl Model {
     /// Returns the builds that have failed or were rolled back, and that are neither banned nor on
     /// all hosts.
     fn undecided_builds(&self) -> BTreeSet<usize> {
-        let rolled_back = self.judge.rolled_back.iter().map(|(build, _)| build);
-        rolled_back
+        self.judge
+            .rolled_back
+            .iter()
+            .map(|(build, _)| build)
             .chain(&self.judge.harmful_builds)
             .copied()
             .filter(|index| {
@@ -372,10 +374,10 @@ impl Model {
 
 /// Returns the state of a node's packages in the status of the `UpdateManager`, or null.
 fn reported_status(state: &State, host: HostId) -> &Value {
-    let mut nodes = manager(state)["status"]["nodes"]
+    let node = manager(state)["status"]["nodes"]
         .as_array()
         .into_iter()
-        .flatten();
-    let node = nodes.find(|node| node["id"] == NAMES[host]);
+        .flatten()
+        .find(|node| node["id"] == NAMES[host]);
     node.map_or(&Value::Null, |node| &node["rpmPackages"])
 }

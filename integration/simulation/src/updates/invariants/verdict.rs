@@ -321,8 +321,11 @@ impl Model {
             before.retain(|(_, id)| !self.hosts[id].is_out());
             let after = &before & &missing_now;
             let packages = |fixes: &BTreeSet<(usize, HostId)>| {
-                let names = fixes.iter().map(|(index, _)| &self.builds[*index].name);
-                names.collect::<BTreeSet<_>>().len()
+                fixes
+                    .iter()
+                    .map(|(index, _)| &self.builds[*index].name)
+                    .collect::<BTreeSet<_>>()
+                    .len()
             };
             let (class, is_kept) = match promise.forecast {
                 Forecast::Starts(_) => ("promised start", after.len() < before.len()),

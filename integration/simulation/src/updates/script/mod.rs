@@ -229,8 +229,10 @@ impl Script {
     }
 
     fn app(&self, name: &str) -> Result<usize, String> {
-        let index = self.apps.iter().position(|app| app == name);
-        index.ok_or(format!("there is no application {name}"))
+        self.apps
+            .iter()
+            .position(|app| app == name)
+            .ok_or(format!("there is no application {name}"))
     }
 
     fn new_app(&mut self, words: &mut Words<'_>) -> Result<App, String> {

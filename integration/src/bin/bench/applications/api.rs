@@ -87,8 +87,10 @@ impl Api {
 
     /// Reads the items of the list at `path`, without retries.
     pub fn list(&self, path: &str) -> Result<Vec<Value>> {
-        let items = self.get(path)?["items"].as_array().cloned();
-        items.with_context(|| format!("the API returned no list for {path}"))
+        self.get(path)?["items"]
+            .as_array()
+            .cloned()
+            .with_context(|| format!("the API returned no list for {path}"))
     }
 
     fn curl(&self, path: &str, timeout_seconds: u64) -> Command {

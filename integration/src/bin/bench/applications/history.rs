@@ -31,8 +31,9 @@ pub fn elements(value: &Value) -> &[Value] {
 
 /// Returns the `Ready` condition of a pod or a node, or null if the condition is absent.
 pub fn ready_condition(object: &Value) -> &Value {
-    let mut conditions = elements(&object["status"]["conditions"]).iter();
-    let ready = conditions.find(|condition| condition["type"] == "Ready");
+    let ready = elements(&object["status"]["conditions"])
+        .iter()
+        .find(|condition| condition["type"] == "Ready");
     ready.unwrap_or(&Value::Null)
 }
 
@@ -157,8 +158,10 @@ mod tests {
         ];
 
         let found = periods(&events, |object| {
-            let states = elements(&object["states"]).iter();
-            states.map(|state| text(state).to_owned()).collect()
+            elements(&object["states"])
+                .iter()
+                .map(|state| text(state).to_owned())
+                .collect()
         });
         let at = Duration::from_secs;
         assert_eq!(

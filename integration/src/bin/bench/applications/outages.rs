@@ -84,8 +84,12 @@ pub fn stop_k3s(scene: &Scene, limit: Duration) -> Result<[(Measurement, Outage)
 }
 
 fn survivors<'a>(scene: &'a Scene, victim: &Host) -> Vec<&'a Host> {
-    let hosts = scene.lab.hosts().iter();
-    hosts.filter(|host| host.name() != victim.name()).collect()
+    scene
+        .lab
+        .hosts()
+        .iter()
+        .filter(|host| host.name() != victim.name())
+        .collect()
 }
 
 /// Returns the start of the period in which no request may have failed, if an outage has ended.

@@ -97,8 +97,11 @@ impl ApplicationResults {
         let outages = Measurement::ALL.map(|measurement| self.outage_row(measurement));
         let rollouts = self.rollouts.iter().map(|(side, rollout)| {
             let [dns, single, web] = rollout.counts.map(|(bad, all)| format!("{bad} of {all}"));
-            let evictions = rollout.evictions.iter();
-            let evictions: Vec<_> = evictions.map(|(name, n)| format!("{name} {n}")).collect();
+            let evictions: Vec<_> = rollout
+                .evictions
+                .iter()
+                .map(|(name, n)| format!("{name} {n}"))
+                .collect();
             row([
                 &format!("{side:?}"),
                 &format!("{:.0} s", rollout.duration.as_secs_f64()),

@@ -127,8 +127,10 @@ impl Scene {
             json!({"data": {"scaleDns": enabled, "withdrawDeadNodes": enabled}}),
         )?;
         if side == Side::Smartup {
-            let mut servers = self.servers().iter();
-            return servers.try_for_each(|server| server.read(HANDOVER).map(drop));
+            return self
+                .servers()
+                .iter()
+                .try_for_each(|server| server.read(HANDOVER).map(drop));
         }
 
         for server in self.servers() {
@@ -154,8 +156,10 @@ impl Scene {
 
     /// Fails unless the API server on every server is ready.
     pub fn check_servers(&self) -> Result<()> {
-        let mut clients = self.servers().iter().map(|server| self.api.on(server));
-        clients.try_for_each(|api| api.send("GET", "/readyz", None).map(drop))
+        self.servers()
+            .iter()
+            .map(|server| self.api.on(server))
+            .try_for_each(|api| api.send("GET", "/readyz", None).map(drop))
     }
 
     /// Waits until all servers, nodes, Deployments and endpoints are ready.

@@ -31,8 +31,9 @@ pub fn create_pods_during<T>(api: &Api, work: impl FnOnce() -> Result<T>) -> Res
 
         let result = work();
         drop(running);
-        let created = creator.join();
-        created.map_err(|_| anyhow!("the creator of the pods panicked"))??;
+        creator
+            .join()
+            .map_err(|_| anyhow!("the creator of the pods panicked"))??;
         result
     });
 

@@ -66,8 +66,11 @@ fn holder(scene: &Scene, lease: &str) -> Result<String> {
         "the Lease was renewed at {renewed_at}"
     );
 
-    let identity = text(&object["spec"]["holderIdentity"]).split_once('_');
-    Ok(identity.context("the Lease has no holder")?.0.to_owned())
+    Ok(text(&object["spec"]["holderIdentity"])
+        .split_once('_')
+        .context("the Lease has no holder")?
+        .0
+        .to_owned())
 }
 
 /// Stops k3s on `server` until another server holds the scheduler's Lease. A running k3s would
@@ -150,8 +153,9 @@ fn holds_vip(server: &Host) -> Result<bool> {
 fn move_vip(scene: &Scene, target: &Host) -> Result<()> {
     eprintln!("  moving the VIP to {}", target.name());
     let on_others = |verb: &str| {
-        let servers = scene.servers().iter();
-        servers
+        scene
+            .servers()
+            .iter()
             .filter(|server| server.name() != target.name())
             .try_for_each(|server| server.run(["systemctl", verb, "keepalived"]).map(drop))
     };

@@ -85,8 +85,9 @@ pub fn measure(binary: &Binary, args: &FleetArgs, results: &mut Vec<Rollout>) ->
             let added = std::mem::replace(&mut existing, nodes)..nodes;
             runtime.block_on(add_nodes(&client, added, args.evicted_pods))?;
 
-            let rollout = runtime.block_on(roll_out(&server, &client, binary, nodes, args));
-            let rollout = rollout.with_context(|| server.controller_log())?;
+            let rollout = runtime
+                .block_on(roll_out(&server, &client, binary, nodes, args))
+                .with_context(|| server.controller_log())?;
             eprintln!("{rollout:.2?}");
             results.push(rollout);
 

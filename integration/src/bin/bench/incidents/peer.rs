@@ -49,8 +49,7 @@ impl Updater for Peer<'_> {
         let archive = std::fs::read(integration::unattended_upgrades_archive()?)?;
         let script = include_str!("../../../../fixtures/install-unattended-upgrades.sh");
         for host in scene.lab.hosts() {
-            let outcome = host.exec_with(["sh", "-c", script], &archive)?;
-            outcome
+            host.exec_with(["sh", "-c", script], &archive)?
                 .checked()
                 .context("cannot install unattended-upgrades")?;
             host.sh(include_str!("../../../../fixtures/apt-repository.sh"))?;

@@ -48,8 +48,8 @@ pub fn measure(binary: &Binary) -> Result<CheckTimes> {
     };
 
     let log: Value = serde_json::from_slice(&fs::read(state.join("check-status.json"))?)?;
-    let listed = log["result"]["done"]["packages"]["Ok"].as_array();
-    let listed = listed
+    let listed = log["result"]["done"]["packages"]["Ok"]
+        .as_array()
         .into_iter()
         .flatten()
         .filter(|update| update["blocked"].is_null());
