@@ -236,15 +236,18 @@ impl PreflightCheck {
 impl FromStr for PreflightCheck {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let found = Self::ALL.iter().find(|check| check.name() == s);
-        found.copied().ok_or_else(|| {
-            let names: Vec<_> = Self::ALL.iter().map(|check| check.name()).collect();
-            let hint = nearest_word(s, names.iter().copied()).map_or_else(
-                || format!("must be one of {}", names.join(", ")),
-                |suggestion| format!("did you mean '{suggestion}'?"),
-            );
-            InvalidInput::new("check", s, hint)
-        })
+        Self::ALL
+            .iter()
+            .find(|check| check.name() == s)
+            .copied()
+            .ok_or_else(|| {
+                let names: Vec<_> = Self::ALL.iter().map(|check| check.name()).collect();
+                let hint = nearest_word(s, names.iter().copied()).map_or_else(
+                    || format!("must be one of {}", names.join(", ")),
+                    |suggestion| format!("did you mean '{suggestion}'?"),
+                );
+                InvalidInput::new("check", s, hint)
+            })
     }
 }
 

@@ -136,8 +136,9 @@ fn collect_objects(
     if kind.ends_with("List")
         && let Some(Value::Array(items)) = content.get_mut("items")
     {
-        let mut items = items.drain(..);
-        return items.try_for_each(|item| collect_objects(item, secret, objects));
+        return items
+            .drain(..)
+            .try_for_each(|item| collect_objects(item, secret, objects));
     }
 
     let metadata = &content["metadata"];

@@ -136,10 +136,10 @@ impl NodeFilter {
 
 /// Returns the elements of the address sets in a rendered ruleset.
 fn parse_nodes(rules: &str) -> BTreeSet<IpAddr> {
-    let sets = rules
+    rules
         .lines()
-        .filter_map(|line| line.trim().strip_prefix("elements ="));
-    sets.flat_map(|set| set.split([' ', ',']))
+        .filter_map(|line| line.trim().strip_prefix("elements ="))
+        .flat_map(|set| set.split([' ', ',']))
         .filter_map(|element| element.parse().ok())
         .collect()
 }

@@ -100,8 +100,11 @@ impl FirewallRules {
         let ports = additional
             .iter()
             .map(|entry| FirewallRule::from(entry.port));
-        let networks = self.trusted.iter().map(IpNet::trunc);
-        let networks = networks.map(|net| FirewallRule::Source { net });
+        let networks = self
+            .trusted
+            .iter()
+            .map(IpNet::trunc)
+            .map(|net| FirewallRule::Source { net });
 
         let cluster = self.cluster_rules();
         let mut required = without_duplicates(cluster.into_iter().chain(ports).chain(networks));
@@ -164,8 +167,9 @@ impl FirewallRules {
         });
 
         let ports = ports.into_iter().flatten().chain(services);
-        let vrrp = self.vrrp.then_some(FirewallRule::Vrrp);
-        vrrp.into_iter()
+        self.vrrp
+            .then_some(FirewallRule::Vrrp)
+            .into_iter()
             .chain(ports.map(FirewallRule::from))
             .collect()
     }
@@ -281,8 +285,11 @@ pub(crate) mod tests {
     }
 
     fn restricted(rules: &FirewallRules) -> String {
-        let ports = rules.node_only_ports();
-        let ports: Vec<_> = ports.iter().map(ToString::to_string).collect();
+        let ports: Vec<_> = rules
+            .node_only_ports()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         ports.join(", ")
     }
 
@@ -414,8 +421,7 @@ pub(crate) mod tests {
             let (range, holes) = (ranges[0], &ranges[1..]);
             let parts = subtract(range, holes);
             assert!(parts.iter().all(|part| part.first <= part.last));
-            let edges = ends.iter().flat_map(|(a, b)| [*a, *b]);
-            let near = edges.flat_map(|edge| [edge.saturating_sub(1), edge, edge.saturating_add(1)]);
+            let near = ends.iter().flat_map(|(a, b)| [*a, *b]).flat_map(|edge| [edge.saturating_sub(1), edge, edge.saturating_add(1)]);
             for port in near.chain([other]).map(PortRange::single) {
                 let is_kept = range.covers(port) && !holes.iter().any(|hole| hole.covers(port));
                 let count = parts.iter().filter(|part| part.covers(port)).count();

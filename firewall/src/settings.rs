@@ -49,8 +49,10 @@ impl ActiveZones {
     /// Returns the zone that an interface is bound to, or `None` if the interface is unbound and
     /// uses the default zone.
     pub fn zone_of_interface(&self, interface: &str) -> Option<&str> {
-        let mut zones = self.0.keys().map(String::as_str);
-        zones.find(|zone| self.bound_to(zone, "interfaces").any(|i| i == interface))
+        self.0
+            .keys()
+            .map(String::as_str)
+            .find(|zone| self.bound_to(zone, "interfaces").any(|i| i == interface))
     }
 
     /// Returns the names of the active firewalld zones with a source network that overlaps any of
@@ -77,8 +79,11 @@ impl ActiveZones {
     }
 
     fn bound_to(&self, zone: &str, kind: &str) -> impl Iterator<Item = &String> {
-        let bound = self.0.get(zone).and_then(|bound| bound.get(kind));
-        bound.into_iter().flatten()
+        self.0
+            .get(zone)
+            .and_then(|bound| bound.get(kind))
+            .into_iter()
+            .flatten()
     }
 }
 
@@ -93,15 +98,20 @@ impl ZoneSettings {
 
     /// Returns the ports that the zone opens, including the ports of its services.
     pub fn port_specs(&self, services: &Services) -> Vec<PortSpec> {
-        let services = self.services().iter().filter_map(|s| services.get(s));
-        let indirect = services.flat_map(ServiceSettings::port_specs);
+        let indirect = self
+            .services()
+            .iter()
+            .filter_map(|s| services.get(s))
+            .flat_map(ServiceSettings::port_specs);
         port_specs(self.ports.as_deref()).chain(indirect).collect()
     }
 
     /// Returns the ports that the zone opens directly, without the ports of its services.
     pub fn ports(&self, protocol: PortProtocol) -> Vec<PortRange> {
-        let all = self.ports.iter().flatten();
-        all.filter(|(_, port_protocol)| port_protocol == protocol.as_str())
+        self.ports
+            .iter()
+            .flatten()
+            .filter(|(_, port_protocol)| port_protocol == protocol.as_str())
             .filter_map(|(ports, _)| ports.parse().ok())
             .collect()
     }
@@ -111,13 +121,13 @@ impl ZoneSettings {
     pub fn allows(&self, rule: &FirewallRule, services: &Services) -> bool {
         let services = || self.services().iter().filter_map(|s| services.get(s));
         match rule {
-            FirewallRule::Source { net } => {
-                let sources = self.sources.as_deref().unwrap_or_default();
-                sources
-                    .iter()
-                    .filter_map(|s| parse_network(s))
-                    .any(|s| s.contains(net))
-            }
+            FirewallRule::Source { net } => self
+                .sources
+                .as_deref()
+                .unwrap_or_default()
+                .iter()
+                .filter_map(|s| parse_network(s))
+                .any(|s| s.contains(net)),
             _ if self.target.as_deref() == Some("ACCEPT") => true,
             FirewallRule::Vrrp => {
                 has_vrrp(self.protocols.as_deref())

@@ -59,8 +59,10 @@ pub(crate) fn encrypt_stream(
     recipients: &[AgeRecipient],
 ) -> Result<()> {
     const WRITE_FAILED: &str = "cannot write the encrypted data";
-    let keys = recipients.iter().map(public_key);
-    let keys = keys.collect::<Result<Vec<_>>>()?;
+    let keys = recipients
+        .iter()
+        .map(public_key)
+        .collect::<Result<Vec<_>>>()?;
     let encryptor = Encryptor::with_recipients(keys.iter().map(|key| key as &dyn Recipient))
         .map_err(|_| {
             Error::invalid("cannot encrypt without a recipient")
@@ -83,8 +85,10 @@ fn public_key(recipient: &AgeRecipient) -> Result<impl Recipient + use<>> {
     if shared.0 == [0; 32] {
         return Err(invalid());
     }
-    let key = recipient.to_string().parse::<x25519::Recipient>();
-    key.map_err(|_| invalid())
+    recipient
+        .to_string()
+        .parse::<x25519::Recipient>()
+        .map_err(|_| invalid())
 }
 
 /// Decrypts the output of [`encrypt`] or of the `age` binary.

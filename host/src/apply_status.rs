@@ -36,11 +36,12 @@ pub async fn write_apply_status(k3s: &K3sHost, status: &ApplyStatus) -> Result<(
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": NAME }, "data": status,
     });
     let params = PatchParams::apply("smartup").force();
-    let written = config_maps(k3s)
+    config_maps(k3s)
         .await?
         .patch(NAME, &params, &Patch::Apply(object))
-        .await;
-    written.map(drop).map_err(|e| api_error("write", &e))
+        .await
+        .map(drop)
+        .map_err(|e| api_error("write", &e))
 }
 
 /// Reads the status of `smartup apply --watch` from the cluster of this server. Returns `None` if
@@ -49,8 +50,12 @@ pub async fn write_apply_status(k3s: &K3sHost, status: &ApplyStatus) -> Result<(
 /// # Errors
 /// Fails if the API is unreachable, or if the `ConfigMap` does not contain a valid status.
 pub async fn read_apply_status(k3s: &K3sHost) -> Result<Option<ApplyStatus>> {
-    let found = config_maps(k3s).await?.get_opt(NAME).await;
-    let Some(object) = found.map_err(|e| api_error("read", &e))? else {
+    let Some(object) = config_maps(k3s)
+        .await?
+        .get_opt(NAME)
+        .await
+        .map_err(|e| api_error("read", &e))?
+    else {
         return Ok(None);
     };
     parse_status(object.data.unwrap_or_default()).map(Some)

@@ -54,8 +54,10 @@ impl RestartK3s {
         let disruption = disruption.map_err(system::Error::before_any_change)?;
 
         let result = async {
-            let prepared = disruption.prepare_to_stop(k3s, host).await;
-            prepared.map_err(system::Error::before_any_change)?;
+            disruption
+                .prepare_to_stop(k3s, host)
+                .await
+                .map_err(system::Error::before_any_change)?;
             if host.dry_run.skips("restart k3s") {
                 return Ok(());
             }

@@ -161,11 +161,12 @@ fn pick_neighbour(json: &str, vip: IpAddr, mac: MacAddress) -> Result<Option<IpA
     }
     let entries: Vec<NeighbourEntry> =
         serde_json::from_str(json).context("cannot parse the output of `ip -j neigh`")?;
-    let addresses = entries
+    Ok(entries
         .into_iter()
         .filter(|e| e.lladdr.as_deref() == Some(mac.to_string().as_str()))
-        .filter_map(|e| e.dst);
-    Ok(addresses.filter(|a| *a != vip && !is_link_local(*a)).min())
+        .filter_map(|e| e.dst)
+        .filter(|a| *a != vip && !is_link_local(*a))
+        .min())
 }
 
 fn is_link_local(address: IpAddr) -> bool {

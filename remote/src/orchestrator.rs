@@ -125,8 +125,9 @@ impl RunResults<'_> {
     }
 
     pub fn all_succeeded(&self) -> bool {
-        let mut hosts = self.hosts.iter();
-        hosts.all(|(_, _, outcome)| outcome.is_some_and(HostOutcome::is_success))
+        self.hosts
+            .iter()
+            .all(|(_, _, outcome)| outcome.is_some_and(HostOutcome::is_success))
     }
 }
 
@@ -484,8 +485,8 @@ impl Orchestrator {
     /// Returns true if every selected host has compared its state with the desired state, or
     /// already has an outcome. The checks of a move also need the state of the unselected servers.
     pub fn is_surveyed(&self) -> bool {
-        let mut hosts = self.selected_hosts();
-        hosts.all(|s| s.survey.is_some() || s.outcome.is_some())
+        self.selected_hosts()
+            .all(|s| s.survey.is_some() || s.outcome.is_some())
             && (self.placing == PlacementStage::Done || self.moves_from().is_none())
     }
 
@@ -579,8 +580,9 @@ impl Orchestrator {
     /// Returns the selected hosts that will join an existing cluster.
     pub fn joining_hosts(&self) -> Vec<(HostId, &NodeName)> {
         let exists = self.cluster_ca().is_some();
-        let hosts = self.progress.iter().enumerate();
-        hosts
+        self.progress
+            .iter()
+            .enumerate()
             .filter(|(_, s)| exists && s.survey.is_some() && !s.has_failed())
             .filter(|(_, s)| s.cluster_ca().is_none())
             .filter_map(|(host, s)| Some((host, s.node_name()?)))
@@ -589,8 +591,9 @@ impl Orchestrator {
 
     /// Returns the hosts on which k3s must be upgraded before any other change.
     pub fn hosts_to_upgrade(&self) -> Vec<HostId> {
-        let hosts = self.progress.iter().enumerate();
-        hosts
+        self.progress
+            .iter()
+            .enumerate()
             .filter(|(_, s)| s.survey.as_ref().is_some_and(|survey| survey.needs_upgrade))
             .map(|(host, _)| host)
             .collect()
@@ -619,8 +622,10 @@ impl Orchestrator {
     /// Returns the node list that each server has reported. Node lists from agent nodes are not
     /// trusted and are ignored.
     fn node_lists(&self) -> impl Iterator<Item = &[ClusterNode]> {
-        let servers = self.progress.iter().filter(|s| s.is_server());
-        servers.filter_map(|s| s.survey.as_ref()?.nodes.as_deref())
+        self.progress
+            .iter()
+            .filter(|s| s.is_server())
+            .filter_map(|s| s.survey.as_ref()?.nodes.as_deref())
     }
 
     /// Overrides the outcome of a host with the result of a check or a change that ran after the
@@ -675,8 +680,10 @@ impl Orchestrator {
         if !self.prunes || self.progress.iter().any(HostProgress::has_failed) {
             return Vec::new();
         }
-        let members = self.progress.iter().filter(|s| s.cluster_ca().is_some());
-        let addresses: Vec<String> = members
+        let addresses: Vec<String> = self
+            .progress
+            .iter()
+            .filter(|s| s.cluster_ca().is_some())
             .filter_map(|s| Some(s.state.as_ref()?.address?.to_string()))
             .collect();
         let mut nodes = self.unlisted_nodes().unwrap_or_default();
@@ -863,8 +870,12 @@ impl Orchestrator {
     fn copy_refusal(&self) -> Option<Error> {
         self.moves_from()?;
         let mut views = self.listed_servers().filter_map(|(_, server)| {
-            let nodes = server.survey.as_ref()?.nodes.as_ref()?.iter();
-            let members: BTreeSet<_> = nodes
+            let members: BTreeSet<_> = server
+                .survey
+                .as_ref()?
+                .nodes
+                .as_ref()?
+                .iter()
                 .filter(|node| node.role == Role::Server)
                 .map(|node| (&node.name, &node.address))
                 .collect();
@@ -1055,11 +1066,12 @@ impl Orchestrator {
         if self.placing == PlacementStage::Open {
             // After an unknown host key, also wait for the agent nodes to report all keys in one run.
             let awaits_all = self.progress.iter().any(HostProgress::has_unknown_key);
-            let mut silent = self
+            if self
                 .progress
                 .iter()
-                .filter(|s| s.state.is_none() && s.outcome.is_none());
-            if silent.any(|s| s.is_server() || (awaits_all && s.listed.selected)) {
+                .filter(|s| s.state.is_none() && s.outcome.is_none())
+                .any(|s| s.is_server() || (awaits_all && s.listed.selected))
+            {
                 return self.send_placements();
             }
 

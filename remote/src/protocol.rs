@@ -277,8 +277,11 @@ impl VrrpWire {
 
     /// Returns the unicast peers of the server at `address`. The list is empty with multicast.
     pub fn peers_of(&self, address: IpAddr) -> Vec<IpAddr> {
-        let all = self.unicast.iter().copied();
-        all.filter(|peer| *peer != address).collect()
+        self.unicast
+            .iter()
+            .copied()
+            .filter(|peer| *peer != address)
+            .collect()
     }
 
     /// Returns true if a server at `address` receives the VRRP advertisements.

@@ -236,10 +236,12 @@ mod tests {
         };
         let outcomes = rollout.run(&HOSTS, visit).await;
         assert_eq!(outcomes.len(), HOSTS.len());
-        let done = outcomes
+        outcomes
             .iter()
-            .filter(|(_, o)| matches!(o, Outcome::Done(())));
-        done.map(|(host, _)| **host).collect::<Vec<_>>().join(" ")
+            .filter(|(_, o)| matches!(o, Outcome::Done(())))
+            .map(|(host, _)| **host)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]

@@ -189,8 +189,9 @@ impl BinarySet {
     /// Returns the binary to try on a host whose CPU architecture is not known yet. Most hosts are
     /// expected to share the local CPU architecture.
     pub fn first_guess(&self) -> Option<&LocalFile> {
-        let local = self.by_arch.get(self.local.arch);
-        local.or_else(|| self.by_arch.values().next())
+        self.by_arch
+            .get(self.local.arch)
+            .or_else(|| self.by_arch.values().next())
     }
 
     /// Returns the binary for the CPU architecture `arch`.

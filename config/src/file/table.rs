@@ -258,8 +258,10 @@ impl YamlTable {
     /// Returns the position of `key` in the config, or `None` if the key is absent or was already
     /// removed from the mapping.
     pub fn key_span(&self, key: &str) -> Option<TextSpan> {
-        let entry = self.entries.iter().find(|(k, _)| k.name == key);
-        entry.map(|(k, _)| k.at)
+        self.entries
+            .iter()
+            .find(|(k, _)| k.name == key)
+            .map(|(k, _)| k.at)
     }
 
     /// Returns the entries of the YAML mapping that the parser has not removed.

@@ -165,8 +165,12 @@ fn read_field(
 ) -> Option<Value> {
     let other_keys = schema.get("additionalProperties").filter(|s| s.is_object());
     let Some(field) = schema["properties"].get(&key.name).or(other_keys) else {
-        let fields = schema["properties"].as_object().into_iter().flatten();
-        let known: Vec<&str> = fields.map(|(name, _)| name.as_str()).collect();
+        let known: Vec<&str> = schema["properties"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(name, _)| name.as_str())
+            .collect();
         reader.report_unknown_key(key, path, &known);
         return None;
     };

@@ -102,8 +102,9 @@ impl<T: ConfigValue> ConfigValue for Located<T> {
 /// Reads a YAML list. Reports and skips invalid items.
 impl<T: ConfigValue> ConfigValue for Vec<T> {
     fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
-        let nodes = list_items(reader, node, key)?.into_iter();
-        let items = nodes.filter_map(|node| T::read(reader, node, key));
+        let items = list_items(reader, node, key)?
+            .into_iter()
+            .filter_map(|node| T::read(reader, node, key));
         Some(items.collect())
     }
 

@@ -92,8 +92,7 @@ impl K3sConfig {
     pub fn append(&mut self, key: &str, items: &[String]) {
         let mut list = self.items(key).to_vec();
         for item in items {
-            let mut of_same_name = list.iter().filter(|old| item_name(old) == item_name(item));
-            if of_same_name.next_back() != Some(item) {
+            if list.iter().rfind(|old| item_name(old) == item_name(item)) != Some(item) {
                 list.retain(|old| old != item);
                 list.push(item.clone());
             }
@@ -133,8 +132,10 @@ impl K3sConfig {
     pub fn to_flags(&self) -> Vec<String> {
         self.iter()
             .flat_map(|(key, value)| {
-                let items = value.items().iter();
-                items.map(move |item| format!("--{key}={item}"))
+                value
+                    .items()
+                    .iter()
+                    .map(move |item| format!("--{key}={item}"))
             })
             .collect()
     }

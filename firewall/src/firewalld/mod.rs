@@ -202,8 +202,9 @@ impl<'a> Firewalld<'a> {
 
     async fn active_zones(&self) -> Result<ActiveZones> {
         let message = "cannot list the active firewalld zones";
-        let zones = call_firewalld(message, self.runtime.get_active_zones()).await;
-        zones.map(ActiveZones)
+        call_firewalld(message, self.runtime.get_active_zones())
+            .await
+            .map(ActiveZones)
     }
 
     async fn permanent_zone(&self, zone: &str) -> Result<PermanentProxy<'a>> {

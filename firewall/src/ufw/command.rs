@@ -108,8 +108,9 @@ impl AddedRules {
     /// Parses the output of `ufw show added`.
     pub fn parse(output: &str) -> Self {
         let rules = output.lines().filter_map(|line| {
-            let words = line.strip_prefix("ufw ")?.split_whitespace();
-            let words: Vec<&str> = words
+            let words: Vec<&str> = line
+                .strip_prefix("ufw ")?
+                .split_whitespace()
                 .take_while(|word| *word != "comment")
                 .filter(|word| !matches!(*word, "log" | "log-all"))
                 .collect();

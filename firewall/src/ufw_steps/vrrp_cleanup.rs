@@ -94,8 +94,10 @@ mod tests {
         });
         let mut history = ChangeHistory(additions.to_vec());
         let outdated = |history: &ChangeHistory, server: &FirewallRules| -> Vec<String> {
-            let found = outdated_rules(history, server).into_iter();
-            found.map(|(_, line)| line.to_owned()).collect()
+            outdated_rules(history, server)
+                .into_iter()
+                .map(|(_, line)| line.to_owned())
+                .collect()
         };
 
         let mut server = rules(Role::Server);

@@ -156,8 +156,9 @@ async fn withdraw_after_stop(k3s: &K3sHost, client: &Client, stop: &PlannedStop)
 
 /// Reads the endpoints. Fails early without an etcd quorum, for example while all servers stop.
 async fn read_promptly(client: &Client) -> Result<ApiEndpoints> {
-    let endpoints = timeout(FIRST_READ_TIMEOUT, ApiEndpoints::read(client)).await;
-    endpoints.context("the API does not respond")?
+    timeout(FIRST_READ_TIMEOUT, ApiEndpoints::read(client))
+        .await
+        .context("the API does not respond")?
 }
 
 /// Withdraws the stopping server. Returns false if the server was not an endpoint.
@@ -176,11 +177,14 @@ async fn withdraw(k3s: &K3sHost, client: &Client, stop: &PlannedStop) -> Result<
 async fn release_leases(client: &Client, hostname: &str, now: Option<Timestamp>) -> Result<()> {
     let api = Api::<Lease>::namespaced(client.clone(), "kube-system");
     let releases = LEADER_LEASES.map(async |name| {
-        let outcome = release_lease(&api, name, hostname, now).await;
-        outcome.map_err(|e| api_failure(&format!("cannot release Lease {name}"), &e))
+        release_lease(&api, name, hostname, now)
+            .await
+            .map_err(|e| api_failure(&format!("cannot release Lease {name}"), &e))
     });
-    let outcomes = futures::future::join_all(releases).await;
-    outcomes.into_iter().collect()
+    futures::future::join_all(releases)
+        .await
+        .into_iter()
+        .collect()
 }
 
 async fn release_lease(
@@ -202,8 +206,8 @@ async fn release_lease(
     // Another server can have the same hostname. Its next renewal makes the release fail.
     let age = now
         .zip(spec.renew_time)
-        .map(|(now, time)| now.duration_since(time.0));
-    let age = age.unwrap_or_default();
+        .map(|(now, time)| now.duration_since(time.0))
+        .unwrap_or_default();
     let age = age.clamp(SignedDuration::ZERO, RENEWAL_TIMEOUT);
     sleep((RENEWAL_TIMEOUT - age).unsigned_abs()).await;
 
@@ -218,8 +222,9 @@ async fn release_lease(
 }
 
 async fn within_timeout(action: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
-    let outcome = timeout(HANDOVER_TIMEOUT, work).await;
-    let outcome = outcome.unwrap_or_else(|_| Err(Error::failed("the API did not respond in time")));
+    let outcome = timeout(HANDOVER_TIMEOUT, work)
+        .await
+        .unwrap_or_else(|_| Err(Error::failed("the API did not respond in time")));
     outcome.map_err(|error| error.within(format!("cannot {action}")))
 }
 

@@ -36,9 +36,10 @@ impl AvailabilitySettings {
     /// # Errors
     /// Fails if the request fails, or if a value is neither `true` nor `false`.
     pub async fn read(client: &Client) -> Result<Self> {
-        let stored = config_maps(client).get_opt(CONFIG_MAP).await;
-        let stored =
-            stored.map_err(|e| api_failure("cannot read the availability settings", &e))?;
+        let stored = config_maps(client)
+            .get_opt(CONFIG_MAP)
+            .await
+            .map_err(|e| api_failure("cannot read the availability settings", &e))?;
         let data = stored.and_then(|map| map.data).unwrap_or_default();
 
         let parse = |key: &str| {
@@ -148,8 +149,11 @@ impl Step for SettingsStep {
         };
 
         let data = stored.and_then(|map| map.data).unwrap_or_default();
-        let changes = self.request.changes(&data).into_iter();
-        let changes = changes.map(|(key, new)| StateChange::new(format!("set {key} to {new}")));
+        let changes = self
+            .request
+            .changes(&data)
+            .into_iter()
+            .map(|(key, new)| StateChange::new(format!("set {key} to {new}")));
         Ok(StepState::from_changes(changes.collect()))
     }
 

@@ -165,8 +165,10 @@ async fn watch_nodes_once(
     let mut changes = pin!(k3s::watch_nodes(k3s, &kubeconfig).await?);
     let mut last = None;
     while let Some(all) = changes.next().await {
-        let nodes = all.iter().flat_map(|node| k3s::node_addresses(node));
-        let nodes: BTreeSet<IpAddr> = nodes.collect();
+        let nodes: BTreeSet<IpAddr> = all
+            .iter()
+            .flat_map(|node| k3s::node_addresses(node))
+            .collect();
         if objects.borrow().as_ref() != Some(&all) {
             objects.send_replace(Some(all));
         }

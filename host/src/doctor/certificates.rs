@@ -300,8 +300,8 @@ mod tests {
                 (date_time_ymd(2020, 1, 1), date_time_ymd(expiry_year, 1, 1));
             let key = KeyPair::generate().unwrap();
             let presented = params.signed_by(&key, &self.issuer).unwrap().der().clone();
-            let config = ServerConfig::builder().with_no_client_auth();
-            let config = config
+            let config = ServerConfig::builder()
+                .with_no_client_auth()
                 .with_single_cert(vec![presented], key.serialize_der().try_into().unwrap())
                 .unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -90,8 +90,9 @@ impl ExaminedHost {
 
     /// Returns true if the host is set up as a server that is not a witness.
     pub fn runs_api(&self) -> bool {
-        let membership = self.membership.as_ref();
-        membership.is_some_and(|m| m.role == Role::Server && !m.witness)
+        self.membership
+            .as_ref()
+            .is_some_and(|m| m.role == Role::Server && !m.witness)
     }
 
     /// Returns the cluster membership of the host.
@@ -156,8 +157,9 @@ impl ExaminedHost {
     }
 
     fn requested_settings(&self) -> HostSettings {
-        let options = self.options();
-        options.map(|o| o.settings.clone()).unwrap_or_default()
+        self.options()
+            .map(|o| o.settings.clone())
+            .unwrap_or_default()
     }
 
     fn k3s_of_new_host(&self, token: JoinToken) -> Option<k3s::K3sSettings> {
@@ -236,8 +238,7 @@ impl ExaminedHost {
     /// # Errors
     /// Fails if smartup has not set up this host.
     pub fn url(&self) -> Result<String> {
-        let m = self.member()?;
-        Ok(m.api_url())
+        Ok(self.member()?.api_url())
     }
 
     /// Returns the API address of the host's cluster, or otherwise the one in cluster.yaml.

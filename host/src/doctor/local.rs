@@ -148,8 +148,11 @@ pub fn check_rules(syntax: OptionSyntax, state: &FirewallState) -> Vec<DoctorFin
     let found: Vec<DoctorFinding> = rules
         .iter()
         .filter_map(|r| {
-            let zone = r.zone.as_ref().map(|zone| format!(" (zone {zone})"));
-            let zone = zone.unwrap_or_default();
+            let zone = r
+                .zone
+                .as_ref()
+                .map(|zone| format!(" (zone {zone})"))
+                .unwrap_or_default();
             let setup_hint = format!("run {} again to add the rule", syntax.setup_command());
             match (r.runtime, r.permanent) {
                 (Some(false), Some(false)) => Some(DoctorFinding::fail(

@@ -137,8 +137,9 @@ impl DoctorProbe {
         };
         let finding = |check: &str| {
             if is_failure {
-                let hint = error.hint.as_deref();
-                let hint = hint
+                let hint = error
+                    .hint
+                    .as_deref()
                     .unwrap_or("run `smartup status --local`, and check the k3s log on this host");
                 DoctorFinding::fail(check, error.chain(), hint)
             } else {

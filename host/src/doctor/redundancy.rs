@@ -66,8 +66,10 @@ impl Components {
 
     /// Returns the Deployment `name` if at least two nodes can run its pods.
     fn spreadable(&self, name: &str) -> Option<&Deployment> {
-        let deployment = self.deployments.iter().find(|d| d.name_any() == name);
-        deployment.filter(|d| dns::eligible_nodes(d, &self.nodes) >= 2)
+        self.deployments
+            .iter()
+            .find(|d| d.name_any() == name)
+            .filter(|d| dns::eligible_nodes(d, &self.nodes) >= 2)
     }
 
     fn check_dns(&self, pods: &[Pod]) -> Option<DoctorFinding> {

@@ -147,12 +147,12 @@ pub(super) async fn check_kured(client: &Client) -> Result<Vec<DoctorFinding>> {
     };
     let is_pilot = pilot_of(&manager.data)?.is_some_and(|nodes| !nodes.is_empty());
 
-    let warnings = k3s::find_kured(client)
+    Ok(k3s::find_kured(client)
         .await?
         .into_iter()
         .filter(|kured| kured.conflicts(is_pilot))
-        .map(|kured| DoctorFinding::warn(CHECK, kured.describe(), kured.hint(is_pilot)));
-    Ok(warnings.collect())
+        .map(|kured| DoctorFinding::warn(CHECK, kured.describe(), kured.hint(is_pilot)))
+        .collect())
 }
 
 #[cfg(test)]

@@ -89,8 +89,11 @@ mod tests {
             }],
         } });
 
-        let found = cluster_notes(&manager).unwrap();
-        let notes: Vec<_> = found.into_iter().map(|note| note.message).collect();
+        let notes: Vec<_> = cluster_notes(&manager)
+            .unwrap()
+            .into_iter()
+            .map(|note| note.message)
+            .collect();
         assert_eq!(
             notes,
             ["The end of support for Linux 1 on a is unknown.", "forced"]

@@ -46,11 +46,10 @@ impl ServiceClient {
             ProbedService::Api => ("default", "kubernetes"),
         };
         let client = k3s::api_client(k3s, &k3s::paths::kubelet_kubeconfig(k3s), None).await?;
-        let found = Api::<Service>::namespaced(client, namespace)
+        let ip: IpAddr = Api::<Service>::namespaced(client, namespace)
             .get(name)
             .await
-            .map_err(|e| api_error(&format!("the Service {name}"), &e))?;
-        let ip: IpAddr = found
+            .map_err(|e| api_error(&format!("the Service {name}"), &e))?
             .spec
             .and_then(|spec| spec.cluster_ip?.parse().ok())
             .ok_or_else(|| Error::failed(format!("the Service {name} has no cluster IP")))?;
@@ -171,8 +170,12 @@ fn unready_names(pods: &[Pod], api_servers: &EndpointSlice, node_ip: IpAddr) -> 
         })
         .collect();
 
-    let mut addresses = api_servers.endpoints.iter().flat_map(|e| &e.addresses);
-    if !addresses.any(|address| address.parse() == Ok(node_ip)) {
+    if !api_servers
+        .endpoints
+        .iter()
+        .flat_map(|e| &e.addresses)
+        .any(|address| address.parse() == Ok(node_ip))
+    {
         names.insert("the API server".to_owned());
     }
     names

@@ -86,8 +86,10 @@ fn share_a_certificate(first: &str, second: &str) -> bool {
 }
 
 fn certificates(bundle: &str) -> impl Iterator<Item = String> {
-    let blocks = bundle.split("-----BEGIN CERTIFICATE-----").skip(1);
-    blocks.filter_map(|block| Some(block.split_once("-----END")?.0.split_whitespace().collect()))
+    bundle
+        .split("-----BEGIN CERTIFICATE-----")
+        .skip(1)
+        .filter_map(|block| Some(block.split_once("-----END")?.0.split_whitespace().collect()))
 }
 
 #[cfg(test)]

@@ -108,8 +108,10 @@ impl VerdictFiles {
     fn publish(&mut self, health: Health) -> Result<()> {
         // A restarted daemon continues with the marker of the previous process.
         let is_only_server = self.is_only_server.unwrap_or_else(|| {
-            let marker = self.machine.fs.read(&self.only_server);
-            marker.is_ok_and(|content| !content.is_empty())
+            self.machine
+                .fs
+                .read(&self.only_server)
+                .is_ok_and(|content| !content.is_empty())
         });
 
         let verdict = match health {

@@ -136,8 +136,9 @@ impl Job for GetOperatorBuild {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let client = admin_client(&context.k3s, None).await?;
-        let build = operator_install::installed_build(&client).await;
-        build.context("cannot read the operator's version")
+        operator_install::installed_build(&client)
+            .await
+            .context("cannot read the operator's version")
     }
 }
 

@@ -127,8 +127,10 @@ impl Job for ListRunningServers {
             return Ok(Vec::new());
         }
 
-        let members = k3s::etcd_members(k3s).await?.into_iter();
-        let running = members.filter(|member| member.status.is_some());
+        let running = k3s::etcd_members(k3s)
+            .await?
+            .into_iter()
+            .filter(|member| member.status.is_some());
         Ok(running
             .map(|m| (m.name, m.address.trim_matches(['[', ']']).to_owned()))
             .collect())

@@ -61,8 +61,11 @@ impl Job for BackUp {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         // A backup has no steps, and an unresponsive backup target must not delay an interruption.
         let backup = Box::pin(snapshot::back_up(&context.k3s, self.if_due));
-        let result = context.stop.run_until_cancelled(backup).await;
-        result.ok_or_else(|| system::Error::failed("the backup was interrupted"))?
+        context
+            .stop
+            .run_until_cancelled(backup)
+            .await
+            .ok_or_else(|| system::Error::failed("the backup was interrupted"))?
     }
 }
 

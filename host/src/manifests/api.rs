@@ -95,8 +95,10 @@ impl ObjectApi {
             return Ok(None);
         };
 
-        let live = api.get_opt(&object.name).await;
-        let live = live.map_err(|e| api_failure(&format!("cannot read {object}"), &e))?;
+        let live = api
+            .get_opt(&object.name)
+            .await
+            .map_err(|e| api_failure(&format!("cannot read {object}"), &e))?;
         Ok(live.filter(|live| live.metadata.deletion_timestamp.is_none()))
     }
 
@@ -161,8 +163,12 @@ impl ObjectApi {
 
     pub(super) async fn read_inventory(&self) -> Result<Inventory> {
         let context = format!("cannot read ConfigMap kube-system/{NAME}");
-        let found = self.config_maps().get_opt(NAME).await;
-        let Some(stored) = found.map_err(|error| api_failure(&context, &error))? else {
+        let Some(stored) = self
+            .config_maps()
+            .get_opt(NAME)
+            .await
+            .map_err(|error| api_failure(&context, &error))?
+        else {
             return Ok(Inventory {
                 objects: BTreeSet::new(),
                 version: None,

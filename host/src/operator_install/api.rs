@@ -164,9 +164,11 @@ impl ApiObjects<'_> {
                     .await?;
 
                 let status: CustomResourceDefinitionStatus = status_of(&found.data);
-                let mut conditions = status.conditions.iter().flatten();
-                let is_established =
-                    conditions.any(|c| c.type_ == "Established" && c.status == "True");
+                let is_established = status
+                    .conditions
+                    .iter()
+                    .flatten()
+                    .any(|c| c.type_ == "Established" && c.status == "True");
                 Ok(if is_established {
                     ProbeResult::Done(())
                 } else {
@@ -356,11 +358,10 @@ impl ApiObjects<'_> {
             })
             .await?;
 
-        let others = all
+        Ok(all
             .iter()
             .map(kube::ResourceExt::name_any)
-            .filter(|name| name.starts_with(names::JOB_PREFIX) && Some(name.as_str()) != except);
-        Ok(others
+            .filter(|name| name.starts_with(names::JOB_PREFIX) && Some(name.as_str()) != except)
             .map(|name| ManifestObject::job(name, namespace))
             .collect())
     }

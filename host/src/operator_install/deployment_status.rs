@@ -287,8 +287,7 @@ pub fn format_time_left(time: Duration) -> String {
 
 /// Returns a description of each node that is not Ready and of each unhealthy etcd member.
 pub fn cluster_problems(nodes: &[NodeInfo], members: &[MemberState]) -> Vec<String> {
-    let unready = nodes.iter().filter(|n| !n.is_ready());
-    let unready = unready.map(|n| {
+    let unready = nodes.iter().filter(|n| !n.is_ready()).map(|n| {
         format!(
             "node {} is NotReady: {}",
             n.name,
@@ -322,8 +321,11 @@ struct ReportedNode {
 /// Returns `None` if all nodes have reported.
 pub fn unreported_nodes(manager: &Value, nodes: &[String]) -> Option<String> {
     let status: ManagerStatus = status_of(manager);
-    let entries = status.nodes.iter();
-    let reported: BTreeSet<&str> = entries.filter_map(|n| n.id.as_deref()).collect();
+    let reported: BTreeSet<&str> = status
+        .nodes
+        .iter()
+        .filter_map(|n| n.id.as_deref())
+        .collect();
 
     let missing: Vec<&str> = nodes
         .iter()

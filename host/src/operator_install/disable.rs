@@ -111,8 +111,9 @@ pub async fn disable_updates(
         delete_objects(&objects, others, &mut result).await?;
 
         let read = async || read_secret(&objects.client).await;
-        let secret = objects.retry_request("reading the notification target", read);
-        let secret = secret.await?;
+        let secret = objects
+            .retry_request("reading the notification target", read)
+            .await?;
         if secret.is_some_and(|secret| is_applied_by_smartup(&secret.metadata)) {
             delete_objects(&objects, vec![&secret_object(None)], &mut result).await?;
         }

@@ -152,8 +152,11 @@ impl Installation {
                 .map(|text| OperatorManifest::parse(&text))
                 .transpose()?;
 
-        let desired = manager.as_ref().map(OperatorManifest::update_manager);
-        let desired = desired.transpose()?.map(|manager| &manager.value.data);
+        let desired = manager
+            .as_ref()
+            .map(OperatorManifest::update_manager)
+            .transpose()?
+            .map(|manager| &manager.value.data);
 
         let current = current_manager(objects).await?;
         let windows = choose_windows(request, desired.or(current.as_ref()))?;
@@ -391,8 +394,10 @@ pub(super) async fn compare_with_cluster(
     let is_own = applied.iter().any(|o| o.name == names::AGENT_DAEMON_SET);
     if is_own && request.notify_url.is_none() {
         let read = async || has_url(&objects.client).await;
-        let has_target = objects.retry_request("reading the notification target", read);
-        if !has_target.await? {
+        if !objects
+            .retry_request("reading the notification target", read)
+            .await?
+        {
             warnings.push(no_target_warning());
         }
     }
@@ -456,8 +461,12 @@ fn fields_of(spec: &Value, other: &Value) -> Value {
 fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
     let verb = if before.is_some() { "update" } else { "create" };
     let before = before.unwrap_or(&Value::Null);
-    let specs = [before, after].into_iter().filter_map(Value::as_object);
-    let keys: BTreeSet<&str> = specs.flatten().map(|(key, _)| key.as_str()).collect();
+    let keys: BTreeSet<&str> = [before, after]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flatten()
+        .map(|(key, _)| key.as_str())
+        .collect();
 
     let mut lines = Vec::new();
     for key in keys {
@@ -550,8 +559,10 @@ async fn current_manager(objects: &ApiObjects<'_>) -> Result<Option<Value>> {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
         Err(e) => Err(e),
     };
-    let served = objects.retry_request("discovering the UpdateManager API", discover);
-    let Some((resource, _)) = served.await? else {
+    let Some((resource, _)) = objects
+        .retry_request("discovering the UpdateManager API", discover)
+        .await?
+    else {
         return Ok(None);
     };
 

@@ -213,16 +213,15 @@ impl OperatorManifest {
     /// # Errors
     /// Fails if the manifest contains no `UpdateManager`.
     pub fn update_manager(&self) -> Result<&ManifestObject> {
-        let found = self
-            .0
+        self.0
             .iter()
-            .find(|o| o.is_kind(names::GROUP, "UpdateManager"));
-        found.ok_or_else(|| {
-            Error::invalid(format!(
-                "the manifest contains no UpdateManager in the API group {}",
-                names::GROUP
-            ))
-        })
+            .find(|o| o.is_kind(names::GROUP, "UpdateManager"))
+            .ok_or_else(|| {
+                Error::invalid(format!(
+                    "the manifest contains no UpdateManager in the API group {}",
+                    names::GROUP
+                ))
+            })
     }
 
     /// Returns the images of all containers and init containers in the pod templates of the

@@ -21,8 +21,10 @@ const LEADER_TIMEOUT: SignedDuration = SignedDuration::from_mins(3);
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
 pub async fn has_controller(leases: &Api<Lease>, now: Timestamp) -> Result<bool> {
-    let lease = leases.get_opt(CONTROLLER_LEASE).await;
-    let lease = lease.map_err(|e| k3s::api_failure("cannot read the controller's Lease", &e))?;
+    let lease = leases
+        .get_opt(CONTROLLER_LEASE)
+        .await
+        .map_err(|e| k3s::api_failure("cannot read the controller's Lease", &e))?;
     let renewed = lease.and_then(|lease| lease.spec?.renew_time);
     Ok(renewed.is_some_and(|at| now.duration_since(at.0) < LEADER_TIMEOUT))
 }

@@ -56,8 +56,10 @@ pub fn is_foreign(kind: &str, meta: &ObjectMeta) -> bool {
 
 /// Returns true if smartup is a field manager of the object.
 pub fn is_applied_by_smartup(meta: &ObjectMeta) -> bool {
-    let mut managers = meta.managed_fields.iter().flatten();
-    managers.any(|entry| entry.manager.as_deref() == Some(names::FIELD_MANAGER))
+    meta.managed_fields
+        .iter()
+        .flatten()
+        .any(|entry| entry.manager.as_deref() == Some(names::FIELD_MANAGER))
 }
 
 fn is_service_account_token(meta: &ObjectMeta) -> bool {

@@ -125,8 +125,10 @@ fn effective_variable<'a>(
     own: &'a EffectiveSettings,
     name: &str,
 ) -> Option<&'a str> {
-    let desired = variables.get(name).map(|v| v.value.0.as_str());
-    desired.or_else(|| own.variable(name))
+    variables
+        .get(name)
+        .map(|v| v.value.0.as_str())
+        .or_else(|| own.variable(name))
 }
 
 fn has_proxy<'a>(variable: impl Fn(&str) -> Option<&'a str>) -> bool {

@@ -155,8 +155,11 @@ fn describe_reverts<'a>(
         other => Some(format!("revert {}", describe_change(other))),
     };
     let mut seen = BTreeSet::new();
-    let lines = records.rev().filter_map(describe);
-    lines.filter(|line| seen.insert(line.clone())).collect()
+    records
+        .rev()
+        .filter_map(describe)
+        .filter(|line| seen.insert(line.clone()))
+        .collect()
 }
 
 /// Returns the path of the marker file that exists while credentials still have to be deleted from
@@ -237,10 +240,11 @@ pub async fn has_rejoined(k3s: &K3sHost) -> Result<bool> {
         })?;
 
     // After a restore, the members of the new cluster respond at the old addresses.
-    let working = members
+    Ok(members
         .iter()
-        .filter(|m| m.is_healthy() && m.status.as_ref().is_some_and(|status| status.id == m.id));
-    Ok(working.count() > 1)
+        .filter(|m| m.is_healthy() && m.status.as_ref().is_some_and(|status| status.id == m.id))
+        .count()
+        > 1)
 }
 
 /// Returns true if this host certainly runs no etcd member. A slow member has not stopped.

@@ -104,8 +104,11 @@ async fn find_listening(
         Some(node)
     };
 
-    let probes = futures::stream::iter(nodes).map(probe);
-    let results: Vec<_> = probes.buffered(CONCURRENT_PROBES).collect().await;
+    let results: Vec<_> = futures::stream::iter(nodes)
+        .map(probe)
+        .buffered(CONCURRENT_PROBES)
+        .collect()
+        .await;
     results.into_iter().flatten().collect()
 }
 

@@ -263,8 +263,10 @@ mod tests {
     fn overrides(config: &str) -> Vec<String> {
         let files = files_after(config, "/etc/sysctl.d/90-smartup.conf");
         let desired = [("net.ipv4.ip_forward".to_owned(), "1".to_owned())];
-        let found = sysctl_overrides(&files, &desired).into_iter();
-        found.map(|finding| finding.message).collect()
+        sysctl_overrides(&files, &desired)
+            .into_iter()
+            .map(|finding| finding.message)
+            .collect()
     }
 
     #[test]

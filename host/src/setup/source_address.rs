@@ -29,8 +29,11 @@ pub(crate) async fn check_source_address(
 ) -> Result<PreflightFinding> {
     let node_ip = membership.node_ip;
     let vip = membership.vip().map(|vip| vip.addr());
-    let own_addresses = facts.links.iter().flat_map(|link| &link.addrs);
-    let own_addresses = own_addresses.map(IpNet::addr);
+    let own_addresses = facts
+        .links
+        .iter()
+        .flat_map(|link| &link.addrs)
+        .map(IpNet::addr);
 
     let mut nodes = Vec::new();
     let mut adds_filter = false;

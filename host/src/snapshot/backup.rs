@@ -251,8 +251,10 @@ fn lineage_of(config_map: &ConfigMap) -> Result<String> {
 /// Returns the ID of the current backup lineage, or `None` if no backup has run since the setup or
 /// the last restore.
 async fn read_lineage(api: &Api<ConfigMap>) -> Result<Option<String>> {
-    let found = api.get_opt(LINEAGE).await;
-    let found = found.map_err(|e| lineage_error("read", &e))?;
+    let found = api
+        .get_opt(LINEAGE)
+        .await
+        .map_err(|e| lineage_error("read", &e))?;
     found.as_ref().map(lineage_of).transpose()
 }
 
@@ -317,14 +319,20 @@ pub async fn newest_snapshots(
         Ok(newest_verified(&listed))
     });
     let results = futures::future::join_all(requests).await;
-    let urls = schedule.targets.iter().map(|store| store.url.clone());
-    Ok(urls.zip(results).collect())
+    Ok(schedule
+        .targets
+        .iter()
+        .map(|store| store.url.clone())
+        .zip(results)
+        .collect())
 }
 
 /// Returns the time of the newest snapshot that passed the trial restore.
 fn newest_verified(listed: &[StoredSnapshot]) -> Option<Timestamp> {
-    let newest = listed.iter().rfind(|snapshot| snapshot.name.verified);
-    newest.map(|snapshot| snapshot.name.taken)
+    listed
+        .iter()
+        .rfind(|snapshot| snapshot.name.verified)
+        .map(|snapshot| snapshot.name.taken)
 }
 
 /// Opens a backup target, and lists the snapshots of `cluster` and `lineage`, oldest first.
@@ -506,8 +514,11 @@ async fn put_and_prune(
     let outdated: Vec<_> = if name.verified {
         surplus(&store.listed, keep).iter().collect()
     } else {
-        let unverified = store.listed.iter().rev().filter(|old| !old.name.verified);
-        unverified
+        store
+            .listed
+            .iter()
+            .rev()
+            .filter(|old| !old.name.verified)
             .skip(usize::from(keep.saturating_sub(1)))
             .collect()
     };

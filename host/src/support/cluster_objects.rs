@@ -68,10 +68,15 @@ pub(super) async fn read_objects(k3s: &K3sHost) -> Vec<CollectedFile> {
 
 async fn read_list(client: &Client, path: &str) -> Result<String> {
     let request = http::Request::get(path).body(Vec::new()).context(path)?;
-    let list = client.request::<Value>(request).await;
-    let mut list = list.map_err(|e| Error::failed(k3s::describe_api_error(&e)))?;
-    let items = list.get_mut("items").and_then(Value::as_array_mut);
-    items.into_iter().flatten().for_each(strip_object);
+    let mut list = client
+        .request::<Value>(request)
+        .await
+        .map_err(|e| Error::failed(k3s::describe_api_error(&e)))?;
+    list.get_mut("items")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+        .for_each(strip_object);
     pretty_json(&list)
 }
 

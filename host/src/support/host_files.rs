@@ -23,8 +23,9 @@ pub(super) fn read_configuration(
     redactor: &mut Redactor,
 ) -> Result<Vec<CollectedFile>> {
     for (_, text) in read_existing(k3s, secret_files(k3s)?)? {
-        let lines = text.lines().filter(|line| !line.starts_with("-----"));
-        lines.for_each(|line| redactor.learn_secret(line));
+        text.lines()
+            .filter(|line| !line.starts_with("-----"))
+            .for_each(|line| redactor.learn_secret(line));
     }
 
     for (_, text) in read_existing(k3s, credential_files(k3s))? {
@@ -159,8 +160,8 @@ fn secret_files(k3s: &K3sHost) -> Result<Vec<PathBuf>> {
 fn credential_files(k3s: &K3sHost) -> Vec<PathBuf> {
     let encryption = paths::data(k3s).join("server/cred/encryption-config.json");
     // The k3s install script stores the token in the unit file or in the `.env` file of the unit.
-    let units = paths::known_units(k3s).into_iter();
-    units
+    paths::known_units(k3s)
+        .into_iter()
         .flat_map(|unit| [format!("{unit}.env"), unit])
         .map(|name| Path::new("/etc/systemd/system").join(name))
         .chain([encryption])
@@ -179,8 +180,7 @@ fn read_existing(k3s: &K3sHost, paths: Vec<PathBuf>) -> Result<Vec<(PathBuf, Str
 
 /// Removes comment lines, because users often keep old passwords in comments.
 fn without_comments(text: &str) -> String {
-    let lines = text.split_inclusive('\n');
-    lines
+    text.split_inclusive('\n')
         .filter(|line| !line.trim_start().starts_with(['#', '!', ';']))
         .collect()
 }

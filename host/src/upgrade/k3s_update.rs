@@ -107,8 +107,9 @@ async fn run_once(k3s: &K3sHost, task: &K3sTask) -> Result<()> {
             Box::pin(result).await.map_err(Error::before_any_change)
         }
         K3sTask::Update(K3sUpdate::Release(release)) => {
-            let upgrade = Box::pin(check_upgrade(k3s, &host, release, &fetched)).await;
-            let upgrade = upgrade.map_err(Error::before_any_change)?;
+            let upgrade = Box::pin(check_upgrade(k3s, &host, release, &fetched))
+                .await
+                .map_err(Error::before_any_change)?;
             upgrade.run(&mut host, READY_TIMEOUT).await.map(drop)
         }
         K3sTask::Update(K3sUpdate::Renewal) => {

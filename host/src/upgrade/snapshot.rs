@@ -38,8 +38,9 @@ fn snapshot_name(version: &K3sVersion) -> String {
 /// Fails if the snapshot directory cannot be read.
 pub(crate) fn newest_before(k3s: &K3sHost, version: &K3sVersion) -> Result<Option<EtcdSnapshot>> {
     let prefix = format!("{}-", snapshot_name(version));
-    let mut snapshots = k3s::list_snapshots(k3s)?.into_iter();
-    Ok(snapshots.rfind(|snapshot| snapshot.name.starts_with(&prefix)))
+    Ok(k3s::list_snapshots(k3s)?
+        .into_iter()
+        .rfind(|snapshot| snapshot.name.starts_with(&prefix)))
 }
 
 /// Returns true if a snapshot with this name was saved within the last hour.

@@ -143,14 +143,16 @@ impl HostConfig<'_> {
     /// Sets an option on the command line of ssh, and returns the expanded value that ssh prints.
     fn read_back(&self, keyword: &str, value: &str) -> Result<String> {
         let output = (self.query)(&self.request, Some(&format!("{keyword}={value}")))?;
-        let expanded = entries(&output).find(|(printed, _)| *printed == keyword);
-        expanded.map(|(_, text)| text.to_owned()).ok_or_else(|| {
-            Error::invalid(format!(
-                "ssh did not expand {value} in the SSH configuration of {}",
-                self.request.alias
-            ))
-            .hint("replace the tokens and variables in this value with literal text")
-        })
+        entries(&output)
+            .find(|(printed, _)| *printed == keyword)
+            .map(|(_, text)| text.to_owned())
+            .ok_or_else(|| {
+                Error::invalid(format!(
+                    "ssh did not expand {value} in the SSH configuration of {}",
+                    self.request.alias
+                ))
+                .hint("replace the tokens and variables in this value with literal text")
+            })
     }
 }
 

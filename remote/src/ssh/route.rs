@@ -225,8 +225,9 @@ fn login_identities(
     };
 
     let from_variable = |name: &str| {
-        let value = (ctx.env)(name).filter(|value| !value.is_empty());
-        value.map(PathBuf::from)
+        (ctx.env)(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
     };
     let agent = match settings.identity_agent.as_deref() {
         None | Some("SSH_AUTH_SOCK") => from_variable("SSH_AUTH_SOCK"),

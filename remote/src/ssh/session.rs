@@ -144,8 +144,8 @@ async fn log_in(
                     .session
                     .handle
                     .channel_open_direct_tcpip(&hop.host, hop.port.into(), "127.0.0.1", 0)
-                    .await;
-                let channel = channel.map_err(|e| unreachable_error(hop, e))?;
+                    .await
+                    .map_err(|e| unreachable_error(hop, e))?;
                 handshake(
                     hop,
                     config,

@@ -163,8 +163,9 @@ impl Observer<'_> {
         let verdict = incident.reports.verdict(&own, &summaries, Instant::now());
 
         let needs_notice = |name: &str| {
-            let mut nodes = summaries.iter();
-            nodes.any(|node| node.name == name && (node.role == Role::Agent || node.witness))
+            summaries
+                .iter()
+                .any(|node| node.name == name && (node.role == Role::Agent || node.witness))
         };
 
         let mut is_settled = verdict.dead == own.silent;
@@ -243,12 +244,15 @@ impl Observer<'_> {
         let own_name = self.k3s.node_name()?.to_string();
         let report = report.map(|report| json!(report).to_string());
 
-        let stored = timeout(REPORT_TIMEOUT, store_report(client, &own_name, report)).await;
-        let stored = stored.context(context)?;
+        let stored = timeout(REPORT_TIMEOUT, store_report(client, &own_name, report))
+            .await
+            .context(context)?;
         let stored = stored.map_err(|error| api_failure(context, &error))?;
 
-        let others = stored.data.into_iter().flatten();
-        Ok(others
+        Ok(stored
+            .data
+            .into_iter()
+            .flatten()
             .filter(|(server, _)| *server != own_name)
             .filter_map(|(server, text)| Some((server, serde_json::from_str(&text).ok()?)))
             .collect())
@@ -281,8 +285,9 @@ async fn store_report(
 }
 
 fn addresses_of(nodes: &Nodes, names: &BTreeSet<String>) -> Vec<IpAddr> {
-    let matching = nodes.iter().filter(|node| names.contains(&node.name_any()));
-    matching
+    nodes
+        .iter()
+        .filter(|node| names.contains(&node.name_any()))
         .flat_map(|node| k3s::node_addresses(node))
         .collect()
 }

@@ -66,8 +66,10 @@ async fn annotate(withdrawal: &Withdrawal<'_>) -> Result<()> {
         nodes.patch(withdrawal.node, &params, &patch),
     )
     .await;
-    let outcome = outcome.context(&context)?;
-    outcome.map(drop).map_err(|e| api_failure(&context, &e))
+    outcome
+        .context(&context)?
+        .map(drop)
+        .map_err(|e| api_failure(&context, &e))
 }
 
 #[cfg(test)]

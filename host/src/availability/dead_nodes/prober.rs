@@ -147,8 +147,11 @@ impl Prober {
 
     fn observe(&self, now: Instant) -> Observation {
         let names = |test: fn(&Liveness, Instant) -> bool| {
-            let matching = self.peers.values().filter(|p| test(&p.liveness, now));
-            matching.map(|peer| peer.name.clone()).collect()
+            self.peers
+                .values()
+                .filter(|p| test(&p.liveness, now))
+                .map(|peer| peer.name.clone())
+                .collect()
         };
         Observation {
             silent: names(Liveness::is_silent),
@@ -189,8 +192,11 @@ impl Prober {
 
 /// Returns the `InternalIP` of a node that has the IP family of `like`.
 fn internal_address(node: &Node, like: IpAddr) -> Option<IpAddr> {
-    let addresses = node.status.as_ref()?.addresses.iter().flatten();
-    addresses
+    node.status
+        .as_ref()?
+        .addresses
+        .iter()
+        .flatten()
         .filter(|address| address.type_ == "InternalIP")
         .filter_map(|address| address.address.parse::<IpAddr>().ok())
         .find(|address| address.is_ipv4() == like.is_ipv4())

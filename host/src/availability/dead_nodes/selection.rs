@@ -102,21 +102,27 @@ impl NamespaceServices {
             .filter(|other| service_name(other) == service_name(slice))
             .filter(|other| other.address_type == slice.address_type)
             .filter(|other| {
-                let mut endpoints = other.endpoints().iter();
-                endpoints.any(|endpoint| endpoint.is_ready() && is_elsewhere(endpoint))
+                other
+                    .endpoints()
+                    .iter()
+                    .any(|endpoint| endpoint.is_ready() && is_elsewhere(endpoint))
             })
             .collect();
         let is_served = |name: &Option<String>| {
-            let mut ports = alternatives.iter().flat_map(|other| other.ports());
-            ports.any(|port| port.name == *name)
+            alternatives
+                .iter()
+                .flat_map(|other| other.ports())
+                .any(|port| port.name == *name)
         };
         !alternatives.is_empty() && slice.ports().iter().all(|port| is_served(&port.name))
     }
 
     fn service_of(&self, slice: &EndpointSlice) -> Option<&ServiceSpec> {
         let name = service_name(slice)?;
-        let mut services = self.services.iter();
-        let service = services.find(|service| service.metadata.name.as_ref() == Some(name))?;
+        let service = self
+            .services
+            .iter()
+            .find(|service| service.metadata.name.as_ref() == Some(name))?;
         service.spec.as_ref()
     }
 }

@@ -58,8 +58,8 @@ impl Withdrawal<'_> {
 
     /// Withdraws those of `pods` that have a replacement. Returns their UIDs.
     async fn run_in(&self, namespace: &str, pods: &[Pod]) -> Result<BTreeSet<String>> {
-        let services = list_services(self.client, namespace).await;
-        let services = services
+        let services = list_services(self.client, namespace)
+            .await
             .map_err(|e| api_failure(&format!("cannot list the Services in {namespace}"), &e))?;
         let replaceable = services.pods_to_withdraw(self.node, self.doubtful);
         let is_replaceable = |pod: &&Pod| pod.uid().is_some_and(|uid| replaceable.contains(&*uid));
@@ -106,10 +106,8 @@ async fn mark_not_ready(api: &Api<Pod>, pod: &Pod, now: Timestamp) -> Result<()>
         }]},
     }));
 
-    let outcome = api
-        .patch_status(&name, &PatchParams::default(), &patch)
-        .await;
-    outcome
+    api.patch_status(&name, &PatchParams::default(), &patch)
+        .await
         .map(drop)
         .map_err(|e| api_failure(&format!("cannot mark pod {name} as not ready"), &e))
 }

@@ -78,10 +78,10 @@ pub(crate) fn is_scalable(deployment: &Deployment) -> bool {
 pub(crate) fn eligible_nodes(deployment: &Deployment, nodes: &[Arc<Node>]) -> usize {
     let is_temporary = |taint: &Taint| taint.key.starts_with("node.kubernetes.io/");
     let pod = pod_spec(deployment);
-    let eligible = nodes
+    nodes
         .iter()
-        .filter(|node| pod.is_some_and(|pod| k3s::fits_node(pod, node, is_temporary)));
-    eligible.count()
+        .filter(|node| pod.is_some_and(|pod| k3s::fits_node(pod, node, is_temporary)))
+        .count()
 }
 
 fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {

@@ -74,12 +74,18 @@ async fn observe<'a>(
     let autoscalers = Api::<HorizontalPodAutoscaler>::namespaced(client.clone(), NAMESPACE);
     let autoscalers = autoscalers.list(&all).await.map_err(failure)?.items;
 
-    let version = client.apiserver_version().await.map_err(failure)?;
-    let version = version.git_version;
-    let minor = version.split('.').nth(1).and_then(|n| n.parse().ok());
-    let minor_version = minor.ok_or_else(|| {
-        Error::failed(format!("the API server has the invalid version {version}"))
-    })?;
+    let version = client
+        .apiserver_version()
+        .await
+        .map_err(failure)?
+        .git_version;
+    let minor_version = version
+        .split('.')
+        .nth(1)
+        .and_then(|n| n.parse().ok())
+        .ok_or_else(|| {
+            Error::failed(format!("the API server has the invalid version {version}"))
+        })?;
 
     Ok(Some(ClusterDns {
         is_enabled,

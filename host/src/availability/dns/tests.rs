@@ -64,8 +64,9 @@ async fn run(api: &FakeApi, taints: &[&str], is_enabled: bool) -> bool {
 }
 
 fn field(api: &FakeApi, path: &str, pointer: &str) -> Value {
-    let value = api.get(path).and_then(|o| o.pointer(pointer).cloned());
-    value.unwrap_or_default()
+    api.get(path)
+        .and_then(|o| o.pointer(pointer).cloned())
+        .unwrap_or_default()
 }
 
 #[tokio::test]

@@ -122,8 +122,10 @@ async fn old_snapshots_are_pruned_only_after_a_verified_upload() {
     };
 
     bucket.corrupt_next_upload();
-    let failed = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1).await;
-    let description = failed.unwrap_err().message;
+    let description = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1)
+        .await
+        .unwrap_err()
+        .message;
     assert!(
         description.contains("wrong checksum and was deleted"),
         "{description}"
@@ -148,8 +150,11 @@ async fn an_upload_succeeds_even_if_pruning_fails() {
         open: bucket.open(),
         listed: vec![stored(0)],
     };
-    let uploaded = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1).await;
-    let error = uploaded.unwrap().unwrap().chain();
+    let error = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1)
+        .await
+        .unwrap()
+        .unwrap()
+        .chain();
     assert!(error.contains("cannot delete the old snapshot"), "{error}");
     assert_eq!(bucket.names(), [new.to_string()]);
 }
@@ -301,8 +306,9 @@ async fn the_deletion_of_a_corrupt_copy_leaves_the_previous_backup() {
 
     bucket.corrupt_next_upload();
     bucket.fail_next_deletion();
-    let failed = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1).await;
-    let error = failed.unwrap_err();
+    let error = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1)
+        .await
+        .unwrap_err();
     assert!(error.message.contains(&new.to_string()));
     assert!(error.hint.unwrap().starts_with("delete the corrupt copy"));
 

@@ -81,8 +81,11 @@ impl FakeS3 {
 
 fn serve(mut stream: &TcpStream, bucket: &Mutex<Bucket>) {
     let mut reader = BufReader::new(stream);
-    let lines = (&mut reader).lines().map(Result::unwrap);
-    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let head: Vec<String> = (&mut reader)
+        .lines()
+        .map(Result::unwrap)
+        .take_while(|line| !line.is_empty())
+        .collect();
     let length = head
         .iter()
         .find_map(|line| line.strip_prefix("content-length: "));

@@ -98,8 +98,9 @@ impl OpenStore {
 
         let mut hash = Sha256::new();
         let mut sink = InspectWriter::new(tokio::io::sink(), |bytes: &[u8]| hash.update(bytes));
-        let read_back = self.get(name, &mut sink).await;
-        read_back.map_err(|e| e.within(format!("cannot verify the upload of {name}")))?;
+        self.get(name, &mut sink)
+            .await
+            .map_err(|e| e.within(format!("cannot verify the upload of {name}")))?;
         if system::encode_hex(&hash.finalize()) == expected {
             return Ok(());
         }
@@ -200,12 +201,15 @@ mod tests {
         let stores: Vec<OpenStore> = buckets.iter().map(FakeS3::open).collect();
         let identities = AgeIdentity::parse_all(IDENTITY).unwrap();
 
-        let opened = fetch_snapshot(&stores, &name, &identities, |_| {}).await;
-        let opened = opened.unwrap();
+        let opened = fetch_snapshot(&stores, &name, &identities, |_| {})
+            .await
+            .unwrap();
         assert_eq!(fs::read(&opened.path).unwrap(), b"data");
 
-        let failed = fetch_snapshot(&stores[..2], &name, &identities, |_| {}).await;
-        let reasons = failed.unwrap_err().message;
+        let reasons = fetch_snapshot(&stores[..2], &name, &identities, |_| {})
+            .await
+            .unwrap_err()
+            .message;
         assert!(reasons.contains("cannot unpack"), "{reasons}");
         assert!(reasons.contains("404 Not Found"), "{reasons}");
     }

@@ -98,8 +98,12 @@ impl S3Store {
             }
 
             let request = self.http.get(list.sign(SIGNATURE_TTL));
-            let text = self.send_request(request).await?.text().await;
-            let text = text.context("cannot read the object list");
+            let text = self
+                .send_request(request)
+                .await?
+                .text()
+                .await
+                .context("cannot read the object list");
             let page =
                 ListObjectsV2::parse_response(&text.map_err(|e| e.within(self.url.to_string()))?);
             let page = page.context("cannot parse the object list");
@@ -175,8 +179,9 @@ impl S3Store {
     /// signature.
     async fn send_request(&self, request: reqwest::RequestBuilder) -> Result<Response> {
         let response = request.send().await.map_err(|e| {
-            let error = Error::failed("request failed").because(e.without_url());
-            error.within(self.url.to_string())
+            Error::failed("request failed")
+                .because(e.without_url())
+                .within(self.url.to_string())
         })?;
 
         let status = response.status();

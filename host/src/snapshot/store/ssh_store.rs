@@ -97,8 +97,9 @@ impl SshStore {
         input: Option<File>,
         output: &mut (impl AsyncWrite + Unpin),
     ) -> Result<()> {
-        let connection = ssh::connect(&self.target, &SshOptions::default()).await;
-        let connection = connection.map_err(|e| e.within(self.url.to_string()))?;
+        let connection = ssh::connect(&self.target, &SshOptions::default())
+            .await
+            .map_err(|e| e.within(self.url.to_string()))?;
         let result = run_on(&connection, command, input, output).await;
         connection.close().await;
         result.map_err(|e| e.within(self.url.to_string()))

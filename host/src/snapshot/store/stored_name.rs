@@ -66,8 +66,8 @@ impl FromStr for StoredName {
             return Err(InvalidStoredName);
         }
 
-        let taken = DateTime::strptime(TIME_FORMAT, taken).map_err(|_| InvalidStoredName)?;
-        let taken = taken
+        let taken = DateTime::strptime(TIME_FORMAT, taken)
+            .map_err(|_| InvalidStoredName)?
             .to_zoned(TimeZone::UTC)
             .map_err(|_| InvalidStoredName)?;
         let (cluster, lineage) = digits.split_at(8);

@@ -222,8 +222,9 @@ mod tests {
         let prompts = Arc::new(AtomicUsize::new(0));
         let counter = prompts.clone();
         let passwords = SudoPasswords::new(move |_| {
-            let input = inputs.get(counter.fetch_add(1, Ordering::SeqCst));
-            let input = input.ok_or_else(|| io::Error::other("no terminal"))?;
+            let input = inputs
+                .get(counter.fetch_add(1, Ordering::SeqCst))
+                .ok_or_else(|| io::Error::other("no terminal"))?;
             Ok(SecretString::from((*input).to_owned()))
         });
         (passwords, prompts)
