@@ -62,14 +62,16 @@ fn present_services(machine: &Machine) -> Result<Vec<&'static str>> {
 
         for service in SERVICES {
             let path = Path::new(directory).join(service);
-            let found = if_found(machine.fs.symlink_metadata(&path));
-            let found = found.context(format_args!("cannot read {}", path.display()))?;
+            let found = if_found(machine.fs.symlink_metadata(&path))
+                .context(format_args!("cannot read {}", path.display()))?;
             present.extend(found.map(|_| service));
         }
     }
 
-    let services = SERVICES.into_iter();
-    Ok(services.filter(|name| present.contains(name)).collect())
+    Ok(SERVICES
+        .into_iter()
+        .filter(|name| present.contains(name))
+        .collect())
 }
 
 fn drop_in_directory(service: &str) -> PathBuf {

@@ -540,8 +540,11 @@ impl HostReading {
     fn observed<'a>(&'a self, object: &'a NodeUpdate, checks: &CheckHistory) -> Observed<'a> {
         let [update, check] = self.tasks();
         let id = object.spec.transaction.as_ref().map(|t| &t.id);
-        let progress = object.status.as_ref().and_then(|s| s.progress.as_ref());
-        let progress = progress.filter(|p| Some(&p.transaction) == id);
+        let progress = object
+            .status
+            .as_ref()
+            .and_then(|s| s.progress.as_ref())
+            .filter(|p| Some(&p.transaction) == id);
 
         Observed {
             skipped: progress.map_or(&[], |p| &p.skipped_packages),

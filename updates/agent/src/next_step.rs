@@ -474,9 +474,14 @@ impl<'a> TransactionView<'a> {
     /// Returns how long a task may run without progress in the current phase, or `None` if the
     /// phase has no deadline.
     fn progress_timeout(&self) -> Option<SignedDuration> {
-        let deadline = self.transaction.deadline.as_ref()?;
-        Some(deadline.0.duration_since(self.transaction.since.0))
-            .filter(SignedDuration::is_positive)
+        Some(
+            self.transaction
+                .deadline
+                .as_ref()?
+                .0
+                .duration_since(self.transaction.since.0),
+        )
+        .filter(SignedDuration::is_positive)
     }
 
     fn start_task(&self, message: &str, action: TaskKind) -> AgentStep {

@@ -7,6 +7,9 @@ use system::{Machine, Result};
 /// # Errors
 /// Fails if `/proc` cannot be read.
 pub(super) fn process_ids(host: &Machine) -> Result<impl Iterator<Item = u32>> {
-    let entries = host.fs.entries("/proc")?.into_iter();
-    Ok(entries.filter_map(|entry| entry.file_name()?.to_str()?.parse().ok()))
+    Ok(host
+        .fs
+        .entries("/proc")?
+        .into_iter()
+        .filter_map(|entry| entry.file_name()?.to_str()?.parse().ok()))
 }

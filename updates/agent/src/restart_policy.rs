@@ -95,8 +95,12 @@ pub(super) fn restart_policy(
     }
 
     let short_name = name.strip_suffix(".service").unwrap_or(name);
-    let mut exclusions = context.rules.excluded_services.iter();
-    if exclusions.any(|pattern| pattern.matches(name) || pattern.matches(short_name)) {
+    if context
+        .rules
+        .excluded_services
+        .iter()
+        .any(|pattern| pattern.matches(name) || pattern.matches(short_name))
+    {
         return RestartPolicy::Keep;
     }
 

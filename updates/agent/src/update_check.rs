@@ -183,9 +183,11 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
     };
 
     let since = |at: Timestamp| now.duration_since(at).abs();
-    let mut writes = fingerprint.packages.iter().flatten();
-    let is_installing =
-        writes.any(|&at| Timestamp::try_from(at).is_ok_and(|at| since(at) < QUIET_PERIOD));
+    let is_installing = fingerprint
+        .packages
+        .iter()
+        .flatten()
+        .any(|&at| Timestamp::try_from(at).is_ok_and(|at| since(at) < QUIET_PERIOD));
     let changed = is_new(installed, before)
         || (last.fingerprint.packages != fingerprint.packages
             && since(listed) >= DEBOUNCE_DELAY
@@ -274,8 +276,12 @@ pub(super) async fn find_packages(
     available: AvailableUpgrades,
     unreachable: &mut Vec<String>,
 ) -> system::Result<Vec<FoundUpdate<PackageName>>> {
-    let failed = available.unreachable.iter();
-    unreachable.extend(failed.map(|repository| shorten_text(&repository.to_string())));
+    unreachable.extend(
+        available
+            .unreachable
+            .iter()
+            .map(|repository| shorten_text(&repository.to_string())),
+    );
 
     let mut found: Vec<_> = available.upgrades.into_iter().map(found_update).collect();
     if !manager.supports_partial_upgrades() {

@@ -89,12 +89,13 @@ pub fn distribution(host: &Machine) -> Option<Distribution> {
     let field = |key: &str| os_release_field(&os_release, key);
 
     let name = format!("{} {}", field("NAME")?, field("VERSION_ID")?);
-    let end = field("SUPPORT_END").and_then(|date| date.parse::<Date>().ok());
-    let end = end.or_else(|| {
-        let table = read(&format!("/usr/share/distro-info/{}.csv", field("ID")?))?;
-        let has_esm = ESM_SOURCES.into_iter().any(|path| read(path).is_some());
-        listed_end(&table, field("VERSION_CODENAME")?, has_esm)
-    });
+    let end = field("SUPPORT_END")
+        .and_then(|date| date.parse::<Date>().ok())
+        .or_else(|| {
+            let table = read(&format!("/usr/share/distro-info/{}.csv", field("ID")?))?;
+            let has_esm = ESM_SOURCES.into_iter().any(|path| read(path).is_some());
+            listed_end(&table, field("VERSION_CODENAME")?, has_esm)
+        });
 
     let end = end.and_then(|date| date.to_zoned(TimeZone::UTC).ok());
     Some(Distribution {
@@ -109,15 +110,17 @@ fn listed_end(table: &str, series: &str, has_esm: bool) -> Option<Date> {
     let mut lines = table.lines();
     let header = lines.next()?;
     let cell = |line: &str, column: &str| {
-        let mut cells = header.split(',').zip(line.split(','));
-        let (_, value) = cells.find(|(name, _)| *name == column)?;
+        let (_, value) = header
+            .split(',')
+            .zip(line.split(','))
+            .find(|(name, _)| *name == column)?;
         Some(value.to_owned())
     };
 
     let row = lines.find(|line| cell(line, "series").as_deref() == Some(series))?;
-    let columns = ["eol", "eol-lts", "eol-server"].into_iter();
-    let columns = columns.chain(has_esm.then_some("eol-esm"));
-    columns
+    ["eol", "eol-lts", "eol-server"]
+        .into_iter()
+        .chain(has_esm.then_some("eol-esm"))
         .filter_map(|column| cell(row, column)?.parse::<Date>().ok())
         .max()
 }

@@ -104,8 +104,11 @@ fn named_builds(
 /// Returns true if the missing builds contain no kernel, and are newer than every installed kernel.
 fn leaves_kernel_behind(builds: &FixBuilds) -> bool {
     let has_kernel = |new: &PackageName| {
-        let mut installed = builds.installed.iter();
-        new.is_kernel() || installed.any(|old| old.is_kernel() && old.cmp_version(new).is_ge())
+        new.is_kernel()
+            || builds
+                .installed
+                .iter()
+                .any(|old| old.is_kernel() && old.cmp_version(new).is_ge())
     };
     !builds.missing.is_empty() && !builds.missing.iter().any(has_kernel)
 }

@@ -47,12 +47,11 @@ pub(crate) fn by_name(installed: &BTreeSet<PackageName>) -> BTreeMap<&str, Vec<&
 /// Returns an error if the output reports a failed package scriptlet. rpm reports the failure
 /// during the transaction, continues, and can still exit with 0.
 pub(crate) fn check_scriptlets(out: &CommandOutput) -> Result<()> {
-    let lines = out
+    let failures: BTreeSet<_> = out
         .stdout
         .lines()
         .chain(out.stderr.lines())
-        .filter(|line| is_scriptlet_failure(line));
-    let failures: BTreeSet<_> = lines
+        .filter(|line| is_scriptlet_failure(line))
         .map(|line| {
             let line = line.split("</").next().unwrap_or_default();
             let prefixes = [
@@ -96,8 +95,9 @@ pub(crate) async fn query_owners(
         .map(|owner| owner.split_once('=').unwrap_or((owner, "")))
         .collect();
     let is_owner = |build: &&PackageName| {
-        let mut owners = owners.iter();
-        owners.any(|(name, end)| build.name() == *name && build.to_string().ends_with(end))
+        owners
+            .iter()
+            .any(|(name, end)| build.name() == *name && build.to_string().ends_with(end))
     };
     Ok(installed.iter().filter(is_owner).cloned().collect())
 }

@@ -98,8 +98,9 @@ async fn loaded_patches(host: &Machine) -> Result<BTreeSet<PatchName>> {
 
 /// Returns every live patch that occurs in a text, either as X-Y-rZ or as part of a module name.
 fn parse_patches(text: &str) -> BTreeSet<PatchName> {
-    let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || "-_.".contains(c)));
-    words.filter_map(parse_patch_name).collect()
+    text.split(|c: char| !(c.is_ascii_alphanumeric() || "-_.".contains(c)))
+        .filter_map(parse_patch_name)
+        .collect()
 }
 
 /// Extracts the live patch name from the name of a kernel module or package.

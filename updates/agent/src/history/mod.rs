@@ -88,12 +88,13 @@ pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [
 
 pub(super) fn record_rollback(host: &Machine, id: &TransactionId) {
     log_failure(updates_packages::rollback::records(host).and_then(|all| {
-        let mut own = all.iter().filter(|rollback| rollback.transaction == *id);
-        own.try_for_each(|rollback| {
-            edit_record(host, id, |record, _| {
-                mark_rolled_back(record.changes_mut(), &rollback.packages);
+        all.iter()
+            .filter(|rollback| rollback.transaction == *id)
+            .try_for_each(|rollback| {
+                edit_record(host, id, |record, _| {
+                    mark_rolled_back(record.changes_mut(), &rollback.packages);
+                })
             })
-        })
     }));
 }
 

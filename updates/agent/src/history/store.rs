@@ -44,8 +44,9 @@ impl StoredHistory {
 
     /// Returns the k3s releases that the operator has installed or has tried to install.
     pub fn k3s_releases(&self) -> Vec<K3sVersion> {
-        let changes = self.records.iter().flat_map(UpdateRecord::changes);
-        changes
+        self.records
+            .iter()
+            .flat_map(UpdateRecord::changes)
             .filter_map(|change| match K3sUpdate::of_package(change.to.as_ref()?)? {
                 K3sUpdate::Release(release) => Some(release),
                 K3sUpdate::Renewal => None,

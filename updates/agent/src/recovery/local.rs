@@ -90,8 +90,9 @@ impl LocalRollback {
         .await?;
         rollback::ensure_removed(host, update, self.package.as_ref())?;
 
-        let reboot = needs_reboot(host, find_manager(host).ok().as_deref(), None).await;
-        let reboot = reboot.unwrap_or_else(|e| RebootStatus::Unknown(e.chain()));
+        let reboot = needs_reboot(host, find_manager(host).ok().as_deref(), None)
+            .await
+            .unwrap_or_else(|e| RebootStatus::Unknown(e.chain()));
         let outdated = OutdatedServices::find(host, &rules).await;
         Ok(match with_outdated_services(reboot, &outdated) {
             RebootStatus::Yes(reason) => Some(reason),
@@ -112,8 +113,9 @@ fn select(records: Vec<RollbackRecord>, package: Option<&PackageName>) -> Result
         package.is_none() || builds.any(|build| named.includes(build))
     });
     let is_selected = |builds: &[PackageName]| {
-        let mut builds = builds.iter();
-        builds.any(|build| package.is_none() || named.includes(build))
+        builds
+            .iter()
+            .any(|build| package.is_none() || named.includes(build))
     };
 
     let message = match (found, package) {

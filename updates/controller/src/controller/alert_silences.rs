@@ -71,21 +71,29 @@ impl DesiredSilences {
     }
 
     fn matchers(&self, key: &SilenceKey) -> Vec<Matcher> {
-        let names = self.nodes.get(&key.node).into_iter().flatten();
-        let names: Vec<_> = names.map(|name| regex::escape(name)).collect();
+        let names: Vec<_> = self
+            .nodes
+            .get(&key.node)
+            .into_iter()
+            .flatten()
+            .map(|name| regex::escape(name))
+            .collect();
         let node = Matcher {
             name: key.label.clone(),
             value: format!("({})(:[0-9]+)?", names.join("|")),
             is_regex: true,
             is_equal: true,
         };
-        let cluster = self.settings.cluster_labels.iter();
-        let cluster = cluster.map(|(name, value)| Matcher {
-            name: name.to_string(),
-            value: value.clone(),
-            is_regex: false,
-            is_equal: true,
-        });
+        let cluster = self
+            .settings
+            .cluster_labels
+            .iter()
+            .map(|(name, value)| Matcher {
+                name: name.to_string(),
+                value: value.clone(),
+                is_regex: false,
+                is_equal: true,
+            });
         [node].into_iter().chain(cluster).collect()
     }
 }
@@ -426,8 +434,12 @@ mod external {
         }
 
         async fn get(&self, path: &str) -> Option<Value> {
-            let response = reqwest::get(format!("{}/api/v2/{path}", self.url)).await;
-            response.ok()?.json().await.ok()
+            reqwest::get(format!("{}/api/v2/{path}", self.url))
+                .await
+                .ok()?
+                .json()
+                .await
+                .ok()
         }
 
         /// Returns the sorted names of the alerts that are not silenced.
@@ -463,8 +475,12 @@ mod external {
             alert("d", "instance", "10.0.0.41", "berlin"),
             alert("e", "node", "h4", "paris"),
         ]);
-        let post = reqwest::Client::new().post(format!("{}/api/v2/alerts", manager.url));
-        let posted = post.json(&alerts).send().await.unwrap();
+        let posted = reqwest::Client::new()
+            .post(format!("{}/api/v2/alerts", manager.url))
+            .json(&alerts)
+            .send()
+            .await
+            .unwrap();
         assert!(posted.status().is_success());
         let desired = |nodes: &[&str]| {
             DesiredSilences {

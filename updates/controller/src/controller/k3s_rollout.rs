@@ -216,11 +216,12 @@ fn next_releases(
     };
 
     let release = as_release(&hop.version)?;
-    let names = nodes
+    Ok(nodes
         .iter()
         .filter(upgrades_now)
-        .map(|node| node.name.clone());
-    Ok(names.map(|name| (name, release.clone())).collect())
+        .map(|node| node.name.clone())
+        .map(|name| (name, release.clone()))
+        .collect())
 }
 
 #[cfg(test)]
@@ -274,8 +275,11 @@ mod tests {
         if let Some(error) = status.error {
             return error;
         }
-        let upgrades = plan.next.iter().map(|(n, r)| format!("{n}={}", r.release));
-        let all: Vec<_> = upgrades.collect();
+        let all: Vec<_> = plan
+            .next
+            .iter()
+            .map(|(n, r)| format!("{n}={}", r.release))
+            .collect();
         format!("{}: {}", status.release.unwrap(), all.join(" "))
     }
 

@@ -142,8 +142,9 @@ mod tests {
     fn the_conditions_follow_the_update_phase() {
         let of = |phase, cordon| MaintenanceConditions::of(phase, cordon, false).by_type();
         let names = |phase, cordon| -> Vec<&str> {
-            let all = of(phase, cordon).into_iter();
-            all.filter(|(_, is_true)| *is_true)
+            of(phase, cordon)
+                .into_iter()
+                .filter(|(_, is_true)| *is_true)
                 .map(|(name, _)| name)
                 .collect()
         };

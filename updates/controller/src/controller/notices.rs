@@ -32,8 +32,14 @@ pub(super) fn cluster_notices(
     if *channels == KnownChannels::Pending {
         // A new leader keeps the notice of its predecessor until its own query has finished.
         let kinds = [NoticeKind::K3sPatchAvailable, NoticeKind::K3sPatchUnknown];
-        let before = manager.status.notices.iter();
-        notices.extend(before.filter(|old| kinds.contains(&old.kind)).cloned());
+        notices.extend(
+            manager
+                .status
+                .notices
+                .iter()
+                .filter(|old| kinds.contains(&old.kind))
+                .cloned(),
+        );
     } else {
         // The operator installs the target of `spec.k3sVersion` like any other update.
         let target = manager.status.k3s.as_ref().and_then(|k| k.release.as_ref());

@@ -330,11 +330,13 @@ impl ObservedCluster {
 
     /// Returns the name of the cluster. A cluster without a name is named after its first server.
     pub(super) fn name(&self) -> String {
-        let name = self.manager.as_ref().and_then(|m| m.cluster_name.clone());
-        name.unwrap_or_else(|| match self.nodes.iter().find(|(_, node)| node.server) {
-            Some((server, _)) => format!("Cluster of {server}"),
-            None => "Cluster".to_owned(),
-        })
+        self.manager
+            .as_ref()
+            .and_then(|m| m.cluster_name.clone())
+            .unwrap_or_else(|| match self.nodes.iter().find(|(_, node)| node.server) {
+                Some((server, _)) => format!("Cluster of {server}"),
+                None => "Cluster".to_owned(),
+            })
     }
 
     /// Formats a time in the time zone of the maintenance windows, with a format of `strftime`.
@@ -352,8 +354,9 @@ impl ObservedCluster {
 
     /// Returns the latest status of each node whose update agent has reported a status.
     pub(super) fn reports(&self) -> impl Iterator<Item = (&str, &NodeUpdateStatus)> {
-        let updates = self.updates.iter();
-        updates.filter_map(|(name, update)| Some((name.as_str(), update.status.as_ref()?)))
+        self.updates
+            .iter()
+            .filter_map(|(name, update)| Some((name.as_str(), update.status.as_ref()?)))
     }
 
     /// Returns the status reports of the servers that are ready. The report of a server that is not
@@ -370,11 +373,9 @@ impl ObservedCluster {
     /// unsuccessful update. The backoff alone is not sufficient, because a backoff remains after a
     /// user installs the failed update manually.
     pub(super) fn failed_nodes(&self) -> usize {
-        let nodes = self
-            .manager
+        self.manager
             .iter()
-            .flat_map(|manager| &manager.status.nodes);
-        nodes
+            .flat_map(|manager| &manager.status.nodes)
             .filter(|node| node.rpm_packages.has_due_work() || node.ready_kernel.has_due_work())
             .filter_map(|node| self.updates.get(&node.id)?.spec.retry.as_ref())
             .count()

@@ -51,8 +51,10 @@ impl OtherTools {
         );
 
         let api = Api::<PartialObjectMeta<Pod>>::all(client.clone());
-        let active = config.clone().labels(UPGRADED_NODE);
-        let active = active.fields("status.phase!=Succeeded,status.phase!=Failed");
+        let active = config
+            .clone()
+            .labels(UPGRADED_NODE)
+            .fields("status.phase!=Succeeded,status.phase!=Failed");
         let watch = watcher::watcher(api, active)
             .default_backoff()
             .modify(qualify_name);
@@ -227,16 +229,19 @@ mod tests {
         };
 
         let upgrade = OtherMaintenance::new("system-upgrade-controller", Some(START), None);
-        let nodes = marked.nodes.values();
-        let found: Vec<_> = nodes.map(|node| node.other_maintenance.as_ref()).collect();
+        let found: Vec<_> = marked
+            .nodes
+            .values()
+            .map(|node| node.other_maintenance.as_ref())
+            .collect();
         assert_eq!(found, [Some(&upgrade), None, Some(&upgrade), None, None]);
     }
 
     fn holders(namespace: &str, lock: &Value) -> Vec<String> {
         let set =
             json!({ "namespace": namespace, "annotations": { KURED_LOCK: lock.to_string() } });
-        let claims = kured_claims(&from_value(set).unwrap()).into_iter();
-        claims
+        kured_claims(&from_value(set).unwrap())
+            .into_iter()
             .map(|c| {
                 format!(
                     "{} {} {}",

@@ -79,8 +79,11 @@ impl PlanWatch {
             "the system-upgrade-controller Deployment",
             watcher::watcher(api, by_name).default_backoff(),
             |deployment: &Deployment| {
-                let replicas = deployment.spec.as_ref().and_then(|spec| spec.replicas);
-                replicas.unwrap_or(1)
+                deployment
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.replicas)
+                    .unwrap_or(1)
             },
             changed,
         );
@@ -203,10 +206,10 @@ async fn newest_version(url: &str, ca_bundle: Option<&CaBundle>) -> ChannelResul
     let last = path.unwrap_or_default().trim_end_matches('/').rsplit('/');
     match last.into_iter().next() {
         // A plus sign in the version is percent-encoded as `%2B`.
-        Some(version) if !version.is_empty() => {
-            let version = percent_decode_str(version).decode_utf8();
-            Ok(version.map_err(|e| e.to_string())?.into_owned())
-        }
+        Some(version) if !version.is_empty() => Ok(percent_decode_str(version)
+            .decode_utf8()
+            .map_err(|e| e.to_string())?
+            .into_owned()),
         _ => Err("the channel URL does not redirect to a version".into()),
     }
 }

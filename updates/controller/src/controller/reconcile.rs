@@ -401,8 +401,10 @@ fn blocked_reason(
         return Some((CLUSTER_SUSPENDED, message));
     }
 
-    let suspects = standings.canary.suspects.iter();
-    let suspects: Vec<_> = suspects
+    let suspects: Vec<_> = standings
+        .canary
+        .suspects
+        .iter()
         .filter(|suspect| suspect.needs_person())
         .map(Suspect::describe)
         .collect();
@@ -427,8 +429,11 @@ fn new_suspects(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Ve
         .bans
         .iter()
         .filter(|ban| !before.standings.canary.bans.contains(ban));
-    let suspects = after.standings.canary.suspects.iter();
-    suspects
+    after
+        .standings
+        .canary
+        .suspects
+        .iter()
         .filter(|suspect| !is_announced(suspect))
         .map(suspect_found)
         .chain(bans.map(versions_banned))
@@ -476,8 +481,10 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
     let mut events = Vec::new();
 
     // The conditions report a suspension of the whole cluster.
-    let mut conditions = before.conditions.iter().chain(&after.conditions);
-    let is_of_cluster = conditions
+    let is_of_cluster = before
+        .conditions
+        .iter()
+        .chain(&after.conditions)
         .any(|c| c.reason == CLUSTER_SUSPENDED || c.type_ == SPEC_VALID && c.status != "True");
     let is_suspended = |node: &NodeStatus| node.rpm_packages.status == State::Suspended;
 
@@ -498,8 +505,12 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
         }
     }
 
-    let known = before.overview.iter().flat_map(|o| &o.findings);
-    let known: Vec<_> = known.flat_map(announcements::keys_of).collect();
+    let known: Vec<_> = before
+        .overview
+        .iter()
+        .flat_map(|o| &o.findings)
+        .flat_map(announcements::keys_of)
+        .collect();
     for finding in after.overview.iter().flat_map(|o| &o.findings) {
         if announcements::keys_of(finding)
             .iter()

@@ -53,6 +53,8 @@ async fn write_status(client: &Client, status: &PublishedRolloutStatus) -> Resul
     let maps = Api::<ConfigMap>::namespaced(client.clone(), names::NAMESPACE);
     let params = PatchParams::apply(names::CONTROLLER_MANAGER);
     let patch = Patch::Merge(json!({ "data": { STATUS_KEY: text } }));
-    let written = maps.patch(names::ROLLOUT_CONFIG_MAP, &params, &patch).await;
-    written.map(drop).map_err(|e| k3s::describe_api_error(&e))
+    maps.patch(names::ROLLOUT_CONFIG_MAP, &params, &patch)
+        .await
+        .map(drop)
+        .map_err(|e| k3s::describe_api_error(&e))
 }

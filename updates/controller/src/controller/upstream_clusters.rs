@@ -100,11 +100,13 @@ async fn fetch_reports(clients: &ClusterClients, names: Vec<GroupName>) -> Vec<C
 /// Reads the kubeconfig of each upstream cluster from the Secret, by cluster name.
 async fn read_kubeconfigs(client: &Client) -> Result<BTreeMap<String, Vec<u8>>, String> {
     let secrets = Api::<Secret>::namespaced(client.clone(), names::NAMESPACE);
-    let secret = secrets.get_opt(names::UPSTREAM_CLUSTERS).await;
-    let secret = secret.map_err(|e| {
-        let reason = k3s::describe_api_error(&e);
-        format!("cannot read Secret {}: {reason}", names::UPSTREAM_CLUSTERS)
-    })?;
+    let secret = secrets
+        .get_opt(names::UPSTREAM_CLUSTERS)
+        .await
+        .map_err(|e| {
+            let reason = k3s::describe_api_error(&e);
+            format!("cannot read Secret {}: {reason}", names::UPSTREAM_CLUSTERS)
+        })?;
     let data = secret.and_then(|secret| secret.data).unwrap_or_default();
     Ok(data
         .into_iter()
@@ -172,9 +174,11 @@ fn sanitize_kubeconfig(mut kubeconfig: Kubeconfig) -> Kubeconfig {
 }
 
 fn parse_status(map: &ConfigMap, now: Timestamp) -> Result<GroupStatus> {
-    let text = map.data.as_ref().and_then(|data| data.get(STATUS_KEY));
-    let text =
-        text.ok_or_else(|| Error::failed("the upstream cluster has not published a status yet"))?;
+    let text = map
+        .data
+        .as_ref()
+        .and_then(|data| data.get(STATUS_KEY))
+        .ok_or_else(|| Error::failed("the upstream cluster has not published a status yet"))?;
 
     let error_context = "cannot parse the status of the upstream cluster";
     let status: PublishedRolloutStatus = serde_json::from_str(text).context(error_context)?;

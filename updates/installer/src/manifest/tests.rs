@@ -42,8 +42,12 @@ fn roles(documents: &[Value]) -> impl Iterator<Item = &Value> {
 
 fn chart_file(path: &str) -> String {
     let image = "registry.example.com:5000/operator:1.20".parse().unwrap();
-    let mut files = render_chart(&image).unwrap().into_iter();
-    files.find(|(name, _)| *name == path).unwrap().1
+    render_chart(&image)
+        .unwrap()
+        .into_iter()
+        .find(|(name, _)| *name == path)
+        .unwrap()
+        .1
 }
 
 #[test]
@@ -335,8 +339,10 @@ impl Policy {
 
         let env = cel::Env::stdlib();
         let parse = |list: &str| -> Vec<cel::IdedExpr> {
-            let rules = policy["spec"][list].as_array().unwrap().iter();
-            rules
+            policy["spec"][list]
+                .as_array()
+                .unwrap()
+                .iter()
                 .map(|rule| rule["expression"].as_str().unwrap())
                 .map(|source| env.parser().parse(source).unwrap())
                 .collect()
@@ -472,10 +478,11 @@ fn the_credential_that_all_nodes_share_cannot_change_any_label() {
 #[test]
 fn the_permission_to_create_pods_follows_the_policy_that_limits_it_to_dry_runs() {
     let kinds = |documents: Vec<Value>| {
-        let own = documents
+        documents
             .into_iter()
-            .filter(|d| d["metadata"]["name"] == "smartup-dry-runs");
-        own.map(|d| d["kind"].clone()).collect::<Vec<_>>()
+            .filter(|d| d["metadata"]["name"] == "smartup-dry-runs")
+            .map(|d| d["kind"].clone())
+            .collect::<Vec<_>>()
     };
     assert!(kinds(documents(false)).is_empty());
     assert_eq!(

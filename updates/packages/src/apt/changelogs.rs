@@ -87,8 +87,8 @@ fn fixes_by_build(
         }
     }
 
-    let parts = parts.into_iter();
     parts
+        .into_iter()
         .map(|(build, fixes)| (build, SecurityFix::combine(&fixes)))
         .collect()
 }

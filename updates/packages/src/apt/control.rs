@@ -90,8 +90,11 @@ impl Build {
     /// Parses the output of `apt-cache show` or `dpkg-query --status`. `native` is the architecture
     /// of the host.
     pub(super) fn parse_all(records: &str, native: &str) -> Vec<Self> {
-        let builds = records.split("\n\n").map(|text| Self::parse(text, native));
-        builds.filter(|build| !build.name.is_empty()).collect()
+        records
+            .split("\n\n")
+            .map(|text| Self::parse(text, native))
+            .filter(|build| !build.name.is_empty())
+            .collect()
     }
 
     fn parse(record: &str, native: &str) -> Self {

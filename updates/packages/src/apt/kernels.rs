@@ -93,10 +93,10 @@ async fn simulate_removal(host: &Machine, command: &str, names: &[String]) -> Re
 /// Returns the names of the packages that an apt simulation would remove. Each removal is a line
 /// such as `Remv linux-image-6.1.0-9-amd64 [6.1.27-1]`.
 pub(crate) fn removed_names(simulated: &str) -> impl Iterator<Item = &str> {
-    let lines = simulated
+    simulated
         .lines()
-        .filter_map(|line| line.strip_prefix("Remv "));
-    lines.filter_map(|line| line.split(' ').next())
+        .filter_map(|line| line.strip_prefix("Remv "))
+        .filter_map(|line| line.split(' ').next())
 }
 
 fn belongs_to_any(package: &str, releases: &BTreeSet<String>) -> bool {

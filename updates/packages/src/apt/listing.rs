@@ -232,8 +232,11 @@ fn remove_invalid_names(offers: &mut Vec<Offer>) -> Vec<UnreachableRepository> {
     offers.retain(|offer| {
         let id = &offer.build.id;
 
-        let mut versions = offer.installed.iter().chain([&offer.build.version]);
-        let Some(error) = versions.find_map(|v| format!("{id}={v}").parse::<PackageName>().err())
+        let Some(error) = offer
+            .installed
+            .iter()
+            .chain([&offer.build.version])
+            .find_map(|v| format!("{id}={v}").parse::<PackageName>().err())
         else {
             return true;
         };
@@ -259,8 +262,10 @@ struct Entry<'a> {
 
 impl Entry<'_> {
     fn block(&self) -> Option<&Block> {
-        let block = self.requirements.as_ref().err();
-        block.or(self.offer.dependency_only.as_ref())
+        self.requirements
+            .as_ref()
+            .err()
+            .or(self.offer.dependency_only.as_ref())
     }
 
     fn upgrade(&self, offers: &[Offer]) -> Result<PackageUpgrade> {
@@ -308,8 +313,9 @@ fn select(
         });
     }
 
-    let packages = entries.chunk_by(|a, b| a.offer.build.id == b.offer.build.id);
-    let packages = packages.filter(|builds| builds.iter().all(|e| e.offer.installed.is_some()));
+    let packages = entries
+        .chunk_by(|a, b| a.offer.build.id == b.offer.build.id)
+        .filter(|builds| builds.iter().all(|e| e.offer.installed.is_some()));
     let mut pending = Vec::new();
     for package in packages.clone() {
         // If a security version is blocked, the next installable version provides its fix.
@@ -326,8 +332,13 @@ fn select(
     let mut listed = BTreeMap::new();
     while let Some(entry) = pending.pop() {
         if listed.insert(entry.index, entry).is_none() {
-            let requires = entry.requirements.iter().flatten();
-            pending.extend(requires.filter_map(|index| entries.get(*index)));
+            pending.extend(
+                entry
+                    .requirements
+                    .iter()
+                    .flatten()
+                    .filter_map(|index| entries.get(*index)),
+            );
         }
     }
 

@@ -105,8 +105,11 @@ impl PackageManager for Apt {
     async fn cache_directories(&self, host: &Machine) -> Result<Vec<CacheDirectory>> {
         let argv = ["apt-config", "shell", "DIRECTORY", "Dir::Cache::Archives/d"];
         let out = host.run_monitored(&argv).await?;
-        let directory = out.stdout.split('\'').nth(1);
-        let directory = directory.ok_or_else(|| command_error("locate the package cache", &out))?;
+        let directory = out
+            .stdout
+            .split('\'')
+            .nth(1)
+            .ok_or_else(|| command_error("locate the package cache", &out))?;
 
         let paths = [directory.to_owned(), format!("{directory}partial")];
         Ok(paths.map(|path| CacheDirectory { path, depth: 0 }).into())
@@ -191,8 +194,9 @@ impl PackageManager for Apt {
         let command = ["dpkg-query", "-W", "-f"];
         let output = query(host, "list installed packages", &command, format).await?;
 
-        let pairs = output.lines().filter_map(|line| line.split_once(' '));
-        Ok(pairs
+        Ok(output
+            .lines()
+            .filter_map(|line| line.split_once(' '))
             .map(|(name, source)| (name.to_owned(), source.to_owned()))
             .collect())
     }

@@ -114,10 +114,9 @@ async fn query(
 /// Parses the package changes from the output of `apt-get --simulate`. Each change is a line such
 /// as `Inst bash [5.1-1] (5.2-1 Debian:12.5/stable [amd64])`.
 fn simulated_changes(simulated: &str) -> Result<Vec<PackageChange>> {
-    let lines = simulated
+    simulated
         .lines()
-        .filter_map(|line| line.strip_prefix("Inst "));
-    lines
+        .filter_map(|line| line.strip_prefix("Inst "))
         .map(|line| {
             parse_simulated_change(line)
                 .ok_or_else(|| unexpected_output("the output of `apt-get --simulate`", line))
@@ -206,12 +205,13 @@ async fn new_dependencies(
 /// Summarizes why apt rejected a transaction: unmet dependencies, forbidden removals and error
 /// messages.
 fn rejection_reason(stdout: &str, stderr: &str) -> String {
-    let removed = stdout
+    let removed: Vec<_> = stdout
         .lines()
         .skip_while(|line| !line.ends_with("will be REMOVED:"))
         .skip(1)
-        .take_while(|line| line.starts_with(' '));
-    let removed: Vec<_> = removed.flat_map(str::split_whitespace).collect();
+        .take_while(|line| line.starts_with(' '))
+        .flat_map(str::split_whitespace)
+        .collect();
     let removed = (!removed.is_empty()).then(|| format!("would remove {}", removed.join(", ")));
 
     let unmet = stdout
@@ -239,8 +239,10 @@ async fn download_size(host: &Machine, requested: &BTreeSet<PackageName>) -> Res
     );
     let out = host.run_monitored(&argv).await?;
     check_output("determine the download size", &out)?;
-    let files = out.stdout.lines().filter(|line| line.starts_with('\''));
-    Ok(files
+    Ok(out
+        .stdout
+        .lines()
+        .filter(|line| line.starts_with('\''))
         .filter_map(parse_download_size)
         .map(|(_, size)| size)
         .fold(0, u64::saturating_add))
@@ -295,8 +297,9 @@ async fn uncached_builds(
     // apt does not cache the files of a local repository.
     let remote = out.stdout.lines().filter(|l| !l.starts_with("'file:"));
     let files: BTreeMap<_, _> = remote.filter_map(parse_download_size).collect();
-    let builds = transaction.packages();
-    let missing = builds.filter(|p| files.contains_key(&format!("{}={}", p.name(), p.version())));
+    let missing = transaction
+        .packages()
+        .filter(|p| files.contains_key(&format!("{}={}", p.name(), p.version())));
     Ok(missing.cloned().collect())
 }
 
@@ -356,8 +359,10 @@ fn read_database(host: &Machine) -> Result<Option<Vec<u8>>> {
 /// Returns the names of the packages that dpkg lists after an error. An entry is the name of a
 /// package, or the path of a file such as `/tmp/apt-dpkg-install-x/03-vim_9.0-1_amd64.deb`.
 fn rejected_packages(out: &CommandOutput) -> BTreeSet<String> {
-    let lines = out.stderr.lines().chain(out.stdout.lines());
-    let entries = lines
+    let entries = out
+        .stderr
+        .lines()
+        .chain(out.stdout.lines())
         .skip_while(|line| *line != "Errors were encountered while processing:")
         .skip(1)
         .map_while(|line| line.strip_prefix(' '));
@@ -384,8 +389,11 @@ async fn run_keeping_marks(
     let action = "keep the marks of automatically installed packages";
     let manual = query(host, action, &["apt-mark"], ["showmanual"]).await?;
     let manual: BTreeSet<_> = manual.lines().collect();
-    let names = requested.iter().map(|build| without_version(build));
-    let automatic: Vec<_> = names.filter(|n| !manual.contains(n.as_str())).collect();
+    let automatic: Vec<_> = requested
+        .iter()
+        .map(|build| without_version(build))
+        .filter(|n| !manual.contains(n.as_str()))
+        .collect();
 
     let out = host.run_monitored(argv).await?;
     // A wrong mark is no reason to report the installed versions as a failed update.
@@ -417,8 +425,10 @@ async fn unclean_packages(host: &Machine) -> Result<Vec<String>> {
 /// Returns the package names in the output of `dpkg --audit`. The line of a package starts with a
 /// space and its name.
 fn half_installed(audit: &str) -> impl Iterator<Item = &str> {
-    let lines = audit.lines().filter(|line| line.starts_with(' '));
-    lines.filter_map(|line| line.split_whitespace().next()?.split(':').next())
+    audit
+        .lines()
+        .filter(|line| line.starts_with(' '))
+        .filter_map(|line| line.split_whitespace().next()?.split(':').next())
 }
 
 async fn recover_dpkg(host: &Machine, interrupted: Option<&PackageTransaction>) -> Result<()> {
@@ -600,10 +610,9 @@ async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageName>> {
 /// Parses the installed packages from the output of `dpkg-query`. dpkg appends the architecture to
 /// some names for which apt omits the architecture, so the result contains both spellings.
 fn parse_installed(query: &str) -> BTreeSet<PackageName> {
-    let names = query
+    query
         .lines()
-        .filter_map(|line| line.strip_suffix("\tinstalled"));
-    names
+        .filter_map(|line| line.strip_suffix("\tinstalled"))
         .filter_map(with_and_without_arch)
         .flatten()
         .filter_map(|name| name.parse().ok())
@@ -690,9 +699,10 @@ mod tests {
 
     #[test]
     fn parses_download_sizes() {
-        let lines = include_str!("../../fixtures/apt-uris.txt").lines();
-        let sizes: std::collections::BTreeMap<_, _> =
-            lines.filter_map(parse_download_size).collect();
+        let sizes: std::collections::BTreeMap<_, _> = include_str!("../../fixtures/apt-uris.txt")
+            .lines()
+            .filter_map(parse_download_size)
+            .collect();
         insta::assert_debug_snapshot!(sizes, @r#"
         {
             "lab-base=2-1": 796,

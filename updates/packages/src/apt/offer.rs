@@ -54,8 +54,10 @@ impl Restrictions<'_> {
         table: &VersionTable<'_>,
         builds: &mut BTreeMap<String, Build>,
     ) -> Option<Vec<Offer>> {
-        let versions = table.versions.iter();
-        let installed = versions.filter(|v| Some(&v.number) == table.installed.as_ref());
+        let installed = table
+            .versions
+            .iter()
+            .filter(|v| Some(&v.number) == table.installed.as_ref());
         let selected = table.newer().filter(|version| self.selects(version));
         let priority = selected
             .chain(installed)
@@ -110,8 +112,13 @@ impl Restrictions<'_> {
             );
             (BlockCause::Excluded, message)
         } else if !self.selects(version) {
-            let names = version.sources.iter().take(1).flat_map(|s| s.names());
-            let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
+            let names: Vec<_> = version
+                .sources
+                .iter()
+                .take(1)
+                .flat_map(|s| s.names())
+                .filter(|name| !name.is_empty())
+                .collect();
             let message = format!(
                 "the repository of {build} ({}) is not selected; add the repository to {}",
                 names.join(", "),

@@ -75,8 +75,9 @@ impl Policy {
     }
 
     fn parse(config: &str) -> Result<Option<Self>> {
-        let entries = config.lines().filter_map(|line| line.split_once('='));
-        let entries: Vec<_> = entries
+        let entries: Vec<_> = config
+            .lines()
+            .filter_map(|line| line.split_once('='))
             .filter(|(_, value)| !value.is_empty())
             .map(|(key, value)| (key.to_ascii_lowercase(), value))
             .collect();
@@ -84,8 +85,11 @@ impl Policy {
         let value = |name: &str| entries.iter().find(|e| e.0 == name).map(|e| e.1);
         let list = |name: &str| -> Vec<String> {
             let prefix = format!("unattended-upgrade::{name}::");
-            let items = entries.iter().filter(|e| e.0.starts_with(&prefix));
-            items.map(|e| e.1.to_owned()).collect()
+            entries
+                .iter()
+                .filter(|e| e.0.starts_with(&prefix))
+                .map(|e| e.1.to_owned())
+                .collect()
         };
 
         if value("apt::periodic::enable") == Some("0")
@@ -164,15 +168,18 @@ async fn matching(host: &Machine, patterns: &[String], names: &[&str]) -> Result
     let action = "apply the package lists of unattended-upgrades";
     let patterns = patterns.join("\n");
     let perl = ["perl", "-e", PRINT_MATCHES, "--", &patterns];
-    let matches = query(host, action, &perl, names).await;
-    let matches = matches.map_err(|error| error.hint(INVALID_POLICY_HINT))?;
+    let matches = query(host, action, &perl, names)
+        .await
+        .map_err(|error| error.hint(INVALID_POLICY_HINT))?;
     Ok(matches.lines().map(str::to_owned).collect())
 }
 
 /// Converts `ORIGIN:SUITE` or `ORIGIN SUITE` to the syntax of `Origins-Pattern`.
 fn pattern_of_allowed_origin(entry: &str) -> String {
-    let escaped = entry.replace("\\:", "\n").replace("\\,", ",");
-    let escaped = escaped.replace(',', "\\,");
+    let escaped = entry
+        .replace("\\:", "\n")
+        .replace("\\,", ",")
+        .replace(',', "\\,");
     match escaped.split_once(':').or_else(|| escaped.split_once(' ')) {
         Some((origin, suite)) => format!("o={origin},a={suite}").replace('\n', ":"),
         None => entry.to_owned(),
@@ -271,8 +278,9 @@ mod tests {
             ("Allowed-Origins::=* stable", true),
             ("Allowed-Origins::=*:trixie", false),
         ] {
-            let policy = Policy::parse(&format!("{ENABLED}Unattended-Upgrade::{entry}"));
-            let policy = policy.unwrap().unwrap();
+            let policy = Policy::parse(&format!("{ENABLED}Unattended-Upgrade::{entry}"))
+                .unwrap()
+                .unwrap();
             assert_eq!(policy.origins.len(), 1, "{entry}");
             assert_eq!(policy.selects(&sources["index"]), selected, "{entry}");
         }

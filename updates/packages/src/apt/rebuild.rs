@@ -85,9 +85,10 @@ async fn qualified_name(host: &Machine, build: &PackageName, action: &str) -> Re
 
     let prefix = format!("installed {} ", build.version());
     let suffix = format!(":{}", arch.unwrap_or(&native));
-    let mut names = output.lines().filter_map(|line| line.strip_prefix(&prefix));
-    let found = names.find(|name| name.ends_with(&suffix) || name.ends_with(":all"));
-    found
+    output
+        .lines()
+        .filter_map(|line| line.strip_prefix(&prefix))
+        .find(|name| name.ends_with(&suffix) || name.ends_with(":all"))
         .map(str::to_owned)
         .ok_or_else(|| Error::failed(format!("cannot {action}: the package is not installed")))
 }
@@ -110,14 +111,18 @@ impl Tree<'_> {
     fn place(&self, path: &str) -> Result<String> {
         let target = format!("{}{path}", self.root);
         let parent = Path::new(&target).parent().unwrap_or(self.root.as_ref());
-        let created = self.host.fs.create_dir_all(parent);
-        created.context(format!("cannot {}", self.action))?;
+        self.host
+            .fs
+            .create_dir_all(parent)
+            .context(format!("cannot {}", self.action))?;
         Ok(target)
     }
 
     fn write(&self, path: &str, content: impl AsRef<[u8]>) -> Result<()> {
-        let written = self.host.fs.write(self.place(path)?, content);
-        written.context(format!("cannot {}", self.action))
+        self.host
+            .fs
+            .write(self.place(path)?, content)
+            .context(format!("cannot {}", self.action))
     }
 
     async fn add_control_files(&self, conffiles: &[Conffile]) -> Result<()> {
@@ -126,11 +131,10 @@ impl Tree<'_> {
 
         for path in self.query("--control-path").await?.lines() {
             let member = path.rsplit('.').next().unwrap_or_default();
-            let copied = self
-                .host
+            self.host
                 .fs
-                .copy(path, self.place(&format!("/DEBIAN/{member}"))?);
-            copied.context(format!("cannot read {path}"))?;
+                .copy(path, self.place(&format!("/DEBIAN/{member}"))?)
+                .context(format!("cannot read {path}"))?;
         }
 
         let shipped = conffiles.iter().filter(|file| !file.is_obsolete);
@@ -230,16 +234,16 @@ impl Tree<'_> {
     /// edited file, the next upgrade would overwrite the edit.
     async fn add_conffile(&self, file: &Conffile, successor: Option<&Path>) -> Result<()> {
         let (files, target) = (&self.host.fs, self.place(&file.path)?);
-        let metadata = if_found(files.symlink_metadata(&target));
-        let metadata = metadata.context(format!("cannot read {target}"))?;
+        let metadata =
+            if_found(files.symlink_metadata(&target)).context(format!("cannot read {target}"))?;
         let is_plain = metadata.is_some_and(|metadata| metadata.is_file());
         if is_plain && file.is_content_of(self.host, &target).await? {
             return Ok(());
         }
 
         // A link in the tree can point to a file of the host.
-        let content = if_found(files.read(if is_plain { &target } else { &file.path }));
-        let content = content.context(format!("cannot read {}", file.path))?;
+        let content = if_found(files.read(if is_plain { &target } else { &file.path }))
+            .context(format!("cannot read {}", file.path))?;
         if !is_plain {
             files.remove_file(&target)?;
         }

@@ -55,8 +55,10 @@ impl<'a> Installed<'a> {
     }
 
     fn replaced_by(&self, new: &Build) -> Option<&'a Build> {
-        let mut builds = lookup(&self.providers, &new.name).iter().copied();
-        builds.find(|build| build.id == new.id)
+        lookup(&self.providers, &new.name)
+            .iter()
+            .copied()
+            .find(|build| build.id == new.id)
     }
 
     /// Returns the other packages that the installation of `new` can break.
@@ -166,13 +168,15 @@ impl<'a> Catalog<'a> {
 
     /// Returns the offers of other packages that provide `name` and can be installed with `new`.
     fn compatible(&self, name: &str, new: &Build) -> impl Iterator<Item = (usize, &'a Offer)> {
-        let offers = lookup(&self.providers, name).iter().copied();
-        offers.filter(move |(_, Offer { build, .. })| {
-            build.id != new.id
-                && !build.conflicts_with(new)
-                && !build.needs_other_version_of(new)
-                && !new.needs_other_version_of(build)
-        })
+        lookup(&self.providers, name)
+            .iter()
+            .copied()
+            .filter(move |(_, Offer { build, .. })| {
+                build.id != new.id
+                    && !build.conflicts_with(new)
+                    && !build.needs_other_version_of(new)
+                    && !new.needs_other_version_of(build)
+            })
     }
 }
 
@@ -217,8 +221,10 @@ pub(super) fn requirements(installed: &Installed<'_>, offers: &[Offer]) -> Vec<R
 /// Returns the indexes of the offers that cannot be installed, each with the first cause in its
 /// chain of dependencies.
 fn root_causes(offers: &[Offer], needs: &[Vec<Need>]) -> BTreeMap<usize, String> {
-    let blocks = offers.iter().map(|offer| offer.block.as_ref()).enumerate();
-    let mut causes: BTreeMap<_, _> = blocks
+    let mut causes: BTreeMap<_, _> = offers
+        .iter()
+        .map(|offer| offer.block.as_ref())
+        .enumerate()
         .filter_map(|(index, block)| Some((index, block?.message.clone())))
         .collect();
 

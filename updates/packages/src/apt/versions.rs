@@ -42,15 +42,19 @@ impl Source {
 
     /// Returns the origin, label, suite, codename and host name.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        let fields = ["o", "l", "a", "n"].map(|letter| self.field(letter));
-        fields.into_iter().chain([self.site.as_str()])
+        ["o", "l", "a", "n"]
+            .map(|letter| self.field(letter))
+            .into_iter()
+            .chain([self.site.as_str()])
     }
 
     /// Returns true for a security archive. Debian's archive has the label `Debian-Security`.
     /// Ubuntu uses suites such as `noble-security`.
     pub(super) fn is_security(&self) -> bool {
-        let fields = ["l", "a", "n"].map(|letter| self.field(letter).to_ascii_lowercase());
-        fields.iter().any(|field| field.contains("-security"))
+        ["l", "a", "n"]
+            .map(|letter| self.field(letter).to_ascii_lowercase())
+            .iter()
+            .any(|field| field.contains("-security"))
     }
 }
 
@@ -160,8 +164,8 @@ impl<'a> VersionTable<'a> {
 
     /// Returns the downloadable versions that are newer than the installed version, newest first.
     pub(super) fn newer(&self) -> impl Iterator<Item = &Version<'a>> {
-        let versions = self.versions.iter();
-        versions
+        self.versions
+            .iter()
             .take_while(|version| Some(&version.number) != self.installed.as_ref())
             .filter(|version| !version.sources.is_empty())
     }

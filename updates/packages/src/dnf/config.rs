@@ -76,15 +76,16 @@ pub(crate) fn read_repositories(host: &Machine) -> Result<Sections> {
 /// Returns the options that keep `dnf -y` from importing a signing key from the network. Keys that
 /// are already imported or are stored on the host remain trusted.
 pub(crate) fn local_key_options(host: &Machine) -> Result<Vec<String>> {
-    let repositories = read_repositories(host)?.into_iter();
-    let options = repositories.filter_map(|(id, settings)| {
-        let (local, remote): (Vec<_>, Vec<_>) =
-            list_items(settings.get("gpgkey")?).partition(|url| url.starts_with("file:"));
-        // An ID can contain variables such as `$basearch`.
-        let id = id
-            .split_once('$')
-            .map_or(id.clone(), |(start, _)| format!("{start}*"));
-        (!remote.is_empty()).then(|| format!("--setopt={id}.gpgkey={}", local.join(",")))
-    });
+    let options = read_repositories(host)?
+        .into_iter()
+        .filter_map(|(id, settings)| {
+            let (local, remote): (Vec<_>, Vec<_>) =
+                list_items(settings.get("gpgkey")?).partition(|url| url.starts_with("file:"));
+            // An ID can contain variables such as `$basearch`.
+            let id = id
+                .split_once('$')
+                .map_or(id.clone(), |(start, _)| format!("{start}*"));
+            (!remote.is_empty()).then(|| format!("--setopt={id}.gpgkey={}", local.join(",")))
+        });
     Ok(options.collect())
 }

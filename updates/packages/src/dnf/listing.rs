@@ -235,8 +235,11 @@ pub(super) async fn fixed_builds(
     let argv: Vec<_> = argv.into_iter().map(str::to_owned).collect();
     let out = run_query(manager, host, &argv).await?;
     check_output("list security advisories", &out)?;
-    let words = out.stdout.split_whitespace();
-    Ok(words.filter_map(|word| word.parse().ok()).collect())
+    Ok(out
+        .stdout
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .collect())
 }
 
 #[cfg(test)]

@@ -340,10 +340,9 @@ fn install_rejection_reason(
 /// Extracts up to three problem descriptions from the solver output, without the suggested
 /// solutions.
 fn solver_problems(text: &str) -> String {
-    let lines = text
+    let problems = text
         .lines()
-        .map(|line| line.trim().trim_start_matches("- "));
-    let problems = lines
+        .map(|line| line.trim().trim_start_matches("- "))
         .filter(|line| is_solver_problem(line))
         .take(3)
         .collect::<Vec<_>>()

@@ -25,8 +25,10 @@ impl VersionLocks {
 
     /// Returns true if the version locks prevent dnf from installing the build.
     pub(crate) fn refuse(&self, package: &PackageName) -> bool {
-        let lines = self.0.lines().map(str::trim);
-        let (excluded, locked): (Vec<&str>, Vec<&str>) = lines
+        let (excluded, locked): (Vec<&str>, Vec<&str>) = self
+            .0
+            .lines()
+            .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
             .partition(|line| line.starts_with('!'));
         let locks: Vec<&str> = locked

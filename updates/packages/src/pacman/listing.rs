@@ -108,8 +108,8 @@ pub(super) fn mark_kernel_fixes(found: &mut AvailableUpgrades, kernel: &KernelPa
 pub(crate) async fn download_size(host: &Machine, transaction: &PackageTransaction) -> Result<u64> {
     let all = read_repositories(host).await?;
     let all = parse_infos(&all);
-    let planned = planned_infos(all.values(), transaction).into_iter();
-    Ok(planned
+    Ok(planned_infos(all.values(), transaction)
+        .into_iter()
         .filter_map(|info| upgrade_of(info)?.download)
         .fold(0, u64::saturating_add))
 }

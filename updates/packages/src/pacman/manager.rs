@@ -105,8 +105,11 @@ impl PackageManager for Pacman {
         check_output("locate the package cache", &out)?;
 
         // pacman downloads into the first directory.
-        let first = out.stdout.lines().take(1).map(str::to_owned);
-        Ok(first
+        Ok(out
+            .stdout
+            .lines()
+            .take(1)
+            .map(str::to_owned)
             .map(|path| CacheDirectory { path, depth: 0 })
             .collect())
     }

@@ -214,11 +214,11 @@ async fn omitted_upgrades(
 /// Returns the upgrades in the output of `pacman -Qu` that are not in `requested`.
 fn other_upgrades(upgrades: &str, requested: &BTreeSet<PackageName>) -> Vec<String> {
     let builds: Vec<String> = requested.iter().map(ToString::to_string).collect();
-    let all = upgrades
+    upgrades
         .lines()
         .filter_map(parse_newer)
-        .map(|(name, _, version)| format!("{name}-{version}"));
-    all.filter(|build| !contains_build(&builds, build))
+        .map(|(name, _, version)| format!("{name}-{version}"))
+        .filter(|build| !contains_build(&builds, build))
         .collect()
 }
 
@@ -251,11 +251,11 @@ type PackageInfos<'a> = BTreeMap<(&'a str, &'a str), PackageInfo<'a>>;
 /// Parses the package metadata in the output of `pacman -Si` or `pacman -Qi`.
 fn parse_infos(output: &str) -> PackageInfos<'_> {
     let blocks = output.split("\n\n").map(|block| {
-        let pairs = block
+        block
             .lines()
             .filter_map(|line| line.split_once(" : "))
-            .map(|(key, value)| (key.trim(), value.trim()));
-        pairs.collect::<BTreeMap<_, _>>()
+            .map(|(key, value)| (key.trim(), value.trim()))
+            .collect::<BTreeMap<_, _>>()
     });
     blocks
         .filter_map(|block| Some(((*block.get("Name")?, *block.get("Version")?), block)))
@@ -294,8 +294,10 @@ async fn planned_packages(
         .await?;
 
     if out.success() {
-        let lines = out.stdout.lines().filter(|line| !line.starts_with("::"));
-        return lines
+        return out
+            .stdout
+            .lines()
+            .filter(|line| !line.starts_with("::"))
             .map(|line| {
                 parse_file(line)
                     .ok_or_else(|| unexpected_output("the output of `pacman -S --print`", line))
@@ -317,12 +319,11 @@ async fn planned_packages(
         return Err(command_error("resolve the package transaction", &out));
     }
 
-    let lines = out
+    let reasons: Vec<_> = out
         .stderr
         .lines()
         .chain(out.stdout.lines())
-        .map(|line| line.trim_start_matches(":: ").trim_start_matches("error: "));
-    let reasons: Vec<_> = lines
+        .map(|line| line.trim_start_matches(":: ").trim_start_matches("error: "))
         .filter(|line| impossible.iter().any(|pattern| line.contains(pattern)))
         .take(3)
         .collect();
@@ -439,10 +440,9 @@ async fn cached_files(
         .collect();
     packages
         .map(|package| {
-            let found = directories
+            directories
                 .iter()
-                .find_map(|directory| cached_file(host, directory, package));
-            found
+                .find_map(|directory| cached_file(host, directory, package))
                 .ok_or_else(|| Error::failed(format!("{package} is missing from the pacman cache")))
         })
         .collect()
@@ -488,11 +488,12 @@ async fn install_with_options(
     };
     install_files(host, &[options, remove].concat(), files).await?;
 
-    let new = transaction
+    let new: Vec<String> = transaction
         .changes
         .iter()
-        .filter(|c| c.from.is_none() && !transaction.wanted.contains(&c.to));
-    let new: Vec<String> = new.map(|c| c.to.name().to_owned()).collect();
+        .filter(|c| c.from.is_none() && !transaction.wanted.contains(&c.to))
+        .map(|c| c.to.name().to_owned())
+        .collect();
     if new.is_empty() {
         return Ok(());
     }
@@ -782,10 +783,9 @@ mod tests {
 
     #[test]
     fn parses_planned_packages_and_finds_cached_files() {
-        let lines = include_str!("../../fixtures/pacman-install.txt")
+        let all: Vec<_> = include_str!("../../fixtures/pacman-install.txt")
             .lines()
-            .filter(|line| !line.starts_with("::"));
-        let all: Vec<_> = lines
+            .filter(|line| !line.starts_with("::"))
             .map(|line| parse_file(line).unwrap().to_string())
             .collect();
         insta::assert_snapshot!(all.join("\n"), @r"

@@ -47,8 +47,9 @@ impl<'a> Relation<'a> {
     /// Parses a space-separated list of relations. pacman prints `None` for an empty list. `None`
     /// cannot be a package name, because package names are lowercase.
     fn parse_list(list: &'a str) -> impl Iterator<Item = Self> {
-        let names = list.split_whitespace().filter(|name| *name != "None");
-        names.map(Self::parse)
+        list.split_whitespace()
+            .filter(|name| *name != "None")
+            .map(Self::parse)
     }
 
     async fn includes(&self, host: &Machine, name: &str, version: Option<&str>) -> Result<bool> {
@@ -85,8 +86,12 @@ fn satisfies(order: Ordering, operator: &str) -> bool {
 async fn compare_versions(host: &Machine, a: &str, b: &str) -> Result<Ordering> {
     let out = host.run_monitored(&["vercmp", a, b]).await?;
     check_output("compare versions", &out)?;
-    let order = out.stdout.trim().parse::<i32>();
-    Ok(order.context("cannot parse the output of vercmp")?.cmp(&0))
+    Ok(out
+        .stdout
+        .trim()
+        .parse::<i32>()
+        .context("cannot parse the output of vercmp")?
+        .cmp(&0))
 }
 
 impl PackageRelations<'_> {

@@ -109,8 +109,11 @@ pub(crate) async fn cached_paths(
         return Ok(BTreeMap::new());
     }
 
-    let files = list_cache(manager, host).await?.into_iter();
-    let mut paths: Vec<_> = files.map(|file| file.path).collect();
+    let mut paths: Vec<_> = list_cache(manager, host)
+        .await?
+        .into_iter()
+        .map(|file| file.path)
+        .collect();
     paths.retain(|path| !path.parent().is_some_and(|p| p.ends_with("partial")));
     downgrader.match_files(host, paths, builds).await
 }

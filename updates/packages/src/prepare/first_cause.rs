@@ -20,8 +20,10 @@ pub(crate) fn first_cause(out: &CommandOutput) -> String {
     let mut shown = excerpt(if stderr.is_empty() { &stdout } else { &stderr });
 
     // A full disk explains any other error. dpkg passes on the stdout of its scripts.
-    let mut all = stderr.iter().chain(&stdout);
-    let host_problem = all.find(|line| cause_in_output(line).is_some());
+    let host_problem = stderr
+        .iter()
+        .chain(&stdout)
+        .find(|line| cause_in_output(line).is_some());
     let is_dpkg = stderr.iter().any(|line| line.starts_with("dpkg: error"));
     let script_error = stdout.iter().find(|line| is_dpkg && is_script_error(line));
     for line in [script_error, host_problem].into_iter().flatten() {
@@ -47,8 +49,10 @@ pub(crate) fn script_failure(out: &CommandOutput, failures: &str) -> Error {
 }
 
 fn text_lines(text: &str) -> Vec<&str> {
-    let lines = text.lines().map(str::trim);
-    lines.filter(|line| !line.is_empty()).collect()
+    text.lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+        .collect()
 }
 
 fn excerpt<'a>(lines: &[&'a str]) -> Vec<&'a str> {

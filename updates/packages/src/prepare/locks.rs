@@ -93,8 +93,9 @@ mod tests {
     async fn a_lasting_lock_is_neither_a_hang_nor_the_fault_of_a_package() {
         let host = Machine::local();
         let before = host.progress_mark();
-        let waited = wait_for_lock(&host, || Ok(Some("/run/lock")), Duration::ZERO).await;
-        let error = waited.unwrap_err();
+        let error = wait_for_lock(&host, || Ok(Some("/run/lock")), Duration::ZERO)
+            .await
+            .unwrap_err();
         assert!(error.left_host_unchanged());
         assert_eq!(
             crate::failure_cause(&error),

@@ -253,12 +253,11 @@ pub(crate) fn changed_at(host: &Machine, path: impl AsRef<Path>) -> Option<Times
 /// contains a different build.
 fn is_rebuilt(host: &Machine, running: &RunningKernel) -> bool {
     let release = &running.release;
-    let images = MODULES
+    let mut images = MODULES
         .map(|path| format!("{path}/{release}/vmlinuz"))
         .into_iter()
-        .chain([format!("/boot/vmlinuz-{release}")]);
-    let mut images =
-        images.filter(|path| changed_at(host, path).is_some_and(|at| at >= running.booted));
+        .chain([format!("/boot/vmlinuz-{release}")])
+        .filter(|path| changed_at(host, path).is_some_and(|at| at >= running.booted));
     images.any(|path| image_build(host, &path).is_some_and(|build| !build.contains(&running.build)))
 }
 

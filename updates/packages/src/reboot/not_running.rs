@@ -108,8 +108,7 @@ impl InstalledPackages<'_> {
             None => format!("kernel={}", release.replace('_', ".")).parse()?,
         };
 
-        let kernels = updates_boot::kernels(self.host);
-        let kernels = kernels.unwrap_or_default();
+        let kernels = updates_boot::kernels(self.host).unwrap_or_default();
         let remedy = if kernels.withheld.contains(release) {
             "The new kernel is suspect or banned. Wait for a later kernel, or allow another trial \
              boot with `smartup updates unban VERSION`"
@@ -242,10 +241,12 @@ mod tests {
             });
             write("/var/lib/smartup/boot/state.json", &record.to_string());
 
-            let found = packages
+            let (_, message) = packages
                 .kernel("6.2", Timestamp::UNIX_EPOCH, &running("6.1"))
-                .await;
-            let (_, message) = found.unwrap().blocked.unwrap();
+                .await
+                .unwrap()
+                .blocked
+                .unwrap();
             assert!(message.contains(advice), "{message}");
         }
     }

@@ -101,16 +101,17 @@ pub(super) async fn rebuild(
     // A rebuilt package can contain the secrets in an edited configuration file.
     let directory = empty_directory(host, "rebuild")?;
     let restrict = |path: &Path, mode| {
-        let restricted = host.fs.set_permissions(path, Permissions::from_mode(mode));
-        restricted.context(format!("cannot restrict {}", path.display()))
+        host.fs
+            .set_permissions(path, Permissions::from_mode(mode))
+            .context(format!("cannot restrict {}", path.display()))
     };
     restrict(directory.as_ref(), 0o700)?;
 
     for build in &absent {
         let successor = downloaded
             .iter()
-            .find(|(new, _)| new.is_same_package(build));
-        let successor = successor.map(|(_, file)| file.as_path());
+            .find(|(new, _)| new.is_same_package(build))
+            .map(|(_, file)| file.as_path());
         match downgrader.rebuild(host, build, successor, &directory).await {
             Ok(file) => {
                 restrict(&file, 0o600)?;

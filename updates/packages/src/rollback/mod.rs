@@ -70,8 +70,11 @@ impl Plan {
 
     /// Returns true if the update added the kernel with the given `uname -r`.
     fn removes_kernel(&self, release: &str) -> bool {
-        let mut removed = self.changes.removed.iter().chain(&self.deferred);
-        removed.any(|package| is_part_of_kernel(package, release))
+        self.changes
+            .removed
+            .iter()
+            .chain(&self.deferred)
+            .any(|package| is_part_of_kernel(package, release))
     }
 }
 
@@ -178,8 +181,9 @@ pub async fn prepare(
     let new = transaction
         .changes
         .iter()
-        .filter(|c| !rules::adds_kernel(c));
-    let new = new.map(|change| change.to.clone()).collect();
+        .filter(|c| !rules::adds_kernel(c))
+        .map(|change| change.to.clone())
+        .collect();
     download::keep_cached(host, manager, downgrader, &new).await?;
     trim_store(host, manager, &records, transaction).await
 }

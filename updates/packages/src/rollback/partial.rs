@@ -118,8 +118,10 @@ fn by_source(
     sources: &BTreeMap<String, String>,
 ) -> Vec<PackageTransaction> {
     let source = |build: &PackageName| {
-        let known = sources.get(build.name());
-        known.map_or(build.name(), String::as_str).to_owned()
+        sources
+            .get(build.name())
+            .map_or(build.name(), String::as_str)
+            .to_owned()
     };
 
     let mut parts = BTreeMap::<_, PackageTransaction>::new();

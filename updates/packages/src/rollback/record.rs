@@ -207,8 +207,10 @@ impl Records {
     }
 
     pub(super) fn find(&self, id: &TransactionId) -> Result<&Record> {
-        let found = self.0.iter().find(|record| record.id == *id);
-        found.ok_or_else(|| Error::refused(format!("the host has no record of the update {id}")))
+        self.0
+            .iter()
+            .find(|record| record.id == *id)
+            .ok_or_else(|| Error::refused(format!("the host has no record of the update {id}")))
     }
 
     /// Adds or replaces `record`, and writes all records durably.
@@ -271,8 +273,9 @@ impl Records {
     }
 
     pub(super) fn with_deferred_packages(&self) -> Vec<Record> {
-        let restored = self.0.iter().filter(|r| r.state == RecordState::Restored);
-        restored
+        self.0
+            .iter()
+            .filter(|r| r.state == RecordState::Restored)
             .filter(|r| !r.deferred.is_empty())
             .cloned()
             .collect()

@@ -158,8 +158,9 @@ fn duplicate_builds<'a>(
     installed: &BTreeSet<PackageName>,
     interrupted: Option<&'a PackageTransaction>,
 ) -> Vec<&'a PackageChange> {
-    let changes = interrupted.into_iter().flat_map(|t| &t.changes);
-    changes
+    interrupted
+        .into_iter()
+        .flat_map(|t| &t.changes)
         .filter(|change| has_both_builds(installed, change))
         .collect()
 }
@@ -174,8 +175,11 @@ fn unfinished_successors<'a>(
         return Vec::new();
     }
     let names = by_name(installed);
-    let new = interrupted.changes.iter().filter(|c| c.from.is_none());
-    new.map(|change| &change.to)
+    interrupted
+        .changes
+        .iter()
+        .filter(|c| c.from.is_none())
+        .map(|change| &change.to)
         .filter(|to| names.get(to.name()).is_some_and(|builds| *builds == [*to]))
         .collect()
 }
@@ -187,8 +191,9 @@ fn pending_builds<'a>(
     interrupted: Option<&'a PackageTransaction>,
 ) -> Vec<&'a PackageName> {
     let names = by_name(installed);
-    let changes = interrupted.into_iter().flat_map(|t| &t.changes);
-    changes
+    interrupted
+        .into_iter()
+        .flat_map(|t| &t.changes)
         .filter(|change| match &change.from {
             Some(from) => installed.contains(from) && !installed.contains(&change.to),
             None => !names.contains_key(change.to.name()),

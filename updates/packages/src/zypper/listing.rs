@@ -41,8 +41,11 @@ pub(super) async fn fill_catalog(
     }
 
     let locked = query_builds(host, &["locks", "--solvables"]).await?;
-    let frozen = locked.keys().filter(|p| catalog.installed.contains_key(p));
-    let frozen: BTreeSet<_> = frozen.map(PackageName::name).collect();
+    let frozen: BTreeSet<_> = locked
+        .keys()
+        .filter(|p| catalog.installed.contains_key(p))
+        .map(PackageName::name)
+        .collect();
     for build in catalog.offered.keys() {
         if locked.contains_key(build) || frozen.contains(build.name()) {
             let message = format!(

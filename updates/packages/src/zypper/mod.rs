@@ -208,8 +208,8 @@ fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Advisories>> {
     let named = patches.filter_map(|patch| {
         let issues = patch
             .descendants()
-            .filter(|n| n.has_tag_name("issue") && n.attribute("type") == Some("cve"));
-        let issues = issues.filter_map(|n| n.attribute("id").map(str::to_owned));
+            .filter(|n| n.has_tag_name("issue") && n.attribute("type") == Some("cve"))
+            .filter_map(|n| n.attribute("id").map(str::to_owned));
         let advisories = Advisories {
             ids: issues.collect(),
             severity: patch.attribute("severity").and_then(Severity::of_advisory),
@@ -424,8 +424,11 @@ fn problem_reasons(description: &str) -> String {
     if !first.ends_with("Detailed information:") {
         return first.to_owned();
     }
-    let reasons = lines.filter_map(|line| line.strip_prefix("- "));
-    reasons.take(3).collect::<Vec<_>>().join("; ")
+    lines
+        .filter_map(|line| line.strip_prefix("- "))
+        .take(3)
+        .collect::<Vec<_>>()
+        .join("; ")
 }
 
 /// Builds an error from the error messages in the XML output of zypper. Falls back to the raw

@@ -190,8 +190,13 @@ pub(in crate::controller) fn keys_of(finding: &Finding) -> Vec<String> {
                 .more_nodes
                 .checked_ilog2()
                 .map(|log| format!("+{log}"));
-            let nodes = finding.nodes.iter().cloned().chain(more);
-            nodes.map(|node| format!("{reason}/{node}")).collect()
+            finding
+                .nodes
+                .iter()
+                .cloned()
+                .chain(more)
+                .map(|node| format!("{reason}/{node}"))
+                .collect()
         }
         Some(reason) => vec![reason.to_string()],
     }
@@ -254,16 +259,22 @@ fn describe_runs(
     has_ban: bool,
 ) -> Vec<String> {
     let runs = cluster.reports().flat_map(|(node, report)| {
-        let runs = report.history.iter();
-        runs.filter(|run| {
-            from < run.finished_at.0 && run.finished_at.0 <= to && run.operation.is_none()
-        })
-        .map(move |run| (node, run))
+        report
+            .history
+            .iter()
+            .filter(|run| {
+                from < run.finished_at.0 && run.finished_at.0 <= to && run.operation.is_none()
+            })
+            .map(move |run| (node, run))
     });
     let runs: Vec<_> = runs.collect();
     let nodes_with = |is_match: fn(&UpdateRun) -> bool| {
-        let nodes = runs.iter().filter(|(_, run)| is_match(run));
-        let nodes = Vec::from_iter(nodes.map(|(node, _)| *node).collect::<BTreeSet<_>>());
+        let matching: BTreeSet<_> = runs
+            .iter()
+            .filter(|(_, run)| is_match(run))
+            .map(|(node, _)| *node)
+            .collect();
+        let nodes = Vec::from_iter(matching);
         (!nodes.is_empty()).then(|| shorten_list(&nodes, MAX_LISTED, ", "))
     };
 
@@ -290,10 +301,9 @@ fn describe_runs(
         Some(format!("On {node}, {:.400}.", rollback.describe()))
     });
 
-    let lines = [installed, rebooted, failed, ineffective, unverified]
+    [installed, rebooted, failed, ineffective, unverified]
         .into_iter()
-        .flatten();
-    lines
+        .flatten()
         .map(|line| line.replace(char::is_control, " "))
         .collect()
 }

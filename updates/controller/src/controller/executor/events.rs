@@ -270,8 +270,9 @@ pub(super) fn update_succeeded(
         ""
     };
 
-    let skipped = transaction.skipped_checks();
-    let skipped = skipped.map_or_else(String::new, |checks| format!("; skipped checks: {checks}"));
+    let skipped = transaction
+        .skipped_checks()
+        .map_or_else(String::new, |checks| format!("; skipped checks: {checks}"));
 
     let text = format!(
         "update succeeded ({}{rebooted}) in {}{skipped}",

@@ -81,8 +81,11 @@ impl HealthChecks {
             }
         });
 
-        let checks = futures::stream::iter(checks).buffer_unordered(super::MAX_CONCURRENT_NODES);
-        let checks: Vec<_> = checks.inspect(|_| beat()).collect().await;
+        let checks: Vec<_> = futures::stream::iter(checks)
+            .buffer_unordered(super::MAX_CONCURRENT_NODES)
+            .inspect(|_| beat())
+            .collect()
+            .await;
         self.0.extend(checks);
         !self.passed_nodes().is_subset(&passed_before)
     }

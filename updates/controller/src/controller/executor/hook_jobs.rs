@@ -122,8 +122,8 @@ fn build_job(name: &str, node: &str, template: CronJob) -> Job {
     spec.ttl_seconds_after_finished
         .get_or_insert(JOB_TTL_SECONDS);
     if let Some(pod) = &mut spec.template.spec {
-        let containers = pod.containers.iter_mut();
-        containers
+        pod.containers
+            .iter_mut()
             .chain(pod.init_containers.iter_mut().flatten())
             .for_each(|container| set_node_env(container, node));
     }

@@ -22,12 +22,18 @@ impl MetadataChanges {
     }
 
     pub(super) fn with_metadata(mut self, metadata: &NodeMetadata) -> Self {
-        let labels = metadata.labels.iter();
-        self.labels
-            .extend(labels.map(|(name, value)| (name.to_string(), Some(value.to_string()))));
-        let annotations = metadata.annotations.iter();
-        self.annotations
-            .extend(annotations.map(|(name, value)| (name.to_string(), Some(value.clone()))));
+        self.labels.extend(
+            metadata
+                .labels
+                .iter()
+                .map(|(name, value)| (name.to_string(), Some(value.to_string()))),
+        );
+        self.annotations.extend(
+            metadata
+                .annotations
+                .iter()
+                .map(|(name, value)| (name.to_string(), Some(value.clone()))),
+        );
         self
     }
 
@@ -59,8 +65,9 @@ fn former_values(
     overwritten: &[OverwrittenMetadata],
     kind: MetadataKind,
 ) -> BTreeMap<String, Option<String>> {
-    let entries = overwritten.iter().filter(|entry| entry.kind == kind);
-    entries
+    overwritten
+        .iter()
+        .filter(|entry| entry.kind == kind)
         .map(|entry| (entry.name.to_string(), entry.value.clone()))
         .collect()
 }

@@ -195,8 +195,8 @@ impl NodeDecisions {
         &'a self,
         cluster: &'a ObservedCluster,
     ) -> Vec<(&'a str, &'a UpdateTransaction, Option<&'a Watch>)> {
-        let nodes = self.nodes.iter();
-        nodes
+        self.nodes
+            .iter()
             .filter(|(_, next)| matches!(next, NextStep::Act(PlanAction::CheckHealth)))
             .filter_map(|(name, _)| {
                 Some((
@@ -280,8 +280,9 @@ fn due_plans(cluster: &ObservedCluster, now: Timestamp) -> BTreeMap<&str, DuePla
     if released_plans(cluster).next().is_none() {
         return BTreeMap::new();
     }
-    let nodes = cluster.nodes.iter();
-    nodes
+    cluster
+        .nodes
+        .iter()
         .filter_map(|(name, node)| Some((name.as_str(), due_plan_of(cluster, name, node, now)?)))
         .collect()
 }
@@ -292,8 +293,10 @@ fn due_plan_of(
     node: &NodeView,
     now: Timestamp,
 ) -> Option<DuePlan> {
-    let update = cluster.updates.get(name);
-    let backoffs = update.map_or(&[][..], |u| &u.spec.plan_backoffs);
+    let backoffs = cluster
+        .updates
+        .get(name)
+        .map_or(&[][..], |u| &u.spec.plan_backoffs);
     due_plan(released_plans(cluster), &node.labels, backoffs, now)
 }
 
@@ -301,8 +304,10 @@ fn due_plan_of(
 fn released_plans(
     cluster: &ObservedCluster,
 ) -> impl Iterator<Item = (&ObservedPlan, &PlanRelease)> {
-    let plans = cluster.plans.values();
-    plans.filter_map(|(plan, release)| Some((plan.as_ref(), release.as_ref().ok()?)))
+    cluster
+        .plans
+        .values()
+        .filter_map(|(plan, release)| Some((plan.as_ref(), release.as_ref().ok()?)))
 }
 
 fn input_nodes<'c>(
@@ -343,12 +348,13 @@ fn input_nodes<'c>(
 async fn within_pod_check_timeout<T>(
     check: impl Future<Output = kube::Result<T>>,
 ) -> kube::Result<T> {
-    let checked = tokio::time::timeout(POD_CHECK_TIMEOUT, check).await;
-    checked.unwrap_or_else(|_| {
-        Err(kube::Error::Service(
-            "timed out; check the admission webhooks".into(),
-        ))
-    })
+    tokio::time::timeout(POD_CHECK_TIMEOUT, check)
+        .await
+        .unwrap_or_else(|_| {
+            Err(kube::Error::Service(
+                "timed out; check the admission webhooks".into(),
+            ))
+        })
 }
 
 fn spec_of(cluster: &ObservedCluster) -> Option<&UpdateManagerSpec> {
@@ -370,8 +376,10 @@ fn transaction_of<'c>(cluster: &'c ObservedCluster, name: &str) -> Option<&'c Up
 /// Returns the ready nodes whose update agent has not reported the end of a reboot, each with its
 /// transaction.
 pub(super) fn ready_rebooting_nodes(cluster: &ObservedCluster) -> Vec<(&str, &UpdateTransaction)> {
-    let ready = cluster.nodes.iter().filter(|(_, node)| node.ready);
-    ready
+    cluster
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.ready)
         .filter_map(|(name, _)| Some((name.as_str(), transaction_of(cluster, name)?)))
         .filter(|(_, transaction)| transaction.phase() == Phase::Rebooting)
         .collect()
@@ -1380,8 +1388,11 @@ impl NodeTransition<'_> {
         if transaction.failure.is_none() {
             let mut metadata =
                 MetadataChanges::default().with_metadata(&self.spec.hooks.node_metadata.after);
-            let labels = transaction.plan.iter().flat_map(|run| &run.labels);
-            let labels = labels.map(|(name, value)| (name.clone(), Some(value.clone())));
+            let labels = transaction
+                .plan
+                .iter()
+                .flat_map(|run| &run.labels)
+                .map(|(name, value)| (name.clone(), Some(value.clone())));
             metadata.labels.extend(labels);
             let rejected = api_writes::patch_node_metadata(client, self.node, &metadata).await?;
             refused = refused.or(rejected);

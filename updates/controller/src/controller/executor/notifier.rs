@@ -61,8 +61,10 @@ impl WebhookStatus {
 
     /// Returns the reason and the message of the condition if notifications do not arrive.
     pub(in super::super) fn failure(&self) -> Option<(&'static str, String)> {
-        let invalid = self.url_error.clone().map(|error| (INVALID_WEBHOOK, error));
-        invalid.or_else(|| Some((DELIVERY_FAILED, self.delivery_error.clone()?)))
+        self.url_error
+            .clone()
+            .map(|error| (INVALID_WEBHOOK, error))
+            .or_else(|| Some((DELIVERY_FAILED, self.delivery_error.clone()?)))
     }
 }
 

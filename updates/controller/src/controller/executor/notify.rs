@@ -166,13 +166,13 @@ impl DeliveryFailure {
 async fn notify_address(client: &Client) -> Result<Option<String>, DeliveryFailure> {
     let secret = Api::<Secret>::namespaced(client.clone(), names::NAMESPACE)
         .get_opt(NOTIFY_SECRET)
-        .await;
-    let secret = secret.map_err(|e| {
-        DeliveryFailure::Transient(format!(
-            "cannot read Secret {NOTIFY_SECRET}: {}",
-            k3s::describe_api_error(&e)
-        ))
-    })?;
+        .await
+        .map_err(|e| {
+            DeliveryFailure::Transient(format!(
+                "cannot read Secret {NOTIFY_SECRET}: {}",
+                k3s::describe_api_error(&e)
+            ))
+        })?;
 
     let Some(value) = secret.and_then(|s| s.data?.remove(NOTIFY_URL_KEY)) else {
         return Ok(None);
@@ -300,10 +300,11 @@ impl Webhook {
 
     /// Makes one attempt to deliver a notification to the URL in the Secret.
     async fn send(&self, update: &Notification) -> Result<(), DeliveryFailure> {
-        let address = notify_address(&self.client).await?;
-        let address = address.ok_or_else(|| DeliveryFailure::Permanent(missing_url()))?;
-        let request = build_request(&address, &self.settings, update);
-        let request = request.map_err(DeliveryFailure::Permanent)?;
+        let address = notify_address(&self.client)
+            .await?
+            .ok_or_else(|| DeliveryFailure::Permanent(missing_url()))?;
+        let request =
+            build_request(&address, &self.settings, update).map_err(DeliveryFailure::Permanent)?;
         self.sender.send(request, self.ca_bundle.as_ref()).await
     }
 

@@ -102,8 +102,9 @@ impl<'u> ServiceUrl<'u> {
 
     /// Returns the value of a query parameter. The name is case-insensitive.
     fn parameter(&self, name: &str) -> Option<String> {
-        let mut all = self.url.query_pairs();
-        all.find(|(key, _)| key.eq_ignore_ascii_case(name))
+        self.url
+            .query_pairs()
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
             .map(|(_, value)| value.into_owned())
     }
 

@@ -34,12 +34,19 @@ fn active_update(spec: &NodeUpdateSpec) -> Option<&TransactionId> {
 
 /// Returns the interval between the checks of a node, or `None` if the node needs no check.
 fn poll_interval(spec: &NodeUpdateSpec) -> Option<Duration> {
-    let workloads = spec.disrupted.workloads.iter();
-    let workloads = workloads.map(|entry| (&entry.transaction, &entry.wait));
-    let resources = spec.disrupted.resources.iter();
+    let workloads = spec
+        .disrupted
+        .workloads
+        .iter()
+        .map(|entry| (&entry.transaction, &entry.wait));
 
     workloads
-        .chain(resources.map(|entry| (&entry.transaction, &entry.wait)))
+        .chain(
+            spec.disrupted
+                .resources
+                .iter()
+                .map(|entry| (&entry.transaction, &entry.wait)),
+        )
         .filter(|(id, _)| Some(*id) != active_update(spec))
         .map(|(_, wait)| match wait {
             Some(wait) if wait.announced => OVERDUE_POLL_INTERVAL,
@@ -51,8 +58,11 @@ fn poll_interval(spec: &NodeUpdateSpec) -> Option<Duration> {
 impl Recoveries {
     /// Returns the longest pause that delays no check, or `None` if no node needs a check.
     pub(in super::super) fn max_pause(cluster: &ObservedCluster) -> Option<Duration> {
-        let updates = cluster.updates.values();
-        updates.filter_map(|u| poll_interval(&u.spec)).min()
+        cluster
+            .updates
+            .values()
+            .filter_map(|u| poll_interval(&u.spec))
+            .min()
     }
 
     /// Returns the nodes whose check is due, and records `now` as the time of those checks.

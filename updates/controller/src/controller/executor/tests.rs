@@ -489,8 +489,10 @@ async fn a_failing_webhook_is_in_the_status_until_a_test_succeeds() {
         let writes = super::super::reconcile::plan_writes(cluster, &decided, None, now());
         let manager = Arc::make_mut(cluster.manager.as_mut().unwrap());
         manager.status = writes.status_write.unwrap().status;
-        let mut conditions = manager.status.conditions.iter();
-        conditions
+        manager
+            .status
+            .conditions
+            .iter()
             .find(|c| c.type_ == updates_api::api::NOTIFICATIONS_DELIVERED)
             .map(|c| c.reason.clone())
     };

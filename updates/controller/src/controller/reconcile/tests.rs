@@ -330,9 +330,12 @@ fn a_condition_names_an_unavailable_node_until_it_returns() {
     let mut all = cluster(&["a", "b"]);
     settle(&mut all);
     let message = |all: &ObservedCluster| {
-        let mut conditions = all.manager.as_ref()?.status.conditions.iter();
         Some(
-            conditions
+            all.manager
+                .as_ref()?
+                .status
+                .conditions
+                .iter()
                 .find(|c| c.type_ == NODES_AVAILABLE)?
                 .message
                 .clone(),

@@ -180,10 +180,11 @@ fn api_address_card(cluster: &ObservedCluster) -> (&'static str, CardState) {
 }
 
 fn vip_card(cluster: &ObservedCluster) -> CardState {
-    let holders = cluster
+    let holders: Vec<_> = cluster
         .server_reports()
-        .filter(|(_, report)| report.has_vip);
-    let holders: Vec<_> = holders.map(|(node, _)| node).collect();
+        .filter(|(_, report)| report.has_vip)
+        .map(|(node, _)| node)
+        .collect();
 
     let (severity, detail) = match holders.len() {
         0 => {

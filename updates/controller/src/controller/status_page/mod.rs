@@ -116,8 +116,10 @@ async fn handle_request<B>(
 /// Returns true if the `Host` header is a loopback name or address. With any other name, a website
 /// could use DNS rebinding to read the page through a user's `kubectl port-forward`.
 fn is_for_localhost<B>(request: &Request<B>) -> bool {
-    let host = request.headers().get(header::HOST);
-    let host = host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
+    let host = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
     host.is_some_and(|host| matches!(host.host(), "localhost" | "127.0.0.1" | "[::1]"))
 }
 
@@ -146,8 +148,14 @@ async fn render_page(clients: &ClusterClients, cluster: Option<ObservedCluster>)
             "the controller is still loading the cluster state, try again in a few seconds",
         )
     })?;
-    let nodes = cluster.nodes.iter();
-    let etcd = etcd_state(clients, nodes.map(|(name, node)| (name.as_str(), &**node))).await;
+    let etcd = etcd_state(
+        clients,
+        cluster
+            .nodes
+            .iter()
+            .map(|(name, node)| (name.as_str(), &**node)),
+    )
+    .await;
     let now = clients.clock.now();
 
     // Rendering thousands of rows must not block the reconcile loop, which shares this task.

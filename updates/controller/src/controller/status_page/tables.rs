@@ -52,8 +52,8 @@ impl TableLayout {
         let used: Vec<_> = (0..self.columns.len()).filter(is_used).collect();
 
         let rows = rows.iter().map(|row| {
-            let cells = used.iter().filter_map(|column| row.get(*column));
-            cells
+            used.iter()
+                .filter_map(|column| row.get(*column))
                 .map(|cell| cell.chars().take(MAX_CELL_CHARS).collect())
                 .collect()
         });
@@ -84,8 +84,9 @@ pub(super) fn inventory_tables(cluster: &ObservedCluster) -> Vec<PageTable> {
 }
 
 fn updating_table(cluster: &ObservedCluster, now: Timestamp) -> PageTable {
-    let updates = cluster.updates.iter();
-    let rows: Vec<_> = updates
+    let rows: Vec<_> = cluster
+        .updates
+        .iter()
         .filter_map(|(node, update)| updating_row(node, update, now))
         .collect();
     TableLayout {
@@ -103,8 +104,8 @@ fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<S
     let progress = update
         .status
         .as_ref()
-        .and_then(|status| status.progress.as_ref());
-    let progress = progress.filter(|p| p.is_current(transaction));
+        .and_then(|status| status.progress.as_ref())
+        .filter(|p| p.is_current(transaction));
 
     let failure = transaction
         .failure
@@ -113,8 +114,8 @@ fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<S
     let wait = transaction
         .waiting_for
         .as_ref()
-        .filter(|wait| Some(*wait) != failure.as_ref());
-    let wait = wait.map(|wait| format!("Waiting: {wait}"));
+        .filter(|wait| Some(*wait) != failure.as_ref())
+        .map(|wait| format!("Waiting: {wait}"));
     let message = failure
         .into_iter()
         .chain(wait)
@@ -277,10 +278,10 @@ fn fleet_table(cluster: &ObservedCluster) -> PageTable {
 }
 
 fn history_table(cluster: &ObservedCluster) -> PageTable {
-    let runs = cluster
+    let mut runs: Vec<_> = cluster
         .reports()
-        .flat_map(|(node, report)| report.history.iter().map(move |run| (node, run)));
-    let mut runs: Vec<_> = runs.collect();
+        .flat_map(|(node, report)| report.history.iter().map(move |run| (node, run)))
+        .collect();
     runs.sort_by_key(|(_, run)| Reverse(run.finished_at.0));
 
     TableLayout {

@@ -127,8 +127,11 @@ fn a_degraded_cluster_is_shown_with_reasons() {
             c.title, c.severity, c.headline, c.detail
         )
     });
-    let tables = page.activity.iter().chain(&page.inventory);
-    let rows = tables.flat_map(|t| t.rows.iter().map(|row| format!("{}: {row:?}", t.title)));
+    let rows = page
+        .activity
+        .iter()
+        .chain(&page.inventory)
+        .flat_map(|t| t.rows.iter().map(|row| format!("{}: {row:?}", t.title)));
     insta::assert_snapshot!(cards.chain(rows).collect::<Vec<_>>().join("\n"));
 }
 

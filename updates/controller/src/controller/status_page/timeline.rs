@@ -71,8 +71,9 @@ pub(super) fn window_timeline(spec: Option<&UpdateManagerSpec>, now: Timestamp) 
 }
 
 fn window_sets(spec: &UpdateManagerSpec) -> Vec<(String, &[MaintenanceWindow])> {
-    let groups = spec.groups.iter();
-    let mut sets: Vec<_> = groups
+    let mut sets: Vec<_> = spec
+        .groups
+        .iter()
         .map(|(group, _)| {
             (
                 format!("Group {}", group.name),

@@ -76,8 +76,10 @@ impl Metadata {
     }
 
     pub(super) fn meets(&self, dependency: &Dependency<'_>) -> bool {
-        let mut alternatives = dependency.alternatives.iter();
-        alternatives.any(|all| all.iter().all(|required| self.has_capability(required)))
+        dependency
+            .alternatives
+            .iter()
+            .any(|all| all.iter().all(|required| self.has_capability(required)))
     }
 }
 

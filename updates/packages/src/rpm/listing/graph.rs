@@ -38,8 +38,10 @@ impl<'a> Index<'a> {
     }
 
     fn meeting(&self, dependency: &Dependency<'_>) -> impl Iterator<Item = Build<'a>> {
-        let named = dependency.names().flat_map(|name| self.get(name));
-        named.filter(|(_, build)| build.meets(dependency))
+        dependency
+            .names()
+            .flat_map(|name| self.get(name))
+            .filter(|(_, build)| build.meets(dependency))
     }
 }
 
@@ -61,8 +63,11 @@ impl<'a> Graph<'a> {
     pub(super) fn new(catalog: &'a Catalog) -> Self {
         let provided = |(_, build): Build<'a>| build.provides.iter().map(|p| name_of(p)).collect();
         let mentioned = |(_, build): Build<'a>| {
-            let all = build.requires.iter().chain(&build.conflicts);
-            all.filter_map(|text| Dependency::parse(text))
+            build
+                .requires
+                .iter()
+                .chain(&build.conflicts)
+                .filter_map(|text| Dependency::parse(text))
                 .flat_map(|dependency| dependency.names().collect::<Vec<_>>())
                 .collect()
         };
@@ -93,8 +98,9 @@ impl<'a> Graph<'a> {
 
     /// Returns the newest installed build of the same package, if that build is older than `new`.
     pub(super) fn predecessor(&self, new: &PackageName) -> Option<&'a PackageName> {
-        let builds = self.installed_names.get(new.name()).map(|(old, _)| old);
-        builds
+        self.installed_names
+            .get(new.name())
+            .map(|(old, _)| old)
             .filter(|old| is_compatible(old, new))
             .max_by(|a, b| a.cmp_version(b))
             .filter(|old| old.cmp_version(new).is_lt())
@@ -126,15 +132,15 @@ impl<'a> Graph<'a> {
         &self,
         texts: &'a BTreeSet<String>,
     ) -> impl Iterator<Item = (&'a str, Dependency<'a>)> {
-        let parsed = texts
+        texts
             .iter()
-            .filter_map(|text| Some((text.as_str(), Dependency::parse(text)?)));
-        parsed.filter(|(_, dependency)| {
-            dependency.condition.is_none_or(|condition| {
-                let mut providers = self.installed_providers.get(name_of(condition));
-                providers.any(|(_, build)| build.has_capability(condition))
+            .filter_map(|text| Some((text.as_str(), Dependency::parse(text)?)))
+            .filter(|(_, dependency)| {
+                dependency.condition.is_none_or(|condition| {
+                    let mut providers = self.installed_providers.get(name_of(condition));
+                    providers.any(|(_, build)| build.has_capability(condition))
+                })
             })
-        })
     }
 
     /// Returns true if the dependency is met after the installation of only `new`.
@@ -234,8 +240,11 @@ impl<'a> Graph<'a> {
             .into_iter()
             .filter(|other| self.breaks(new, old, *other))
         {
-            let updates = self.updates.get(other.0).into_iter().flatten();
-            let mut options: Vec<_> = updates
+            let mut options: Vec<_> = self
+                .updates
+                .get(other.0)
+                .into_iter()
+                .flatten()
                 .filter_map(|name| self.catalog.offered.get_key_value(*name))
                 .filter(|update| !self.breaks(new, old, *update))
                 .map(|(name, _)| name)
@@ -244,8 +253,11 @@ impl<'a> Graph<'a> {
             // A capability can move to another package.
             for (_, dependency) in self.active(&other.1.requires) {
                 if !self.is_met(&dependency, new) {
-                    let providers = self.providers(&dependency, other.0).into_iter();
-                    options.extend(providers.filter(|name| name.name() != new.0.name()));
+                    options.extend(
+                        self.providers(&dependency, other.0)
+                            .into_iter()
+                            .filter(|name| name.name() != new.0.name()),
+                    );
                 }
             }
 

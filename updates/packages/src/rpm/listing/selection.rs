@@ -250,8 +250,11 @@ impl<'a> Selection<'a> {
 
     /// Returns the builds that `new` pulls in, with one build per package.
     fn requires(&self, new: &PackageName) -> Vec<&'a PackageName> {
-        let needs = self.needs.get(new).into_iter().flatten();
-        let mut required: Vec<_> = needs
+        let mut required: Vec<_> = self
+            .needs
+            .get(new)
+            .into_iter()
+            .flatten()
             .filter_map(|need| {
                 need.options
                     .iter()
@@ -268,14 +271,21 @@ impl<'a> Selection<'a> {
     }
 
     fn installed(&self, new: &PackageName) -> Option<&'a PackageName> {
-        let replaced = self.graph.replaced.get(new).copied();
-        replaced.or_else(|| self.graph.predecessor(new))
+        self.graph
+            .replaced
+            .get(new)
+            .copied()
+            .or_else(|| self.graph.predecessor(new))
     }
 
     /// Returns the security versions that are newer than `old`, from the oldest to the newest.
     fn missing_fixes(&self, old: &PackageName) -> impl DoubleEndedIterator<Item = &'a PackageName> {
-        let all = self.fixes.get(old.name()).into_iter().flatten().copied();
-        all.filter(move |fix| fix.cmp_version(old).is_gt())
+        self.fixes
+            .get(old.name())
+            .into_iter()
+            .flatten()
+            .copied()
+            .filter(move |fix| fix.cmp_version(old).is_gt())
     }
 
     fn security(&self, new: &PackageName) -> Option<SecurityFix> {

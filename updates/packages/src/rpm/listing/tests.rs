@@ -50,8 +50,9 @@ fn catalog(rows: &[&str]) -> Catalog {
 
 fn lines(found: &AvailableUpgrades) -> Vec<String> {
     let upgrades = found.upgrades.iter().map(|u| {
-        let builds = [&u.package].into_iter().chain(&u.requires);
-        builds
+        [&u.package]
+            .into_iter()
+            .chain(&u.requires)
             .map(ToString::to_string)
             .collect::<Vec<_>>()
             .join(" ")
