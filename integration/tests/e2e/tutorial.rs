@@ -5,11 +5,10 @@ use integration::page::steps;
 use integration::{Lab, LabSpec, smartup_command};
 use serde_json::Value;
 
+use crate::common::installer::kubectl;
 use crate::common::reader::PageReader;
-use crate::common::updating::{
-    Admin, KERNEL, REQUEST_REBOOT, install_release, release, repository, version,
-};
-use crate::common::{Control, wait_for_healthy_cluster};
+use crate::common::updating::{Admin, KERNEL, REQUEST_REBOOT, release, repository, version};
+use crate::common::{Control, wait_for_healthy_members};
 
 #[test]
 fn from_nothing_to_a_patched_cluster() -> Result<()> {
@@ -38,29 +37,23 @@ fn from_nothing_to_a_patched_cluster() -> Result<()> {
 }
 
 #[test]
-fn the_readme_grows_a_node_and_rolls_back_a_fix() -> Result<()> {
-    let [report, init, grow, fix, roll_back] = steps(include_str!("../../../README.md"))?;
-    let lab = Lab::up(&LabSpec::hosts(4))?;
-    let [h1, h2, h3, workstation] = lab.hosts() else {
-        bail!("the lab has four hosts")
+fn the_readme_builds_a_cluster_and_enables_updates() -> Result<()> {
+    let [build, disable] = steps(include_str!("../../../README.md"))?;
+    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let [server, agent] = lab.hosts() else {
+        bail!("the lab has two hosts")
     };
-    for host in [h1, h2, h3] {
-        repository(host)?;
-        install_release(host, "other", 2, "true")?;
-        release(host, "other", 3, "true")?;
-    }
+    let [init, join] = ["init", "join"].map(|command| smartup_command(&[command]).join(" "));
+    let flags = [("smartup init", init.as_str()), ("smartup join", &join)];
+    let reader = PageReader::on(&lab, server);
 
-    let lab_init = smartup_command(&["init"]).join(" ");
-    let as_root = [("sudo smartup init", lab_init.as_str()), ("$ sudo ", "$ ")];
-    PageReader::on(&lab, h1).run_page_with(&[report, init].concat(), &as_root)?;
+    reader.run_page_with(&build, &flags)?;
+    wait_for_healthy_members(&[server], &[agent])?;
+    let updates = kubectl(server, "get nodeupdates --all-namespaces -o name")?;
+    ensure!(updates.lines().count() == 2, "{updates}");
 
-    let reader = PageReader::on(&lab, workstation);
-    reader.run_page(&grow)?;
-    wait_for_healthy_cluster(&[h1, h2, h3], &[])?;
-
-    reader.run_page_with(&fix, &[("openssl", "other")])?;
-    reader.run_page(&roll_back)?;
-    ensure!(version(h1, "other")? == "2 installed");
-    ensure!(version(h2, "other")? == "3 installed");
-    Ok(())
+    reader.run_page(&disable)?;
+    let crds = kubectl(server, "get crds -o name")?;
+    ensure!(!crds.contains("maintenance.virtuozzo.io"), "{crds}");
+    wait_for_healthy_members(&[server], &[agent])
 }
