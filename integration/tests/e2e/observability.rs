@@ -66,8 +66,8 @@ fn start_rollout(admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
             host.sh(MARK_AS_SECURITY)
         }
     }))?;
-    admin.updates(&["set-stage", "h3", "h4", "fast"])?;
-    admin.updates(&["set-stage", "h1", "h2", "slow"])?;
+    admin.set_stage("h3 h4", "fast")?;
+    admin.set_stage("h1 h2", "slow")?;
     admin.updates(&["check"])?;
     for host in nodes {
         admin.wait_for_available(host, &[&FIX.join("=")])?;

@@ -88,7 +88,7 @@ fn check_calendar(admin: &Admin<'_>) -> Result<()> {
     let removal = updates(admin, &["window", "remove", &schedule])?;
     ensure!(!removal.ok(), "the last window requires --any-time");
 
-    admin.updates(&["set-stage", "h1", "h2", "stable"])?;
+    admin.set_stage("h1 h2", "stable")?;
     admin.spec(&json!({ "stageDelays": null }))?;
     admin.updates(&["suspend", "--until", "3d"])?;
     until("the suspension shows its end", WAIT_TIMEOUT, || {

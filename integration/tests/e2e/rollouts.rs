@@ -233,8 +233,8 @@ fn respects_approvals_budgets_and_cordons() -> Result<()> {
         }))?;
 
         // The stages determine the order. A user has cordoned node 1, and node 2 has a PDB.
-        fleet.updates(&["set-stage", &node(1), "slow"])?;
-        fleet.updates(&["set-stage", &node(2), "stable"])?;
+        admin.set_stage(&node(1), "slow")?;
+        admin.set_stage(&node(2), "stable")?;
         admin.kubectl(&format!("cordon {}", node(1)))?;
         admin.kubectl(&format!(
             "create pdb -n team-0 kept --selector={NODE_LABEL}=2 --min-available=1"

@@ -296,10 +296,7 @@ fn check_workstation_commands(control: &Control<'_>, h1: &Host) -> Result<()> {
 /// Checks that `disable` removes what smartup created. A label and an object of a user are kept and
 /// reported, and so is the namespace of that object.
 fn check_disable(control: &Control<'_>, h1: &Host, before: &BTreeSet<String>) -> Result<()> {
-    smartup_ok(
-        control.host,
-        &["updates", "set-stage", "h2", "fast", "-f", FILE],
-    )?;
+    smartup_ok(control.host, &["updates", "suspend", "h2", "-f", FILE])?;
     kubectl(h1, "label node h1 maintenance.virtuozzo.io/suspend=")?;
     kubectl(h1, "create configmap mine")?;
     create_old_job(h1)?;
@@ -309,7 +306,7 @@ fn check_disable(control: &Control<'_>, h1: &Host, before: &BTreeSet<String>) ->
     ensure!(
         has_entry(kept, &["Namespace", NAMESPACE, "ConfigMap mine"])
             && has_entry(kept, &["maintenance.virtuozzo.io/suspend", "h1", "kubectl"])
-            && has_entry(deleted, &["auto-updates-policy", "h2"])
+            && has_entry(deleted, &["maintenance.virtuozzo.io/suspend", "h2"])
             && has_entry(deleted, &[OLD_JOB]),
         "{report:#}"
     );
@@ -321,7 +318,7 @@ fn check_disable(control: &Control<'_>, h1: &Host, before: &BTreeSet<String>) ->
 
     let labels = &get(h1, "node h2")?["metadata"]["labels"];
     ensure!(
-        labels["maintenance.virtuozzo.io/auto-updates-policy"].is_null(),
+        labels["maintenance.virtuozzo.io/suspend"].is_null(),
         "{labels}"
     );
 

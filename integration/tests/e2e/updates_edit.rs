@@ -100,7 +100,6 @@ fn commands_match_the_manuals_kubectl_commands() -> Result<()> {
     check_not_enabled(host)?;
     check_windows(host)?;
     check_bans(host)?;
-    check_stages(host)?;
     check_suspend_and_requests(host)?;
     check_calendar(host)?;
     check_status(host)?;
@@ -277,35 +276,6 @@ fn check_bans(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Tests changing the stage of a node, as in section 7.4.5 of Virtuozzo's manual.
-fn check_stages(host: &Host) -> Result<()> {
-    let mut transcript = Transcript::new(host);
-    transcript.run("set-stage h1 fast")?;
-    transcript.run("set-stage h1 fast")?;
-    assert_eq!(label(host, updates_api::names::POLICY_LABEL)?, "fast");
-    host.sh("kubectl label node h1 maintenance.virtuozzo.io/auto-updates-policy=slow --overwrite")?;
-    transcript.run("set-stage h1 h11 stable")?;
-    assert_eq!(label(host, updates_api::names::POLICY_LABEL)?, "slow");
-    transcript.run("set-stage h1 quick")?;
-    transcript.run("set-stage h1 auto")?;
-    insta::assert_snapshot!(transcript.text(), @r"
-    $ set-stage h1 fast
-    [0] h1 stage set to fast
-    $ set-stage h1 fast
-    [0] h1 stage unchanged
-    $ set-stage h1 h11 stable
-    [2] error: node h11 not found
-    hint: did you mean h1?
-    $ set-stage h1 quick
-    [2] error: invalid value 'quick' for '<STAGE>': must be fast, slow, stable or auto
-
-    For more information, try '--help'.
-    $ set-stage h1 auto
-    [0] h1 stage set to auto
-    ");
-    Ok(())
-}
-
 /// Tests that the API server accepts monthly windows, blackouts and the ends of suspensions.
 fn check_calendar(host: &Host) -> Result<()> {
     let expect = |line: &str, text: &str| -> Result<()> {
@@ -346,6 +316,8 @@ fn check_calendar(host: &Host) -> Result<()> {
 /// manual lacks.
 fn check_suspend_and_requests(host: &Host) -> Result<()> {
     let mut transcript = Transcript::new(host);
+    transcript.run("suspend h1 h11")?;
+    assert_eq!(label(host, updates_api::names::SUSPEND_LABEL)?, Value::Null);
     transcript.run("suspend h1")?;
     assert_eq!(label(host, updates_api::names::SUSPEND_LABEL)?, "");
     host.sh("kubectl label nodes h1 maintenance.virtuozzo.io/suspend-")?;
@@ -366,6 +338,9 @@ fn check_suspend_and_requests(host: &Host) -> Result<()> {
         "{requested_at}"
     );
     insta::assert_snapshot!(transcript.text(), @r"
+    $ suspend h1 h11
+    [2] error: node h11 not found
+    hint: did you mean h1?
     $ suspend h1
     [0] h1 suspended
     $ resume h1

@@ -12,12 +12,10 @@ use serde_json::{Value, json};
 
 use crate::api::UpdateManagerSpec;
 use crate::maintenance_window::suspension::{label_end, label_value};
-use crate::names::{POLICY_LABEL, SUSPEND_LABEL};
+use crate::names::SUSPEND_LABEL;
 use crate::stored_spec::{StoredSpec, changed_fields};
 use crate::time_format::in_utc;
-use crate::{
-    BootId, CronSchedule, MaintenanceWindow, NodePolicy, TimeZoneName, UpdateItem, WindowDuration,
-};
+use crate::{BootId, CronSchedule, MaintenanceWindow, TimeZoneName, UpdateItem, WindowDuration};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerEdit {
@@ -275,38 +273,26 @@ pub fn edit_labels(
     labels: &std::collections::BTreeMap<String, String>,
     edit: NodeEdit,
 ) -> EditResult {
-    let (key, value, done, already) = match edit {
+    let (value, done, already) = match edit {
         NodeEdit::Suspend => (
-            SUSPEND_LABEL,
             Some(String::new()),
             "suspended".to_owned(),
             "is already suspended",
         ),
         NodeEdit::SuspendUntil(end) => (
-            SUSPEND_LABEL,
             Some(label_value(end)),
             format!("suspended until {}", in_utc(end)),
             "is already suspended until that time",
         ),
-        NodeEdit::Resume => (
-            SUSPEND_LABEL,
-            None,
-            "resumed".to_owned(),
-            "is not suspended individually",
-        ),
-        NodeEdit::Policy(policy) => (
-            POLICY_LABEL,
-            Some(policy.to_string()),
-            format!("stage set to {policy}"),
-            "stage unchanged",
-        ),
+        NodeEdit::Resume => (None, "resumed".to_owned(), "is not suspended individually"),
     };
 
+    let current = labels.get(SUSPEND_LABEL);
     let unchanged = match edit {
-        NodeEdit::Suspend => labels.get(key).is_some_and(|v| label_end(v).is_none()),
-        _ => labels.get(key) == value.as_ref(),
+        NodeEdit::Suspend => current.is_some_and(|v| label_end(v).is_none()),
+        _ => current == value.as_ref(),
     };
-    let patch = (!unchanged).then(|| json!({ "metadata": { "labels": { key: value } } }));
+    let patch = (!unchanged).then(|| json!({ "metadata": { "labels": { SUSPEND_LABEL: value } } }));
     EditResult {
         patch,
         messages: vec![format!(
@@ -323,8 +309,6 @@ pub enum NodeEdit {
     /// Suspends the node until the given time. Replaces any other suspension of the node.
     SuspendUntil(Timestamp),
     Resume,
-    /// Sets the node label that requests an update stage: `fast`, `slow`, `stable` or `auto`.
-    Policy(NodePolicy),
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use k3s_fake_api::apply_merge_patch;
 use proptest::prelude::*;
 
 use super::*;
+use crate::names::POLICY_LABEL;
 
 const WINDOWS: &str = "maintenanceWindows";
 const SUSPEND: &str = "suspend";
@@ -196,13 +197,11 @@ fn node_edits_patch_the_labels() {
         (SUSPEND_LABEL.to_owned(), "x".to_owned()),
         (POLICY_LABEL.to_owned(), "fast".to_owned()),
     ]);
-    let slow = NodeEdit::Policy("slow".parse().unwrap());
     let all = [
         (&none, NodeEdit::Suspend),
         (&none, NodeEdit::Resume),
         (&both, NodeEdit::Suspend),
         (&both, NodeEdit::Resume),
-        (&both, slow),
     ];
     let text = all.map(|(labels, edit)| {
         let EditResult { patch, messages } = edit_labels("h1", labels, edit);
@@ -217,7 +216,6 @@ fn node_edits_patch_the_labels() {
     h1 is not suspended individually: no patch
     h1 is already suspended: no patch
     h1 resumed: {"metadata":{"labels":{"maintenance.virtuozzo.io/suspend":null}}}
-    h1 stage set to slow: {"metadata":{"labels":{"maintenance.virtuozzo.io/auto-updates-policy":"slow"}}}
     "#);
 }
 

@@ -201,7 +201,7 @@ impl Assessor<'_> {
             Hold::InvalidStage => (
                 format!("the label {POLICY_LABEL} is not fast, slow, stable or auto"),
                 Some(format!(
-                    "Run `smartup updates set-stage {} auto`.",
+                    "Run `kubectl label node {} {POLICY_LABEL}=auto --overwrite`.",
                     self.node.name()
                 )),
             ),
