@@ -356,8 +356,24 @@ mod tests {
         assert_eq!(two[1]["timeZone"], "Europe/Berlin");
         assert!(parse(&[&window[..], &["--any-time"]].concat()).is_err());
         assert!(parse(&["--time-zone", "UTC"]).is_err());
-        let invalid = parse(&["--window", "never", "4h"]).unwrap().request(None);
-        assert_eq!(invalid.unwrap_err().kind, ErrorKind::Invalid);
+    }
+
+    #[test]
+    fn rejects_an_invalid_window_with_the_reason() {
+        for (schedule, zone, reason) in [
+            ("never", "UTC", "never"),
+            (
+                "0 25 * * *",
+                "UTC",
+                "hour '25' must be in the range 0 to 23",
+            ),
+            ("0 1 * * *", "Europe/Berlni", "did you mean Europe/Berlin?"),
+        ] {
+            let command = parse(&["--window", schedule, "1h", "--time-zone", zone]).unwrap();
+            let error = command.request(None).unwrap_err();
+            assert_eq!(error.kind, ErrorKind::Invalid);
+            assert!(error.chain().contains(reason), "{}", error.chain());
+        }
     }
 
     #[test]

@@ -342,7 +342,7 @@ mod tests {
     }
 
     /// The commands that change no host, no cluster object and no kubeconfig.
-    const READ_ONLY_COMMANDS: [&str; 20] = [
+    const READ_ONLY_COMMANDS: [&str; 19] = [
         "completion",
         "config example",
         "config schema",
@@ -361,7 +361,6 @@ mod tests {
         "updates plan",
         "updates report",
         "updates status",
-        "updates window list",
         "version",
     ];
 

@@ -20,4 +20,4 @@ pub mod status;
 pub mod status_page;
 pub mod stored;
 pub mod view;
-pub mod windows;
+mod windows;

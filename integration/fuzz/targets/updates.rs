@@ -11,8 +11,6 @@ use std::fmt::Debug;
 use fuzz::{round_trip, split_input};
 use jiff::{SignedDuration, Timestamp};
 use libfuzzer_sys::{Corpus, fuzz_target};
-use updates_planner::node_status::StatusInput;
-use updates_planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use updates_api::api::{
@@ -20,13 +18,15 @@ use updates_api::api::{
     UpdateManagerStatus,
 };
 use updates_api::edit::{ManagerEdit, apply_edits};
-use updates_health::compare::ProbeResults;
 use updates_api::{
     AlertPattern, BootId, CronSchedule, HealthExpression, HostCommand, HostPath, IntOrPercent,
     LabelValue, MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, NodeRequest,
     NotifyTemplate, PackageName, PatchName, PodSelector, PublicationDates, ServiceName,
     TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration, WindowGate, window_gate,
 };
+use updates_health::compare::ProbeResults;
+use updates_planner::node_status::StatusInput;
+use updates_planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
 
 fuzz_target!(|data: &[u8]| -> Corpus {
     match split_input(data) {
@@ -175,9 +175,7 @@ fn edits(json: &str) {
     let Ok(mut manager) = serde_json::from_str::<Value>(json) else {
         return;
     };
-    let window = r#"{"schedule": "0 1 * * 1-5", "duration": "2h"}"#;
     let edits = [
-        ManagerEdit::AddWindow(serde_json::from_str(window).expect("a window")),
         ManagerEdit::Ban("bash-5.2-1.x86_64".parse().expect("a package")),
         ManagerEdit::Approve("123-4-r5".parse().expect("a patch")),
         ManagerEdit::Suspend,

@@ -84,9 +84,7 @@ fn expect_version(host: &Host, package: &str, expected: u8) -> Result<()> {
 fn check_calendar(admin: &Admin<'_>) -> Result<()> {
     let hour = (Timestamp::now() + 6.hours()).strftime("%-H");
     let schedule = format!("0 {hour} * * SUN#2");
-    admin.updates(&["window", "add", &schedule, "1h"])?;
-    let removal = updates(admin, &["window", "remove", &schedule])?;
-    ensure!(!removal.ok(), "the last window requires --any-time");
+    admin.spec(&json!({ "maintenanceWindows": [{ "schedule": schedule, "duration": "1h" }] }))?;
 
     admin.set_stage("h1 h2", "stable")?;
     admin.spec(&json!({ "stageDelays": null }))?;

@@ -164,53 +164,13 @@ fn check_not_enabled(host: &Host) -> Result<()> {
 
 /// Tests maintenance windows, as in section 7.4.3 of Virtuozzo's manual.
 fn check_windows(host: &Host) -> Result<()> {
-    let mut transcript = Transcript::new(host);
-    transcript.run("window list")?;
-    transcript.run("window add '0 1 * * 1-5' 1h30m")?;
-    transcript.run("window add '0 22 * * 6' 8h --time-zone Europe/Berlin")?;
-    transcript.run("window add '0  1 * * 1-5' 90m")?;
-    transcript.run("window add '0 25 * * *' 1h")?;
-    transcript.run("window add '0 1 * * *' 1h --time-zone Europe/Berlni")?;
-    transcript.run("window remove '0 2 * * *'")?;
-    let manual_command = r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"maintenanceWindows":[{"duration":"1h30m","schedule":"0 1 * * 1-5"}]}}'"#;
-    let listed = run_updates(host, "window list")?;
-    ensure!(
-        listed.matches("01:00 UTC").count() >= 3
-            && listed.contains("Europe/Berlin")
-            && listed.matches("22:00 CE").count() >= 3,
-        "{listed}"
-    );
-    transcript.run("window remove '0 22 * * 6' 8h --time-zone Europe/Berlin")?;
-    let from_smartup = spec(host)?;
-    host.sh(manual_command)?;
+    host.sh(r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"maintenanceWindows":[{"duration":"1h30m","schedule":"0 1 * * 1-5"}]}}'"#)?;
+
+    let shown: Value = serde_json::from_str(&host.sh("smartup updates status -o json")?)?;
     assert_eq!(
-        from_smartup["maintenanceWindows"],
+        shown["spec"]["maintenanceWindows"],
         json!([{ "schedule": "0 1 * * 1-5", "duration": "1h30m" }])
     );
-    assert_eq!(spec(host)?, from_smartup);
-    insta::assert_snapshot!(transcript.text(), @r"
-    $ window list
-    [0] No maintenance windows are configured. Updates can start at any time.
-    $ window add '0 1 * * 1-5' 1h30m
-    [0] maintenance window '0 1 * * 1-5' 1h30m UTC added
-    $ window add '0 22 * * 6' 8h --time-zone Europe/Berlin
-    [0] maintenance window '0 22 * * 6' 8h00m Europe/Berlin added
-    $ window add '0  1 * * 1-5' 90m
-    [0] maintenance window '0 1 * * 1-5' 1h30m UTC already exists
-    $ window add '0 25 * * *' 1h
-    [2] error: invalid value '0 25 * * *' for '<SCHEDULE>': hour '25' must be in the range 0 to 23
-
-    For more information, try '--help'.
-    $ window add '0 1 * * *' 1h --time-zone Europe/Berlni
-    [2] error: invalid value 'Europe/Berlni' for '--time-zone <ZONE>': must be an IANA time zone name (did you mean Europe/Berlin?)
-
-    For more information, try '--help'.
-    $ window remove '0 2 * * *'
-    [2] error: maintenance window '0 2 * * *' not found
-    hint: specify one of '0 1 * * 1-5' 1h30m UTC, '0 22 * * 6' 8h00m Europe/Berlin
-    $ window remove '0 22 * * 6' 8h --time-zone Europe/Berlin
-    [0] maintenance window '0 22 * * 6' 8h00m Europe/Berlin removed
-    ");
     Ok(())
 }
 
@@ -283,24 +243,23 @@ fn check_calendar(host: &Host) -> Result<()> {
         ensure!(output.contains(text), "{line}: {output}");
         Ok(())
     };
-    let set_blackouts = |blackouts: Value| {
-        let patch = json!({ "spec": { "blackouts": blackouts } });
+    let set = |field: &str, value: &Value| {
+        let patch = json!({ "spec": { field: value } });
         host.sh(&format!(
             "kubectl {NAMESPACE_FLAG} patch updatemanagers default --type=merge -p '{patch}'"
         ))
     };
+    let blackouts = |end: &str| json!([{ "from": "2020-01-01", "to": end }]);
     let before = spec(host)?;
 
-    expect("window remove '0 1 * * 1-5'", "pass --any-time")?;
-    expect(
-        "window add '0 1 * * SUN#2' 1h --time-zone Asia/Tokyo",
-        "[0]",
-    )?;
-    ensure!(set_blackouts(json!([{ "from": "2020-01-01", "to": "2099-02-30" }])).is_err());
-    set_blackouts(json!([{ "from": "2020-01-01", "to": "2099-01-01" }]))?;
-    expect("window list", "Sun 2099-01-11 01:00 JST")?;
-    set_blackouts(Value::Null)?;
-    expect("window remove '0 1 * * 0#2'", "[0]")?;
+    let monthly =
+        json!([{ "schedule": "0 1 * * SUN#2", "duration": "1h", "timeZone": "Asia/Tokyo" }]);
+    set("maintenanceWindows", &monthly)?;
+    ensure!(set("blackouts", &blackouts("2099-02-30")).is_err());
+    set("blackouts", &blackouts("2099-01-01"))?;
+    expect("status", "Sun 2099-01-11 01:00 JST")?;
+    set("blackouts", &Value::Null)?;
+    set("maintenanceWindows", &before["maintenanceWindows"])?;
 
     expect("suspend h1 --until 2099-01-01", "[0] h1 suspended until")?;
     // The date is in the local time zone, and the status uses the zone of the first window.

@@ -15,16 +15,10 @@ use crate::maintenance_window::suspension::{label_end, label_value};
 use crate::names::SUSPEND_LABEL;
 use crate::stored_spec::{StoredSpec, changed_fields};
 use crate::time_format::in_utc;
-use crate::{BootId, CronSchedule, MaintenanceWindow, TimeZoneName, UpdateItem, WindowDuration};
+use crate::{BootId, UpdateItem};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerEdit {
-    AddWindow(MaintenanceWindow),
-    RemoveWindow {
-        selector: WindowSelector,
-        /// True if the last window may be removed, which allows updates at any time.
-        any_time: bool,
-    },
     /// Bans a package or live patch, so that no node installs the item.
     Ban(UpdateItem),
     /// Removes the ban of a package or live patch.
@@ -43,28 +37,6 @@ pub enum ManagerEdit {
     Approve(UpdateItem),
     /// Approves the reboot of the host with this boot ID, for use with `approval: manual`.
     ApproveReboot(BootId),
-}
-
-/// A selector that identifies a maintenance window by its schedule. The duration and time zone are
-/// only required if several windows have the same schedule.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WindowSelector {
-    pub schedule: CronSchedule,
-    /// Duration of the maintenance window to select. `None` matches any duration.
-    pub duration: Option<WindowDuration>,
-    /// Time zone of the maintenance window to select. `None` matches any time zone.
-    pub time_zone: Option<TimeZoneName>,
-}
-
-impl WindowSelector {
-    fn matches_window(&self, window: &MaintenanceWindow) -> bool {
-        window.schedule == self.schedule
-            && self.duration.is_none_or(|d| d == window.duration)
-            && self
-                .time_zone
-                .as_ref()
-                .is_none_or(|zone| *zone == window.zone())
-    }
 }
 
 /// Merge patch and user messages that result from edits of the `UpdateManager` or of node labels.
@@ -91,8 +63,7 @@ pub struct EditRefusal {
 /// `UpdateManager`.
 ///
 /// # Errors
-/// Fails if a window or ban to remove does not exist, if a selector matches several windows, or if
-/// the last window is removed without `any_time`. No edit is applied in that case.
+/// Fails if a ban to remove does not exist. No edit is applied in that case.
 pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult, EditRefusal> {
     let before = StoredSpec::parse(&manager["spec"]).valid;
     let mut after = before.clone();
@@ -111,10 +82,6 @@ pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult,
 /// Applies `edit` to `spec`, and returns the message for the user.
 fn apply_edit(spec: &mut UpdateManagerSpec, edit: &ManagerEdit) -> Result<String, EditRefusal> {
     Ok(match edit {
-        ManagerEdit::AddWindow(window) => add_window(&mut spec.maintenance_windows, window),
-        ManagerEdit::RemoveWindow { selector, any_time } => {
-            remove_window(&mut spec.maintenance_windows, selector, *any_time)?
-        }
         ManagerEdit::Ban(item @ UpdateItem::Package(name)) => {
             add_once(&mut spec.banned_packages, name, item, "banned")
         }
@@ -199,71 +166,6 @@ fn remove_ban<T: Clone + PartialEq>(
         message: format!("{item} is not banned"),
         hint: near.map(|near| format!("did you mean {near}?")),
     })
-}
-
-fn add_window(windows: &mut Vec<MaintenanceWindow>, window: &MaintenanceWindow) -> String {
-    if windows.iter().any(|known| same_window(known, window)) {
-        return format!("maintenance window {} already exists", show_window(window));
-    }
-    windows.push(window.clone());
-    format!("maintenance window {} added", show_window(window))
-}
-
-fn remove_window(
-    windows: &mut Vec<MaintenanceWindow>,
-    selector: &WindowSelector,
-    any_time: bool,
-) -> Result<String, EditRefusal> {
-    let found: Vec<_> = windows
-        .extract_if(.., |window| selector.matches_window(window))
-        .collect();
-    let (schedule, shown) = (&selector.schedule, show_windows(&found));
-
-    match found.len() {
-        0 => Err(EditRefusal {
-            message: format!("maintenance window '{schedule}' not found"),
-            hint: (!windows.is_empty())
-                .then(|| format!("specify one of {}", show_windows(windows))),
-        }),
-        1 if windows.is_empty() && !any_time => Err(EditRefusal {
-            message: format!(
-                "{shown} is the last maintenance window. Without a window, updates and reboots \
-                 can start at any time, including immediately"
-            ),
-            hint: Some(
-                "add another window first, or pass --any-time. To pause updates, run \
-                 `smartup updates suspend`"
-                    .into(),
-            ),
-        }),
-        1 => Ok(format!("maintenance window {shown} removed")),
-        _ => Err(EditRefusal {
-            message: format!("schedule '{schedule}' matches several maintenance windows: {shown}"),
-            hint: Some("also specify the duration and time zone of the window".into()),
-        }),
-    }
-}
-
-fn same_window(a: &MaintenanceWindow, b: &MaintenanceWindow) -> bool {
-    a.schedule == b.schedule && a.duration == b.duration && a.zone() == b.zone()
-}
-
-fn show_window(window: &MaintenanceWindow) -> String {
-    format!(
-        "'{}' {} {}",
-        window.schedule,
-        window.duration,
-        window.zone()
-    )
-}
-
-/// Formats maintenance windows as a comma-separated list for a message.
-fn show_windows(windows: &[MaintenanceWindow]) -> String {
-    windows
-        .iter()
-        .map(show_window)
-        .collect::<Vec<_>>()
-        .join(", ")
 }
 
 /// Computes the merge patch for an edit of a node's labels. The patch contains only the edited

@@ -12,7 +12,6 @@ mod run;
 mod share;
 mod status;
 mod test_notification;
-mod windows;
 
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -51,11 +50,6 @@ Examples:
   # Print the UpdateManager of another kubeconfig context
   smartup updates status --context production -o yaml")]
     Status(WithTarget<status::UpdatesStatusCommand>),
-    /// Manage the maintenance windows
-    ///
-    /// Updates start only while a maintenance window is open. If the cluster has no windows,
-    /// updates can start at any time.
-    Window(Box<windows::WindowCommand>),
     /// Prevent specific package versions or live patches from being installed
     ///
     /// A ban does not roll back nodes that have already installed the update. For those nodes, run
@@ -306,7 +300,6 @@ impl UpdatesCommand {
     pub async fn run(self, machine: &Machine) -> Result<ExitCode> {
         match self.command {
             UpdatesAction::Status(c) => c.command.run(&c.target).await,
-            UpdatesAction::Window(c) => c.run().await,
             UpdatesAction::Ban(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Unban(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Bans(c) => c.command.run(&c.target).await,

@@ -6,29 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::names::POLICY_LABEL;
 
-const WINDOWS: &str = "maintenanceWindows";
 const SUSPEND: &str = "suspend";
-
-fn window(schedule: &str, duration: &str, zone: Option<&str>) -> MaintenanceWindow {
-    MaintenanceWindow {
-        schedule: schedule.parse().unwrap(),
-        duration: duration.parse().unwrap(),
-        time_zone: zone.map(|z| z.parse().unwrap()),
-    }
-}
-
-fn remove_window(schedule: &str, duration: Option<&str>) -> ManagerEdit {
-    let duration = duration.map(|d| d.parse().unwrap());
-    let selector = WindowSelector {
-        schedule: schedule.parse().unwrap(),
-        duration,
-        time_zone: None,
-    };
-    ManagerEdit::RemoveWindow {
-        selector,
-        any_time: false,
-    }
-}
 
 fn ban(text: &str) -> ManagerEdit {
     ManagerEdit::Ban(text.parse().unwrap())
@@ -64,8 +42,6 @@ fn merged(mut manager: Value, patch: Option<&Value>) -> Value {
 #[test]
 fn combines_several_edits_into_one_patch() {
     let edits = [
-        ManagerEdit::AddWindow(window("30 22 * * 6", "8h", Some("europe/berlin"))),
-        remove_window("0 1 * * MON-FRI", Some("1h30m")),
         ban("123-4-r5"),
         ban("bash=5.2.15-2+b8"),
         unban("bash-4.2.46-34.vl7.x86_64"),
@@ -74,8 +50,6 @@ fn combines_several_edits_into_one_patch() {
     ];
     let edited = apply_edits(&manager(), &edits).unwrap();
     insta::assert_snapshot!(edited.messages.join("\n"), @"
-    maintenance window '30 22 * * 6' 8h00m Europe/Berlin added
-    maintenance window '0 1 * * MON-FRI' 1h30m UTC removed
     123-4-r5 banned
     bash=5.2.15-2+b8 banned
     bash-4.2.46-34.vl7.x86_64 unbanned
@@ -94,21 +68,6 @@ fn combines_several_edits_into_one_patch() {
         "bannedPatches": [
           "123-4-r5"
         ],
-        "maintenanceWindows": [
-          {
-            "duration": "1h",
-            "schedule": "not a schedule"
-          },
-          {
-            "duration": "2h",
-            "schedule": "0 1 * * mon-fri"
-          },
-          {
-            "duration": "8h00m",
-            "schedule": "30 22 * * 6",
-            "timeZone": "Europe/Berlin"
-          }
-        ],
         "suspend": true
       }
     }
@@ -121,11 +80,6 @@ fn edits_without_effect_produce_no_patch() {
         vec![],
         vec![ManagerEdit::Resume],
         vec![ban("bash-4.2.46-34.vl7.x86_64")],
-        vec![ManagerEdit::AddWindow(window(
-            "0 1 * * MON-fri",
-            "1h30m",
-            Some("UTC"),
-        ))],
         vec![ManagerEdit::Suspend, ManagerEdit::Resume],
         vec![ban("123-4-r5"), unban("123-4-r5")],
     ] {
@@ -171,18 +125,8 @@ fn refused_edits_have_a_message_and_a_hint() {
             refusal.hint.as_deref().unwrap_or("none")
         )
     };
-    let text = [
-        remove_window("0 1 * * MON-FRI", None),
-        remove_window("0 2 * * *", None),
-        unban("bash-4.2.46-35.vl7.x86_64"),
-        unban("1-2-r3"),
-    ]
-    .map(refusal_text);
+    let text = [unban("bash-4.2.46-35.vl7.x86_64"), unban("1-2-r3")].map(refusal_text);
     insta::assert_snapshot!(text.join("\n"), @"
-    schedule '0 1 * * MON-FRI' matches several maintenance windows: '0 1 * * MON-FRI' 1h30m UTC, '0 1 * * mon-fri' 2h00m UTC
-      hint: also specify the duration and time zone of the window
-    maintenance window '0 2 * * *' not found
-      hint: specify one of '0 1 * * MON-FRI' 1h30m UTC, '0 1 * * mon-fri' 2h00m UTC
     bash-4.2.46-35.vl7.x86_64 is not banned
       hint: did you mean bash-4.2.46-34.vl7.x86_64?
     1-2-r3 is not banned
@@ -222,16 +166,12 @@ fn node_edits_patch_the_labels() {
 fn any_edit() -> impl Strategy<Value = ManagerEdit> {
     let item = prop::sample::select(vec!["1-2-r3", "1-2-r4", "a-1-1.noarch", "bash=1", "bash=2"])
         .prop_map(|t| t.parse().unwrap());
-    let hour = prop::sample::select(vec!["0 1 * * *", "0 2 * * *"]);
     prop_oneof![
         Just(ManagerEdit::Suspend),
         Just(ManagerEdit::SuspendAndAbort),
         Just(ManagerEdit::Resume),
         item.clone().prop_map(ManagerEdit::Ban),
         item.prop_map(ManagerEdit::Unban),
-        (hour.clone(), prop::sample::select(vec!["1h", "2h"]))
-            .prop_map(|(s, d)| ManagerEdit::AddWindow(window(s, d, None))),
-        hour.prop_map(|s| remove_window(s, None)),
     ]
 }
 
@@ -252,9 +192,7 @@ proptest! {
         prop_assert_eq!(settings(&at_once), settings(&one_by_one));
         prop_assert_eq!(edited.messages.len(), accepted.len());
         prop_assert_eq!(&at_once["spec"]["unknown"], 1);
-        let windows = &at_once["spec"]["maintenanceWindows"];
-        prop_assert_eq!(&windows[0], &manager()["spec"]["maintenanceWindows"][0]);
-        prop_assert_eq!(&windows[1], &manager()["spec"]["maintenanceWindows"][1]);
+        prop_assert_eq!(&at_once["spec"]["maintenanceWindows"], &manager()["spec"]["maintenanceWindows"]);
     }
 }
 
@@ -317,20 +255,6 @@ fn an_edit_preserves_the_rest_of_a_group() {
             "approved": { "packages": ["invalid", "bash=1", "bash=2"] },
         })
     );
-}
-
-#[test]
-fn removing_the_last_window_requires_any_time() {
-    let manager = json!({ "spec": { WINDOWS: [window("0 1 * * *", "1h", None)] } });
-    let mut edits = [remove_window("0 1 * * *", None)];
-    let refusal = apply_edits(&manager, &edits).unwrap_err();
-    assert!(refusal.hint.unwrap().contains("--any-time"));
-
-    if let [ManagerEdit::RemoveWindow { any_time, .. }] = &mut edits {
-        *any_time = true;
-    }
-    let patch = apply_edits(&manager, &edits).unwrap().patch.unwrap();
-    assert_eq!(patch["spec"][WINDOWS], json!([]));
 }
 
 #[test]
