@@ -6,7 +6,7 @@ use crate::{RenderError, render_template};
 
 /// The systemd units of one trial boot.
 #[derive(Debug, Serialize)]
-pub struct TrialUnits<'a> {
+pub struct TrialBootUnits<'a> {
     /// The kernel parameter that only this trial has.
     pub parameter: &'a str,
     /// The seconds from the start of the kernel until the host reboots.
@@ -19,7 +19,7 @@ pub struct TrialUnits<'a> {
     pub extend: &'a str,
 }
 
-impl TrialUnits<'_> {
+impl TrialBootUnits<'_> {
     /// Renders the timer that limits the trial.
     pub fn timer(&self) -> Result<String, RenderError> {
         render_template(
@@ -41,8 +41,8 @@ impl TrialUnits<'_> {
     /// Renders the service that records the start of the trial.
     pub fn started_service(&self) -> Result<String, RenderError> {
         render_template(
-            "boot/trial-started.service",
-            include_str!("../boot/trial-started.service.tera"),
+            "boot/trial-boot-started.service",
+            include_str!("../boot/trial-boot-started.service.tera"),
             self,
         )
     }
@@ -63,9 +63,9 @@ pub struct GrubOverride<'a> {
     /// The default entry, quoted as a shell word.
     pub default: &'a str,
     /// The ID of the trial entry.
-    pub trial_id: &'a str,
+    pub trial_boot_id: &'a str,
     /// The commands of the trial entry. If empty, the file defines no entry.
-    pub trial: &'a str,
+    pub trial_boot: &'a str,
 }
 
 impl GrubOverride<'_> {

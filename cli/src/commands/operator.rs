@@ -104,7 +104,7 @@ Examples:
     /// Exit with 0 only if a trial boot must outlast its time limit (inside a systemd unit on the
     /// host)
     #[command(hide = true)]
-    ExtendTrial,
+    ExtendTrialBoot,
     /// Run a task of the update agent (inside a systemd unit on the host)
     #[command(hide = true)]
     RunTask {
@@ -215,9 +215,9 @@ impl OperatorCommand {
                 let host = crate::local::undiscovered_host(machine);
                 Box::pin(updates_agent::run_guard(&host, &updates_packages::detect)).await?;
             }
-            OperatorAction::ExtendTrial => {
+            OperatorAction::ExtendTrialBoot => {
                 let host = crate::local::undiscovered_host(machine);
-                Box::pin(updates_agent::extend_trial(&host)).await?;
+                Box::pin(updates_agent::extend_trial_boot(&host)).await?;
             }
             OperatorAction::Probe { request } => updates_health::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use updates_api::api::{
     CanaryStatus, Finding, ItemsStatus, NODES_AVAILABLE, NodeStatus, NodeUpdateSpec,
     NodeUpdateStatus, Overview, PeriodResult, Reason, Rollback, RollbackOutcome, State, Suspect,
-    Trial, TrialState, Tristate, UpdateManagerSpec, UpdateManagerStatus, describe_versions,
+    TrialBoot, TrialBootState, Tristate, UpdateManagerSpec, UpdateManagerStatus, describe_versions,
 };
 use updates_api::time_format::TIME_FORMAT;
 
@@ -294,8 +294,13 @@ fn describe_progress(reports: &Reports) -> Vec<String> {
             ));
         }
         lines.extend(describe_recovery(spec, status).map(|line| format!("On {node}: {line}")));
-        let trial = status.boot.as_ref().and_then(|boot| boot.trial.as_ref());
-        if let Some(reason) = trial.and_then(|trial| trial.fallback_postponed.as_ref()) {
+        let trial_boot = status
+            .boot
+            .as_ref()
+            .and_then(|boot| boot.trial_boot.as_ref());
+        if let Some(reason) =
+            trial_boot.and_then(|trial_boot| trial_boot.fallback_postponed.as_ref())
+        {
             lines.push(format!(
                 "On {node}: the return to the previous kernel is postponed: {reason}"
             ));
@@ -333,13 +338,16 @@ fn describe_recovery(
     spec: &NodeUpdateSpec,
     status: &NodeUpdateStatus,
 ) -> impl Iterator<Item = String> {
-    let trial = status.boot.as_ref().and_then(|boot| boot.trial.as_ref());
-    let trial = trial.map(|Trial { kernel, state, .. }| {
+    let trial_boot = status
+        .boot
+        .as_ref()
+        .and_then(|boot| boot.trial_boot.as_ref());
+    let trial_boot = trial_boot.map(|TrialBoot { kernel, state, .. }| {
         let state = match state {
-            TrialState::Armed => "boots on trial next",
-            TrialState::Running | TrialState::Disarmed => "is running on trial",
-            TrialState::BootFailed => "failed to boot, so the previous kernel is running",
-            TrialState::Unconfirmed => "was not confirmed, so the previous kernel is running",
+            TrialBootState::Armed => "boots on trial next",
+            TrialBootState::Running | TrialBootState::Disarmed => "is running on trial",
+            TrialBootState::BootFailed => "failed to boot, so the previous kernel is running",
+            TrialBootState::Unconfirmed => "was not confirmed, so the previous kernel is running",
         };
         format!("kernel {kernel} {state}")
     });
@@ -351,7 +359,7 @@ fn describe_recovery(
         last.filter(|rollback| rollback.outcome == RollbackOutcome::Succeeded)
             .map(|rollback| format!("an update was {}", rollback.describe()))
     };
-    trial.into_iter().chain(rollback)
+    trial_boot.into_iter().chain(rollback)
 }
 
 /// Describes the unreadable reports and the blocked reboots. Each problem is one line that lists all

@@ -1,5 +1,5 @@
 //! Backs up etcd to the backup targets. A backup saves a snapshot, verifies the snapshot with a
-//! trial restore, encrypts and uploads the snapshot, and then deletes the oldest stored snapshots.
+//! test restore, encrypts and uploads the snapshot, and then deletes the oldest stored snapshots.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -45,7 +45,7 @@ pub struct BackupReport {
     /// The backup targets that received the snapshot.
     pub targets: Vec<BackupUrl>,
     /// The errors that did not prevent the backup: failures of other backup targets, a failure to
-    /// delete old snapshots, or a failed trial restore.
+    /// delete old snapshots, or a failed test restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<String>,
 }
@@ -57,7 +57,7 @@ struct DueStore<'a> {
     listed: Vec<StoredSnapshot>,
 }
 
-/// Saves a snapshot, verifies the snapshot with a trial restore, and uploads the snapshot to the
+/// Saves a snapshot, verifies the snapshot with a test restore, and uploads the snapshot to the
 /// backup targets in this server's schedule.
 ///
 /// With `only_if_due`, only one server runs the backup, and only for the targets whose newest
@@ -65,7 +65,7 @@ struct DueStore<'a> {
 ///
 /// # Errors
 /// Returns `Refused` without a schedule, or for a manual backup during a restore. Returns `Failed`
-/// if the snapshot cannot be saved or reaches no backup target. A snapshot that fails the trial
+/// if the snapshot cannot be saved or reaches no backup target. A snapshot that fails the test
 /// restore is uploaded as unverified, and the report contains the failure.
 pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupReport>> {
     let Some((membership, schedule)) = check_backup(k3s, only_if_due).await? else {
@@ -327,7 +327,7 @@ pub async fn newest_snapshots(
         .collect())
 }
 
-/// Returns the time of the newest snapshot that passed the trial restore.
+/// Returns the time of the newest snapshot that passed the test restore.
 fn newest_verified(listed: &[StoredSnapshot]) -> Option<Timestamp> {
     listed
         .iter()
@@ -441,9 +441,9 @@ fn is_due(newest: Option<Timestamp>, every: Duration, now: Timestamp) -> bool {
     })
 }
 
-/// Verifies a snapshot with a trial restore, and uploads the encrypted snapshot to the `due` backup
+/// Verifies a snapshot with a test restore, and uploads the encrypted snapshot to the `due` backup
 /// targets. Returns the targets that received the snapshot. Appends non-fatal errors to `failures`,
-/// and records the result of the trial in `name`.
+/// and records the result of the test restore in `name`.
 async fn send_snapshot(
     k3s: &K3sHost,
     snapshot: &EtcdSnapshot,
@@ -457,7 +457,7 @@ async fn send_snapshot(
             .hint("wait until k3s is ready (see `smartup status --local`), and try again")
     })?;
 
-    // The trial can fail although the snapshot is intact.
+    // The test restore can fail although the snapshot is intact.
     match k3s::restore::try_snapshot(k3s, &snapshot.path, &token).await {
         Ok(()) => name.verified = true,
         Err(e) => failures.push(e.within("the snapshot is unverified")),

@@ -29,12 +29,12 @@ pub fn kernel_without_network_is_banned(node: &Node<'_>) -> Result<()> {
         .spec(&json!({ "timeouts": { "reboot": "3m", "verify": "2m" } }))?;
     expect_fallback(node, &bad)?;
 
-    let trial = node
+    let trial_boot = node
         .vm
         .sh("journalctl --boot -1 --dmesg --grep 'Linux version'")?;
     ensure!(
-        trial.contains(&node.new),
-        "the trial did not reach userspace: {trial}"
+        trial_boot.contains(&node.new),
+        "the trial did not reach userspace: {trial_boot}"
     );
     Ok(())
 }
@@ -129,11 +129,11 @@ pub fn good_kernel_stays_the_default(node: &Node<'_>) -> Result<()> {
         "{run:#}"
     );
     node.ensure_healthy_on(&node.new)?;
-    node.vm.sh("grep smartup.trial /proc/cmdline")?;
+    node.vm.sh("grep smartup.trial_boot /proc/cmdline")?;
 
     // The confirmation must have reached the disk.
     node.power_cycle()?;
-    node.vm.sh("grep -v smartup.trial /proc/cmdline")?;
+    node.vm.sh("grep -v smartup.trial_boot /proc/cmdline")?;
     node.wait_for_agent()?;
     node.ensure_healthy_on(&node.new)
 }

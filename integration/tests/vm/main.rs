@@ -25,7 +25,7 @@ const SCENARIOS: [(&str, Scenario); 9] = [
     ("no-network", kernels::kernel_without_network_is_banned),
     ("unhealthy", kernels::kernel_that_fails_a_check_is_banned),
     ("no-controller", kernels::controller_outage_bans_no_kernel),
-    ("cut-trial", power_cuts::during_trial_boot),
+    ("cut-trial-boot", power_cuts::during_trial_boot),
     ("good", kernels::good_kernel_stays_the_default),
     ("cut-rollback", power_cuts::during_rollback),
     ("cut-install", power_cuts::during_installation),

@@ -108,7 +108,7 @@ pub fn during_installation(node: &Node<'_>) -> Result<()> {
     node.updates(&["run", "--yes", Vm::NAME])?;
     let run = node.wait_for_result(&node.wait_for_transaction()?)?;
     ensure!(run["failure"].is_null(), "{run:#}");
-    node.vm.sh("grep smartup.trial /proc/cmdline")?;
+    node.vm.sh("grep smartup.trial_boot /proc/cmdline")?;
     node.ensure_healthy_on(&node.new)
 }
 

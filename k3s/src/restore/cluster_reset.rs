@@ -20,7 +20,7 @@ const UNIT: &str = "smartup-restore.service";
 const RESET_FLAG: &str = "server/db/reset-flag";
 
 /// Returns the k3s flags that restore `snapshot`, which follow the unit's flags in a restore and in
-/// a trial restore. The flags disable `--etcd-s3`, with which k3s would treat the path as the name
+/// a test restore. The flags disable `--etcd-s3`, with which k3s would treat the path as the name
 /// of an object in its bucket. The flags also clear `--server`, because k3s refuses to restore
 /// while `server` is set.
 pub(super) fn cluster_reset_flags(snapshot: &Path) -> [String; 4] {

@@ -10,7 +10,7 @@ mod progress_marker;
 mod rejoin_drop_in;
 mod restore_env;
 mod stop_unit;
-mod trial;
+mod test_restore;
 
 pub use archive_data::ArchiveDataStep;
 pub use cluster_reset::{ClusterResetStep, check_server_flag, old_data};
@@ -18,4 +18,4 @@ pub use progress_marker::{RestoreMarker, RestoreStage, WriteMarkerStep};
 pub use rejoin_drop_in::{remove_rejoin_drop_in, write_rejoin_drop_in};
 pub use restore_env::restore_env_step;
 pub use stop_unit::StopUnitStep;
-pub use trial::try_snapshot;
+pub use test_restore::try_snapshot;

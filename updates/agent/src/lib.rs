@@ -82,7 +82,7 @@ use self::update_check::{
 use self::vip::{ServerAddress, VipLocation, VipProbe};
 
 pub use self::history::{StoredHistory, UpdateRecord};
-pub use self::recovery::{LocalRollback, extend_trial, remove_recovery_files, run_guard};
+pub use self::recovery::{LocalRollback, extend_trial_boot, remove_recovery_files, run_guard};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};
 pub use self::update_check::check_packages;
@@ -561,7 +561,11 @@ impl HostReading {
             vip_location: self.vip_location,
             vip_released: self.vip_released,
             stopped_services: &self.stopped,
-            trial: self.recovery.trial.as_ref().map(|trial| trial.state),
+            trial_boot: self
+                .recovery
+                .trial_boot
+                .as_ref()
+                .map(|trial_boot| trial_boot.state),
             holds_kernel: self.recovery.holds_kernel,
         }
     }
@@ -695,11 +699,15 @@ impl NodeAgent {
             self.checks.withheld = None;
         }
 
-        let trial = reading.recovery.trial.as_ref().map(|trial| trial.state);
+        let trial_boot = reading
+            .recovery
+            .trial_boot
+            .as_ref()
+            .map(|trial_boot| trial_boot.state);
         let mut guard_error = None;
-        if let Err(e) = guard_link::sync_guard(&host, object, trial).await {
+        if let Err(e) = guard_link::sync_guard(&host, object, trial_boot).await {
             tracing::warn!("cannot configure the host guard: {}", e.chain());
-            if guard_link::GuardOrders::of_node(object, trial).is_some() {
+            if guard_link::GuardOrders::of_node(object, trial_boot).is_some() {
                 guard_error = Some(e);
             }
         }
@@ -796,7 +804,7 @@ impl NodeAgent {
             distribution: reading.inventory.distribution.clone(),
             storage_services: reading.storage_services.clone(),
             is_image_based: ImageTool::detect(&self.host)?.is_some(),
-            trial: reading.recovery.trial.clone(),
+            trial_boot: reading.recovery.trial_boot.clone(),
             rollbacks: reading.recovery.rollbacks.clone(),
             guard_error: guard_error.map(|e| shorten_text(&e.chain_with_hint())),
             has_vip: reading.has_vip(object)?,
@@ -1217,7 +1225,7 @@ impl NodeAgent {
                 .await
             }
             HostAction::Stop(unit) => host::stop_task(host, unit).await,
-            HostAction::StopTrialTimer => updates_boot::disarm(host).await,
+            HostAction::StopTrialBootTimer => updates_boot::disarm(host).await,
             HostAction::ReleaseVip => host::stop_keepalived(host).await,
             HostAction::RejoinVrrp => host::start_keepalived(host).await,
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    DownloadRequest, FailureCause, HostRules, Outcome, Part, Phase, Step, TrialState,
+    DownloadRequest, FailureCause, HostRules, Outcome, Part, Phase, Step, TrialBootState,
     UpdateTransaction,
 };
 use updates_api::{BootId, HostCommand, K3sUpdate, TransactionId};
@@ -130,7 +130,7 @@ pub(super) struct Observed<'a> {
     /// The packages that the transaction has skipped, according to the stored progress.
     pub skipped: &'a [updates_api::PackageName],
     /// The state of the trial boot, or `None` if the host has no trial.
-    pub trial: Option<TrialState>,
+    pub trial_boot: Option<TrialBootState>,
     /// True if smartup overrides the default kernel of the boot loader.
     pub holds_kernel: bool,
 }
@@ -150,7 +150,7 @@ pub(super) enum HostAction {
     /// Starts keepalived, so that this host can hold the VIP again.
     RejoinVrrp,
     /// Stops the timer that would end a trial boot with a reboot.
-    StopTrialTimer,
+    StopTrialBootTimer,
 }
 
 impl HostAction {
@@ -163,7 +163,7 @@ impl HostAction {
             Self::Stop(_) => "stop task",
             Self::ReleaseVip => "release the VIP",
             Self::RejoinVrrp => "restart keepalived",
-            Self::StopTrialTimer => "stop the timer of the trial boot",
+            Self::StopTrialBootTimer => "stop the timer of the trial boot",
         }
     }
 
@@ -229,7 +229,7 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
         };
     }
     if recovery::must_stop_timer(observed) {
-        return action_only(Some(HostAction::StopTrialTimer));
+        return action_only(Some(HostAction::StopTrialBootTimer));
     }
     if has_abandoned_download(observed) {
         return action_only(Some(HostAction::Stop(TaskUnit::Update)));
@@ -239,7 +239,7 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
         return action_only(match observed.download {
             Some(request) => download_ahead(observed, request),
             None => abandoned_task_action(observed)
-                .or_else(|| recovery::settle_abandoned_trial(observed)),
+                .or_else(|| recovery::settle_abandoned_trial_boot(observed)),
         });
     };
 

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use updates_api::api::{
     AgentProgress, BootStatus, DownloadProgress, FixLookup, MAX_HISTORY_LEN, NodeUpdate,
-    NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord, StoredSnapshots, Trial,
+    NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord, StoredSnapshots, TrialBoot,
     UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates_api::{BootId, Distribution, PackageName, PatchName, ServiceName};
@@ -27,7 +27,7 @@ pub(super) struct HostObservation {
     pub distribution: Option<Distribution>,
     pub storage_services: Vec<String>,
     pub is_image_based: bool,
-    pub trial: Option<Trial>,
+    pub trial_boot: Option<TrialBoot>,
     pub rollbacks: Vec<RollbackRecord>,
     /// The reason why a required host guard is not running.
     pub guard_error: Option<String>,
@@ -171,18 +171,22 @@ fn report_recovery(status: &mut NodeUpdateStatus, input: ReportInput<'_>) {
         status.rollback_forecast.clone_from(&outlook.forecast);
         status.boot = Some(BootStatus {
             no_fallback: outlook.no_fallback.clone(),
-            trial: None,
+            trial_boot: None,
         });
     }
 
     let HostObservation {
-        trial,
+        trial_boot,
         rollbacks,
         guard_error,
         ..
     } = input.observation;
-    if trial.is_some() || status.boot.is_some() {
-        status.boot.get_or_insert_default().trial.clone_from(trial);
+    if trial_boot.is_some() || status.boot.is_some() {
+        status
+            .boot
+            .get_or_insert_default()
+            .trial_boot
+            .clone_from(trial_boot);
     }
     status.rollbacks.clone_from(rollbacks);
     status.guard_error.clone_from(guard_error);

@@ -118,7 +118,7 @@ pub(super) enum BootTarget {
     /// A new kernel, which boots on trial if the host supports a trial.
     New {
         kernel: String,
-        trial_seconds: u32,
+        trial_boot_seconds: u32,
     },
     /// The kernel from before a failed update. Such a reboot cannot be deferred.
     Previous,

@@ -20,7 +20,7 @@ mod record;
 mod setup;
 #[cfg(test)]
 mod tests;
-mod trial;
+mod trial_boot;
 mod units;
 
 pub use kernel::{flavor, supersedes};
@@ -29,6 +29,6 @@ pub use loader::Loader;
 pub use loader::fuzzing;
 pub use record::{Stage, State, state};
 pub use setup::{Kernels, Setup, default_kernel, inspect, kept_kernels, kernels};
-pub use trial::{
+pub use trial_boot::{
     arm, can_revert, confirm, disarm, protect, readmit, release, restore, revert, withhold,
 };

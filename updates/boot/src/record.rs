@@ -10,7 +10,7 @@ pub(crate) const RECORD: &str = "/var/lib/smartup/boot/state.json";
 /// Exists if the latest trial has reached userspace.
 pub(crate) const STARTED: &str = "/var/lib/smartup/boot/started";
 /// Exists if the timer must not reboot the host during this boot.
-pub(crate) const DISARMED: &str = "/run/smartup-trial-disarmed";
+pub(crate) const DISARMED: &str = "/run/smartup-trial-boot-disarmed";
 
 /// The protection of a host against an unconfirmed kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,8 +19,8 @@ pub enum State {
     Unprotected,
     /// The last confirmed kernel is the default.
     Protected,
-    /// The last confirmed kernel is the default, and another kernel has or had a trial.
-    Trial { kernel: String, stage: Stage },
+    /// The last confirmed kernel is the default, and another kernel has or had a trial boot.
+    TrialBoot { kernel: String, stage: Stage },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,28 +44,28 @@ pub(crate) struct Record {
     pub confirmed: String,
     /// The ID of the boot during which `confirmed` was chosen.
     pub confirmed_in: String,
-    /// The releases that get no trial. A fallback or a rollback adds its kernel, until the next
+    /// The releases that get no trial boot. A fallback or a rollback adds its kernel, until the next
     /// [`crate::withhold`] replaces the set.
     #[serde(default)]
     pub withheld: BTreeSet<String>,
-    pub trial: Option<Trial>,
+    pub trial_boot: Option<TrialBoot>,
     pub own_default: crate::loader::OwnDefault,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Trial {
+pub(crate) struct TrialBoot {
     pub kernel: String,
-    /// The ID of the boot before the trial, which also identifies the trial.
+    /// The ID of the boot before the trial boot, which also identifies the trial boot.
     pub armed_in: String,
-    /// True if the boot loader has certainly been told to start the trial.
+    /// True if the boot loader has certainly been told to start the trial boot.
     pub is_selected: bool,
 }
 
-impl Trial {
-    /// Returns the kernel parameter that only this trial has.
+impl TrialBoot {
+    /// Returns the kernel parameter that only this trial boot has.
     pub fn parameter(&self) -> String {
-        format!("smartup.trial={}", self.armed_in)
+        format!("smartup.trial_boot={}", self.armed_in)
     }
 }
 
@@ -93,9 +93,9 @@ impl Record {
         machine.fs.remove_empty_directory(DIRECTORY)
     }
 
-    /// Returns `None` if no trial has started or will start.
+    /// Returns `None` if no trial boot has started or will start.
     pub fn stage(&self, machine: &Machine) -> Result<Option<Stage>> {
-        let Some(trial) = &self.trial else {
+        let Some(trial_boot) = &self.trial_boot else {
             return Ok(None);
         };
 
@@ -104,21 +104,21 @@ impl Record {
             .read_to_string("/proc/cmdline")
             .context("cannot read /proc/cmdline")?;
 
-        Ok(if parameters.contains(&trial.parameter()) {
+        Ok(if parameters.contains(&trial_boot.parameter()) {
             Some(if fs.exists(DISARMED)? {
                 Stage::Disarmed
             } else {
                 Stage::Running
             })
-        } else if trial.armed_in == boot_id(machine)? {
-            trial.is_selected.then_some(Stage::Armed)
-        } else if machine.kernel_release() == trial.kernel {
+        } else if trial_boot.armed_in == boot_id(machine)? {
+            trial_boot.is_selected.then_some(Stage::Armed)
+        } else if machine.kernel_release() == trial_boot.kernel {
             // The administrator has selected the kernel's ordinary entry.
             None
-        } else if fs.exists(STARTED)? || crate::loader::has_skipped_trial(machine)? {
+        } else if fs.exists(STARTED)? || crate::loader::has_skipped_trial_boot(machine)? {
             Some(Stage::Unconfirmed)
         } else {
-            trial.is_selected.then_some(Stage::BootFailed)
+            trial_boot.is_selected.then_some(Stage::BootFailed)
         })
     }
 
@@ -127,13 +127,16 @@ impl Record {
         match self.stage(machine)? {
             Some(Stage::Running | Stage::Disarmed | Stage::Armed) => return Ok(self),
             Some(Stage::BootFailed | Stage::Unconfirmed) => {
-                self.withheld
-                    .extend(self.trial.as_ref().map(|trial| trial.kernel.clone()));
+                self.withheld.extend(
+                    self.trial_boot
+                        .as_ref()
+                        .map(|trial_boot| trial_boot.kernel.clone()),
+                );
             }
             None => {}
         }
 
-        // Outside a trial, only the administrator can start another kernel than the default.
+        // Outside a trial boot, only the administrator can start another kernel than the default.
         if self.confirmed_in != boot_id(machine)? && self.confirmed != machine.kernel_release() {
             self.accept_running_kernel(machine)?;
         }
@@ -144,7 +147,7 @@ impl Record {
         self.confirmed = machine.kernel_release();
         self.confirmed_in = boot_id(machine)?;
         self.withheld.remove(&self.confirmed);
-        self.trial = None;
+        self.trial_boot = None;
         Ok(())
     }
 }
@@ -169,8 +172,8 @@ pub fn state(machine: &Machine) -> Result<State> {
         return Ok(State::Unprotected);
     };
 
-    Ok(match (record.stage(machine)?, record.trial) {
-        (Some(stage), Some(Trial { kernel, .. })) => State::Trial { kernel, stage },
+    Ok(match (record.stage(machine)?, record.trial_boot) {
+        (Some(stage), Some(TrialBoot { kernel, .. })) => State::TrialBoot { kernel, stage },
         _ => State::Protected,
     })
 }

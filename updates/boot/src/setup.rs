@@ -17,7 +17,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Returns the reason why a new kernel gets no trial, or `None` if the host has a fallback.
+    /// Returns the reason why a new kernel gets no trial boot, or `None` if the host has a fallback.
     /// `allow_untested` also accepts a setup that no VM test covers.
     pub fn no_fallback(&self, allow_untested: bool) -> Option<String> {
         if self.obstacle.is_some() || allow_untested {
@@ -63,7 +63,7 @@ pub async fn inspect(machine: &Machine) -> Result<Setup> {
 pub struct Kernels {
     /// The kernel that smartup keeps as the default.
     pub confirmed: Option<String>,
-    /// The kernels that get no trial, and that `confirmed` keeps from booting.
+    /// The kernels that get no trial boot, and that `confirmed` keeps from booting.
     pub withheld: BTreeSet<String>,
     /// The kernel that the administrator has made the default instead of a newer kernel.
     pub pinned: Option<String>,

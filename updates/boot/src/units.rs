@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use system::{Context as _, Machine, Result};
-use templates::boot::TrialUnits;
+use templates::boot::TrialBootUnits;
 
-use crate::record::{DISARMED, STARTED, Trial};
+use crate::record::{DISARMED, STARTED, TrialBoot};
 
 pub(crate) const TIMER: &str = "smartup-trial-boot.timer";
 const REBOOT_SERVICE: &str = "smartup-trial-boot.service";
-const STARTED_SERVICE: &str = "smartup-trial-started.service";
+const STARTED_SERVICE: &str = "smartup-trial-boot-started.service";
 const PURGE_DROP_IN: &str = "purge-kernels.service.d/smartup.conf";
 
 const UNITS: &str = "/etc/systemd/system";
@@ -19,14 +19,14 @@ const WANTS: &str = "/etc/systemd/system/sysinit.target.wants";
 /// Installs the units for the next boot. The units have no effect on any boot but `trial`.
 pub(crate) fn install(
     machine: &Machine,
-    trial: &Trial,
+    trial_boot: &TrialBoot,
     timeout: Duration,
     extend: &str,
 ) -> Result<()> {
     remove(machine)?;
 
-    let units = TrialUnits {
-        parameter: &trial.parameter(),
+    let units = TrialBootUnits {
+        parameter: &trial_boot.parameter(),
         seconds: timeout.as_secs(),
         started: STARTED,
         disarmed: DISARMED,

@@ -74,7 +74,7 @@ fn an_invalid_manager_is_shown_without_a_controller() {
 }
 
 #[test]
-fn describes_rollbacks_and_trials() {
+fn describes_rollbacks_and_trial_boots() {
     let at = now().timestamp();
     let history = json!([{
         "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at, "packages": 1, "patches": 0,
@@ -90,7 +90,7 @@ fn describes_rollbacks_and_trials() {
         period("Repair", "Pending"),
     ];
     let broken = json!({ "phase": "Verifying", "periods": periods });
-    let boot = json!({ "trial": { "kernel": "6.2", "state": "BootFailed" } });
+    let boot = json!({ "trialBoot": { "kernel": "6.2", "state": "BootFailed" } });
     let reports = reports_of([
         (
             "n1",
@@ -235,8 +235,9 @@ fn shows_the_failure_and_the_wait_of_an_update_in_progress() {
 
 #[test]
 fn shows_why_a_host_does_not_recover_by_itself() {
-    let trial = json!({ "kernel": "6.2", "state": "Running", "fallbackPostponed": "no quorum" });
-    let status = json!({ "boot": { "trial": trial }, "guardError": "the unit is masked" });
+    let trial_boot =
+        json!({ "kernel": "6.2", "state": "Running", "fallbackPostponed": "no quorum" });
+    let status = json!({ "boot": { "trialBoot": trial_boot }, "guardError": "the unit is masked" });
     let reports = reports_of([("h1", json!({ "status": status }))]);
 
     insta::assert_snapshot!(describe_progress( &reports).join("\n"), @r"

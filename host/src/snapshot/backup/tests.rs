@@ -160,7 +160,7 @@ async fn an_upload_succeeds_even_if_pruning_fails() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_uploaded_as_unverified_after_a_failed_trial() {
+async fn a_snapshot_is_uploaded_as_unverified_after_a_failed_test_restore() {
     let root = tempfile::tempdir().unwrap();
     let k3s = K3sHost::at(root.path());
     let token = k3s::paths::node_token(&k3s);

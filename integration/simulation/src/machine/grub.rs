@@ -126,7 +126,7 @@ impl State {
     }
 
     /// Returns true if a host has booted a one-time entry whose kernel is not the default.
-    pub(crate) fn is_on_trial(&self, host: HostId) -> bool {
+    pub(crate) fn is_in_trial_boot(&self, host: HostId) -> bool {
         let host = &self.hosts[host];
         let is_one_time = host
             .disk

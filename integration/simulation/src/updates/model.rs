@@ -196,8 +196,8 @@ impl Model {
         }
 
         let host = self.hosts.get_mut(&id).unwrap();
-        let trial = &node_update(state, id)["status"]["boot"]["trial"];
-        let postponed = trial["fallbackPostponed"].as_str();
+        let trial_boot = &node_update(state, id)["status"]["boot"]["trialBoot"];
+        let postponed = trial_boot["fallbackPostponed"].as_str();
         if postponed != host.fallback_postponed.as_deref() {
             host.fallback_postponed = postponed.map(str::to_owned);
             if let Some(reason) = postponed {

@@ -79,7 +79,7 @@ impl Model {
         let fails = self.builds.iter().any(|build| {
             build.breaks(Effect::Boot) && build.affects(id, &host.installed, &host.booted)
         });
-        let suffix = if state.is_on_trial(id) {
+        let suffix = if state.is_in_trial_boot(id) {
             " on trial"
         } else {
             ""

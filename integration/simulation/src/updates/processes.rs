@@ -39,7 +39,7 @@ enum Command {
     Controller,
     UpdateAgent,
     Guard,
-    ExtendTrial,
+    ExtendTrialBoot,
     Task(TaskUnit),
 }
 
@@ -190,8 +190,8 @@ impl Processes {
             Command::Guard => {
                 Box::pin(async move { updates_agent::run_guard(&k3s, &find_manager).await })
             }
-            Command::ExtendTrial => {
-                Box::pin(async move { updates_agent::extend_trial(&k3s).await })
+            Command::ExtendTrialBoot => {
+                Box::pin(async move { updates_agent::extend_trial_boot(&k3s).await })
             }
             Command::Task(unit) => {
                 Box::pin(async move { host::run_update_task(k3s, &find_manager, unit).await })
@@ -229,7 +229,7 @@ fn desired(model: &Model, state: &State) -> Desired {
         for (unit, pid, arguments) in state.operator_units(*host) {
             let command = match arguments {
                 "guard" => Command::Guard,
-                "extend-trial" => Command::ExtendTrial,
+                "extend-trial-boot" => Command::ExtendTrialBoot,
                 "run-task update" => Command::Task(TaskUnit::Update),
                 "run-task check" => Command::Task(TaskUnit::Check),
                 other => panic!("no model handles smartup operator {other}"),

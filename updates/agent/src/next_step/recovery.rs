@@ -1,6 +1,6 @@
 //! Decisions about boot checks, trial boots and rollbacks.
 
-use updates_api::api::{Outcome, Phase, Reboots, TrialState, UpdateTransaction};
+use updates_api::api::{Outcome, Phase, Reboots, TrialBootState, UpdateTransaction};
 
 use super::{
     AgentStep, HostAction, Observed, TaskState, TaskUnitState, TransactionView, other_work,
@@ -11,7 +11,7 @@ use crate::task::{BootTarget, TaskKind, TaskResult, TaskUnit};
 /// Returns true if the timer of a trial boot runs although a reboot would disrupt workloads or
 /// interrupt a rollback.
 pub(super) fn must_stop_timer(observed: &Observed<'_>) -> bool {
-    observed.trial == Some(TrialState::Running)
+    observed.trial_boot == Some(TrialBootState::Running)
         && observed.transaction.is_none_or(|t| {
             matches!(
                 t.phase(),
@@ -21,10 +21,10 @@ pub(super) fn must_stop_timer(observed: &Observed<'_>) -> bool {
 }
 
 /// Returns the action that ends a trial whose transaction no longer exists.
-pub(super) fn settle_abandoned_trial(observed: &Observed<'_>) -> Option<HostAction> {
+pub(super) fn settle_abandoned_trial_boot(observed: &Observed<'_>) -> Option<HostAction> {
     let is_open = matches!(
-        observed.trial,
-        Some(TrialState::Armed | TrialState::Disarmed)
+        observed.trial_boot,
+        Some(TrialBootState::Armed | TrialBootState::Disarmed)
     );
     let was_attempted = observed.update.task.is_some_and(|task| {
         task.action == TaskKind::SettleBoot && task.phase.is_none() && task.boot == *observed.boot
@@ -43,7 +43,7 @@ pub(super) fn boot_target(transaction: &UpdateTransaction) -> BootTarget {
         _ if transaction.has_rollback() => BootTarget::Previous,
         (Some(kernel), Some(limits)) => BootTarget::New {
             kernel: kernel.clone(),
-            trial_seconds: limits.trial_seconds,
+            trial_boot_seconds: limits.trial_boot_seconds,
         },
         _ => BootTarget::Default,
     }

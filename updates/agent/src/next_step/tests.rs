@@ -166,7 +166,7 @@ impl World {
             stopped_services: &[],
             listing_stale: false,
             skipped: &[],
-            trial: None,
+            trial_boot: None,
             holds_kernel: false,
         })
     }
@@ -416,7 +416,7 @@ struct Scenario {
     skipped: Vec<PackageName>,
     gate: Option<(HostTask, TaskLog)>,
     check_unit: TaskUnitState,
-    trial: Option<TrialState>,
+    trial_boot: Option<TrialBootState>,
 }
 
 impl Scenario {
@@ -438,7 +438,7 @@ impl Scenario {
             skipped: vec![],
             gate: None,
             check_unit: TaskUnitState::Inactive,
-            trial: None,
+            trial_boot: None,
         }
     }
 
@@ -503,8 +503,8 @@ impl Scenario {
             stopped_services: &self.stopped_services,
             listing_stale: self.listing_stale,
             skipped: &self.skipped,
-            trial: self.trial,
-            holds_kernel: self.trial.is_some(),
+            trial_boot: self.trial_boot,
+            holds_kernel: self.trial_boot.is_some(),
         })
     }
 

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use system::{Error, Machine, Result};
 use tokio::time::Instant;
-use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger, TrialState};
+use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger, TrialBootState};
 use updates_api::{BootId, TransactionId};
 use updates_packages::rollback::boot_id;
 use updates_packages::{FindManager, reboot_blocker};
@@ -44,7 +44,7 @@ struct Situation {
     node: NodeState,
     /// The last state of the node that was not `Unknown`.
     last_known_node: NodeState,
-    trial: Option<TrialState>,
+    trial_boot: Option<TrialBootState>,
     /// The updates whose rollback the other fields describe.
     updates: Vec<TransactionId>,
     rollback: RecordState,
@@ -54,7 +54,7 @@ struct Situation {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GuardAction {
-    StopTrialTimer,
+    StopTrialBootTimer,
     /// Records whether the only server's API has failed to start with the kernel on trial.
     RecordApiFailure(bool),
     RollBack(RollbackTrigger),
@@ -69,14 +69,14 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
     };
 
     // The timer of the trial returns the host to the previous kernel first.
-    if now.trial == Some(TrialState::Running) {
+    if now.trial_boot == Some(TrialBootState::Running) {
         if now.node == NodeState::Schedulable {
-            return Some(GuardAction::StopTrialTimer);
+            return Some(GuardAction::StopTrialBootTimer);
         }
         let never_started = now.last_known_node == NodeState::Unknown && now.contact.is_none();
         let has_failed = limits.only_server
             && never_started
-            && has_waited(now.idle_since, limits.trial_seconds / 2);
+            && has_waited(now.idle_since, limits.trial_boot_seconds / 2);
         return Some(GuardAction::RecordApiFailure(has_failed));
     }
 
@@ -84,7 +84,7 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
         Some(last) => has_waited(last, limits.guard_seconds),
         None if now.restored_in_this_boot => has_waited(now.idle_since, limits.guard_seconds),
         // k3s, the update agent and the controller need additional time to start after a boot.
-        None => has_waited(now.idle_since, limits.trial_seconds),
+        None => has_waited(now.idle_since, limits.trial_boot_seconds),
     };
     let contact = now.contact.as_ref();
     let is_api_lost = is_lost(contact.map(|contact| contact.api));
@@ -230,7 +230,7 @@ impl Guard<'_> {
 
         let now = self.observe(orders, node)?;
         let result = match next_action(orders, &now) {
-            Some(GuardAction::StopTrialTimer) => {
+            Some(GuardAction::StopTrialBootTimer) => {
                 tracing::warn!(
                     "stopping the timer of the trial boot, because the node is schedulable"
                 );
@@ -248,7 +248,7 @@ impl Guard<'_> {
                     tracing::warn!("rolling back update {update} without the controller");
                 }
 
-                let timeout = Duration::from_secs(orders.limits.trial_seconds.into());
+                let timeout = Duration::from_secs(orders.limits.trial_boot_seconds.into());
                 tokio::select! {
                     biased;
                     result = rollback::roll_back(&self.k3s, self.find_manager, &orders.rules, &now.updates, trigger, false) => result,
@@ -276,7 +276,7 @@ impl Guard<'_> {
             contact,
             node,
             last_known_node: self.last_known_node,
-            trial: kernel::trial(&self.k3s)?.map(|trial| trial.state),
+            trial_boot: kernel::trial_boot(&self.k3s)?.map(|trial_boot| trial_boot.state),
             updates: updates.to_vec(),
             rollback,
             restored_in_this_boot,
@@ -337,7 +337,7 @@ impl Guard<'_> {
 mod tests {
     use updates_api::api::{HostLimits, HostRules};
 
-    use super::GuardAction::{Reboot, RecordApiFailure, RollBack, StopTrialTimer};
+    use super::GuardAction::{Reboot, RecordApiFailure, RollBack, StopTrialBootTimer};
     use super::*;
 
     const LOST: Option<GuardAction> = Some(RollBack(RollbackTrigger::ConnectionLost));
@@ -363,7 +363,7 @@ mod tests {
             is_unverified: true,
             may_reboot: true,
             limits: HostLimits {
-                trial_seconds: 1800,
+                trial_boot_seconds: 1800,
                 guard_seconds: 600,
                 only_server: false,
             },
@@ -375,7 +375,7 @@ mod tests {
             contact: Some(contact(10, 10)),
             node: NodeState::Unknown,
             last_known_node: NodeState::Unknown,
-            trial: None,
+            trial_boot: None,
             updates: orders.updates.clone(),
             rollback: RecordState::Available,
             restored_in_this_boot: false,
@@ -457,16 +457,16 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_is_left_to_its_timer_unless_the_node_is_schedulable() {
+    fn a_trial_boot_is_left_to_its_timer_unless_the_node_is_schedulable() {
         for (only_server, node, expected) in [
             (false, NodeState::Unknown, RecordApiFailure(false)),
             (true, NodeState::Unknown, RecordApiFailure(true)),
             (true, NodeState::Cordoned, RecordApiFailure(false)),
-            (false, NodeState::Schedulable, StopTrialTimer),
+            (false, NodeState::Schedulable, StopTrialBootTimer),
         ] {
             let found = action(|orders, now| {
                 orders.limits.only_server = only_server;
-                (now.trial, now.contact) = (Some(TrialState::Running), None);
+                (now.trial_boot, now.contact) = (Some(TrialBootState::Running), None);
                 (now.node, now.last_known_node) = (node, node);
             });
             assert_eq!(found, Some(expected));

@@ -11,7 +11,7 @@ use templates::operator::GuardService;
 use updates_api::TransactionId;
 use updates_api::api::{
     Change, HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, Step,
-    TrialState, Work,
+    TrialBootState, Work,
 };
 
 use crate::host::install_binary;
@@ -52,7 +52,7 @@ impl GuardOrders {
     }
 
     /// Returns the orders for the current phase, or `None` if the host needs no guard.
-    pub(crate) fn of_node(object: &NodeUpdate, trial: Option<TrialState>) -> Option<Self> {
+    pub(crate) fn of_node(object: &NodeUpdate, trial_boot: Option<TrialBootState>) -> Option<Self> {
         let t = object.spec.transaction.as_ref()?;
         let rules = &object.spec.host;
 
@@ -77,9 +77,11 @@ impl GuardOrders {
             Vec::new()
         };
 
-        let has_trial = matches!(trial, Some(TrialState::Armed | TrialState::Running))
-            || (t.phase() == Phase::Rebooting && t.kernel.is_some());
-        if updates.is_empty() && earlier.is_empty() && !has_trial {
+        let has_trial_boot = matches!(
+            trial_boot,
+            Some(TrialBootState::Armed | TrialBootState::Running)
+        ) || (t.phase() == Phase::Rebooting && t.kernel.is_some());
+        if updates.is_empty() && earlier.is_empty() && !has_trial_boot {
             return None;
         }
 
@@ -169,10 +171,10 @@ pub(crate) fn record_contact(
 pub(crate) async fn sync_guard(
     machine: &Machine,
     object: &NodeUpdate,
-    trial: Option<TrialState>,
+    trial_boot: Option<TrialBootState>,
 ) -> Result<()> {
     let state_dir = StateDir::of(machine);
-    let Some(orders) = GuardOrders::of_node(object, trial) else {
+    let Some(orders) = GuardOrders::of_node(object, trial_boot) else {
         return remove_guard(machine);
     };
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use k3s::K3sHost;
 use system::{Error, Machine, Result};
-use updates_api::api::{HostRules, Trial, TrialBoots, TrialState, WithheldKernels};
+use updates_api::api::{HostRules, TrialBoot, TrialBootPolicy, TrialBootState, WithheldKernels};
 use updates_boot::{Stage, State};
 use updates_packages::{PackageManager, PackageTransaction};
 
@@ -12,27 +12,27 @@ use crate::state_dir::{StateDir, binary_path};
 use crate::task::{BootTarget, shorten_text};
 
 /// The state file that records whether the only server's API failed to start in the last trial.
-const API_FAILURE_FILE: &str = "trial-api-failed.json";
-/// The volatile state file with the reason why the timer of the trial has not rebooted the host.
-const POSTPONEMENT_FILE: &str = "trial-postponed.json";
+const API_FAILURE_FILE: &str = "trial-boot-api-failed.json";
+/// The volatile state file with the reason why the timer of the trial boot has not rebooted the host.
+const POSTPONEMENT_FILE: &str = "trial-boot-postponed.json";
 
-pub(super) fn trial(machine: &Machine) -> Result<Option<Trial>> {
-    let State::Trial { kernel, stage } = updates_boot::state(machine)? else {
+pub(super) fn trial_boot(machine: &Machine) -> Result<Option<TrialBoot>> {
+    let State::TrialBoot { kernel, stage } = updates_boot::state(machine)? else {
         return Ok(None);
     };
 
     let state = match stage {
-        Stage::Armed => TrialState::Armed,
-        Stage::Running => TrialState::Running,
-        Stage::Disarmed => TrialState::Disarmed,
-        Stage::Unconfirmed if !has_api_failed(machine)? => TrialState::Unconfirmed,
-        Stage::Unconfirmed | Stage::BootFailed => TrialState::BootFailed,
+        Stage::Armed => TrialBootState::Armed,
+        Stage::Running => TrialBootState::Running,
+        Stage::Disarmed => TrialBootState::Disarmed,
+        Stage::Unconfirmed if !has_api_failed(machine)? => TrialBootState::Unconfirmed,
+        Stage::Unconfirmed | Stage::BootFailed => TrialBootState::BootFailed,
     };
     let fallback_postponed = match state {
-        TrialState::Running => StateDir::of(machine).read_volatile(POSTPONEMENT_FILE)?,
+        TrialBootState::Running => StateDir::of(machine).read_volatile(POSTPONEMENT_FILE)?,
         _ => None,
     };
-    Ok(Some(Trial {
+    Ok(Some(TrialBoot {
         kernel,
         state,
         fallback_postponed,
@@ -52,7 +52,7 @@ pub(super) async fn quorum_obstacle(host: &K3sHost) -> Option<String> {
 ///
 /// # Errors
 /// Fails if the host must return to its previous kernel now. systemd then reboots the host.
-pub async fn extend_trial(host: &K3sHost) -> Result<()> {
+pub async fn extend_trial_boot(host: &K3sHost) -> Result<()> {
     let host = &host.discovered_or_recorded().await;
     if let Some(reason) = quorum_obstacle(host).await {
         tracing::warn!("postponing the return to the previous kernel: {reason}");
@@ -64,7 +64,7 @@ pub async fn extend_trial(host: &K3sHost) -> Result<()> {
 
     // The node may have passed its checks during the queries.
     match updates_boot::state(host)? {
-        State::Trial {
+        State::TrialBoot {
             stage: Stage::Disarmed,
             ..
         } => Ok(()),
@@ -84,14 +84,14 @@ pub(super) fn record_api_failure(machine: &Machine, has_failed: bool) -> Result<
     StateDir::of(machine).write_json(API_FAILURE_FILE, &has_failed)
 }
 
-/// Returns the reason why a new kernel boots without a trial, or `None` if the host has a fallback.
+/// Returns the reason why a new kernel boots without a trial boot, or `None` if the host has a fallback.
 pub(crate) async fn no_fallback(machine: &Machine, rules: &HostRules) -> Option<String> {
-    if rules.trial_boot == TrialBoots::Never {
+    if rules.trial_boot == TrialBootPolicy::Never {
         return Some("trialBoot is set to never".into());
     }
 
     let reason = match updates_boot::inspect(machine).await {
-        Ok(setup) => setup.no_fallback(rules.trial_boot == TrialBoots::Always)?,
+        Ok(setup) => setup.no_fallback(rules.trial_boot == TrialBootPolicy::Always)?,
         Err(e) => format!("cannot inspect the boot loader: {}", e.chain()),
     };
     Some(shorten_text(&reason))
@@ -142,24 +142,24 @@ pub(crate) async fn select(
 ) -> Result<()> {
     let BootTarget::New {
         kernel,
-        trial_seconds,
+        trial_boot_seconds,
     } = target
     else {
         return Ok(());
     };
 
     if let Some(reason) = no_fallback(machine, rules).await {
-        tracing::info!("booting kernel {kernel} without a trial: {reason}");
-        // The setting may have changed since the installation, or since a trial was armed.
+        tracing::info!("booting kernel {kernel} without a trial boot: {reason}");
+        // The setting may have changed since the installation, or since a trial boot was armed.
         updates_boot::confirm(machine).await?;
         return updates_boot::restore(machine).await.map(drop);
     }
 
     record_api_failure(machine, false)?;
-    let timeout = Duration::from_secs((*trial_seconds).into());
+    let timeout = Duration::from_secs((*trial_boot_seconds).into());
     // SELinux only allows systemd to execute binaries in system directories.
     let extend = format!(
-        "/usr/bin/env {} --verbose operator extend-trial",
+        "/usr/bin/env {} --verbose operator extend-trial-boot",
         binary_path().display()
     );
     updates_boot::arm(machine, kernel, timeout, &extend).await

@@ -7,10 +7,10 @@ mod local;
 pub(super) mod rollback;
 
 use system::{CacheMode, FileCache, Machine, Result};
-use updates_api::api::{RollbackRecord, Trial};
+use updates_api::api::{RollbackRecord, TrialBoot};
 
 pub use self::guard::run_guard;
-pub use self::kernel::extend_trial;
+pub use self::kernel::extend_trial_boot;
 pub use self::local::LocalRollback;
 
 /// The parent of the directory with the previous packages.
@@ -18,7 +18,7 @@ const CACHE_DIRECTORY: &str = "/var/cache/smartup";
 
 /// The state of the trial boot and of the rollbacks, according to the files on the host.
 pub(super) struct RecoveryState {
-    pub trial: Option<Trial>,
+    pub trial_boot: Option<TrialBoot>,
     /// True if smartup overrides the default kernel of the boot loader.
     pub holds_kernel: bool,
     pub rollbacks: Vec<RollbackRecord>,
@@ -26,7 +26,7 @@ pub(super) struct RecoveryState {
 
 #[derive(Default)]
 pub(super) struct RecoveryCache {
-    boot: FileCache<(Option<Trial>, bool)>,
+    boot: FileCache<(Option<TrialBoot>, bool)>,
     rollbacks: FileCache<Vec<RollbackRecord>>,
 }
 
@@ -36,16 +36,16 @@ impl RecoveryState {
         cache: &mut RecoveryCache,
         mode: CacheMode,
     ) -> Result<Self> {
-        let (trial, holds_kernel) = cache.boot.get(machine, mode, |machine| {
+        let (trial_boot, holds_kernel) = cache.boot.get(machine, mode, |machine| {
             match updates_boot::state(machine)? {
                 updates_boot::State::Unprotected => Ok((None, false)),
-                _ => Ok((kernel::trial(machine)?, true)),
+                _ => Ok((kernel::trial_boot(machine)?, true)),
             }
         })?;
         let rollbacks = cache.rollbacks.get(machine, mode, rollback::records);
 
         Ok(Self {
-            trial,
+            trial_boot,
             holds_kernel,
             rollbacks: rollbacks.unwrap_or_else(|e| {
                 // An impossible rollback must not block an update.

@@ -15,7 +15,7 @@ fn observation(kernel: &str, boot: u8) -> HostObservation {
         distribution: None,
         storage_services: vec![],
         is_image_based: false,
-        trial: None,
+        trial_boot: None,
         rollbacks: Vec::new(),
         guard_error: None,
         certificates_expire_at: None,

@@ -50,7 +50,8 @@ pub use overview::{Finding, Notified, Overview};
 pub use reason::{Reason, State};
 pub use recovery::{
     BootStatus, HostLimits, RecordState, Rollback, RollbackForecast, RollbackOutcome,
-    RollbackRecord, RollbackTrigger, Rollbacks, Trial, TrialBoots, TrialState, WithheldKernels,
+    RollbackRecord, RollbackTrigger, Rollbacks, TrialBoot, TrialBootPolicy, TrialBootState,
+    WithheldKernels,
 };
 pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};

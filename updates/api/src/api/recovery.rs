@@ -10,13 +10,13 @@ use crate::{BootId, NodeRequest, PackageName, TransactionId};
 
 choice! {
     /// Policy that determines whether a new kernel boots on trial.
-    TrialBoots, "trial boot policy", "Whether a new kernel boots on trial." {
+    TrialBootPolicy, "trial boot policy", "Whether a new kernel boots on trial." {
         /// A new kernel boots on trial if smartup is tested with the host's boot loader setup.
         #[default]
         Auto = "auto",
         /// A new kernel boots on trial if the boot loader has a safe one-time boot.
         Always = "always",
-        /// A new kernel becomes the default without a trial.
+        /// A new kernel becomes the default without a trial boot.
         Never = "never",
     }
 }
@@ -38,7 +38,7 @@ choice! {
 pub struct HostLimits {
     /// Seconds from the start of a trial boot until an unconfirmed host returns to its previous
     /// kernel. The sum of `timeouts.reboot` and `timeouts.verify`.
-    pub trial_seconds: u32,
+    pub trial_boot_seconds: u32,
     /// Seconds without a heartbeat from the controller after which a host rolls back an
     /// installation that has not passed its node checks. Equal to `timeouts.verify`.
     pub guard_seconds: u32,
@@ -71,26 +71,26 @@ impl WithheldKernels {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BootStatus {
-    /// Reason why a new kernel boots without a trial. Unset if the host has a fallback.
+    /// Reason why a new kernel boots without a trial boot. Unset if the host has a fallback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub no_fallback: Option<String>,
     /// Trial boot that is in progress or has failed. Unset after the end of the update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Trial")]
-    pub trial: Option<Trial>,
+    #[schemars(with = "TrialBoot")]
+    pub trial_boot: Option<TrialBoot>,
 }
 
 /// A single boot of a kernel that is not the default yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Trial {
+pub struct TrialBoot {
     /// Release of the kernel on trial.
     #[schemars(length(max = 64))]
     pub kernel: String,
-    /// State of the trial. After `BootFailed` and `Unconfirmed`, the previous kernel runs again.
-    pub state: TrialState,
-    /// Reason why the host has not returned to its previous kernel at the time limit of the trial.
+    /// State of the trial boot. After `BootFailed` and `Unconfirmed`, the previous kernel runs again.
+    pub state: TrialBootState,
+    /// Reason why the host has not returned to its previous kernel at the time limit of the trial boot.
     /// Unset unless the host is a server that etcd needs for its quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
@@ -99,7 +99,7 @@ pub struct Trial {
 
 choice! {
     /// State of a trial boot.
-    TrialState, "trial state", "State of a trial boot." {
+    TrialBootState, "trial boot state", "State of a trial boot." {
         /// The next boot starts the kernel.
         #[default]
         Armed = "Armed",
@@ -107,10 +107,10 @@ choice! {
         Running = "Running",
         /// The kernel runs, and the timer is stopped. The previous kernel is still the default.
         Disarmed = "Disarmed",
-        /// The previous kernel runs again, because the trial never reached userspace, or because
+        /// The previous kernel runs again, because the trial boot never reached userspace, or because
         /// the host is a server whose own API never started.
         BootFailed = "BootFailed",
-        /// The previous kernel runs again, because the trial was not confirmed. The cause can also
+        /// The previous kernel runs again, because the trial boot was not confirmed. The cause can also
         /// be an unavailable controller or a power failure.
         Unconfirmed = "Unconfirmed",
     }

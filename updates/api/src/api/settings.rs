@@ -6,7 +6,7 @@ use jiff::SignedDuration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::recovery::{HostLimits, Rollbacks, TrialBoots};
+use super::recovery::{HostLimits, Rollbacks, TrialBootPolicy};
 use crate::values::string_enum::choice;
 use crate::{
     AlertLabel, AlertPattern, HostCommand, HostPath, LabelValue, MetadataKey, NamePattern,
@@ -276,7 +276,7 @@ pub struct HostRules {
     /// the node passes its checks. `auto` uses a trial with the boot loader setups that smartup is
     /// tested with. `always` uses a trial if the boot loader has a safe one-time boot. `never`
     /// disables trials. Defaults to `auto`.
-    pub trial_boot: TrialBoots,
+    pub trial_boot: TrialBootPolicy,
     /// Policy for an update that leaves its node unhealthy or without the Kubernetes API. With
     /// `automatic`, the previous packages are restored once. With `manual`, the node stays `Broken`
     /// until you repair it or run `smartup updates rollback NODE`. Defaults to `automatic`.
@@ -401,7 +401,7 @@ impl PhaseTimeouts {
         let seconds =
             |span: WindowDuration| u32::try_from(span.get().as_secs()).unwrap_or(u32::MAX);
         HostLimits {
-            trial_seconds: seconds(self.reboot).saturating_add(seconds(self.verify)),
+            trial_boot_seconds: seconds(self.reboot).saturating_add(seconds(self.verify)),
             guard_seconds: seconds(self.verify),
             only_server,
         }

@@ -6,7 +6,8 @@ use system::{Machine, Result};
 use uapi_version::strverscmp;
 
 use super::entry::{
-    Entry, TRIAL_ID, split_key, values, with_trial_parameters, without_trial_parameters,
+    Entry, TRIAL_BOOT_ID, split_key, values, with_trial_boot_parameters,
+    without_trial_boot_parameters,
 };
 use crate::kernel::image_release;
 
@@ -18,7 +19,7 @@ pub(super) fn read(machine: &Machine, partition: &Path, suffix: &str) -> Result<
         let name = file
             .file_name()
             .and_then(|name| name.to_str()?.strip_suffix(".conf"));
-        let Some(name) = name.filter(|name| *name != TRIAL_ID) else {
+        let Some(name) = name.filter(|name| *name != TRIAL_BOOT_ID) else {
             continue;
         };
 
@@ -72,41 +73,41 @@ pub(super) fn missing_file<'a>(machine: &Machine, entry: &'a Entry) -> Result<Op
     Ok(None)
 }
 
-/// Writes the trial entry as a copy of the entry `file`, which contains `text`.
-pub(super) fn write_trial(
+/// Writes the trial boot entry as a copy of the entry `file`, which contains `text`.
+pub(super) fn write_trial_boot(
     machine: &Machine,
     file: &Path,
     text: &str,
     parameter: &str,
 ) -> Result<()> {
-    let text = without_trial_parameters(text);
+    let text = without_trial_boot_parameters(text);
     let options = values(&text, "options").collect::<Vec<_>>().join(" ");
     let kept: Vec<_> = text
         .lines()
         .filter(|line| !matches!(split_key(line).0, "title" | "options" | "id"))
         .collect();
-    let trial = format!(
+    let trial_boot = format!(
         "title Trial boot (smartup)\n{}\noptions {}\n",
         kept.join("\n"),
-        with_trial_parameters(&options, parameter)
+        with_trial_boot_parameters(&options, parameter)
     );
     machine.fs.write_atomically(
-        file.with_file_name(format!("{TRIAL_ID}.conf")),
-        trial.as_bytes(),
+        file.with_file_name(format!("{TRIAL_BOOT_ID}.conf")),
+        trial_boot.as_bytes(),
         0o600,
     )
 }
 
-/// Removes the trial entry. Also removes the parameters of a trial from the other entries, because
+/// Removes the trial boot entry. Also removes the parameters of a trial boot from the other entries, because
 /// kernel-install(8) copies `/proc/cmdline` on a host without `/etc/kernel/cmdline`.
-pub(super) fn remove_trial(machine: &Machine, entries: &[Entry]) -> Result<()> {
+pub(super) fn remove_trial_boot(machine: &Machine, entries: &[Entry]) -> Result<()> {
     for entry in entries {
         let Some(file) = &entry.file else { continue };
         machine
             .fs
-            .remove_file(file.with_file_name(format!("{TRIAL_ID}.conf")))?;
+            .remove_file(file.with_file_name(format!("{TRIAL_BOOT_ID}.conf")))?;
 
-        let text = without_trial_parameters(&entry.text);
+        let text = without_trial_boot_parameters(&entry.text);
         if text != entry.text {
             machine.fs.write_atomically(file, text.as_bytes(), 0o644)?;
         }

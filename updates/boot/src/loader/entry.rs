@@ -1,8 +1,8 @@
-//! A boot entry, and the kernel parameters of a trial.
+//! A boot entry, and the kernel parameters of a trial boot.
 
 use std::path::PathBuf;
 
-pub(super) const TRIAL_ID: &str = "smartup-trial";
+pub(super) const TRIAL_BOOT_ID: &str = "smartup-trial-boot";
 
 /// Makes the kernel, initramfs-tools(7) and dracut (dracut.cmdline(7)) reboot after a failure,
 /// instead of waiting at the console. The times are in seconds.
@@ -40,14 +40,14 @@ pub(super) fn values<'a>(text: &'a str, key: &'a str) -> impl Iterator<Item = &'
         .filter_map(move |(found, value)| (found == key).then_some(value))
 }
 
-/// Adds the parameters of a trial to a kernel command line. Words after `--` belong to init.
-pub(super) fn with_trial_parameters(line: &str, parameter: &str) -> String {
+/// Adds the parameters of a trial boot to a kernel command line. Words after `--` belong to init.
+pub(super) fn with_trial_boot_parameters(line: &str, parameter: &str) -> String {
     let (kernel, init) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
     format!("{kernel} {REBOOT_ON_FAILURE} {parameter}{init}")
 }
 
-pub(super) fn without_trial_parameters(text: &str) -> String {
-    match text.split_once(&format!(" {REBOOT_ON_FAILURE} smartup.trial=")) {
+pub(super) fn without_trial_boot_parameters(text: &str) -> String {
+    match text.split_once(&format!(" {REBOOT_ON_FAILURE} smartup.trial_boot=")) {
         Some((before, after)) => {
             before.to_owned() + after.trim_start_matches(|c: char| !c.is_whitespace())
         }

@@ -7,7 +7,7 @@ use system::{Context as _, Machine, Result, if_found};
 use templates::boot::GrubOverride;
 
 use super::command::{flush, quote, run};
-use super::entry::{Entry, TRIAL_ID, split_key, values};
+use super::entry::{Entry, TRIAL_BOOT_ID, split_key, values};
 use super::{bls, grub_menu};
 
 const BEGIN: &str = "### BEGIN smartup ###";
@@ -171,12 +171,12 @@ impl Grub {
     }
 
     /// Writes the override, or removes the override if `default` is `None`. `trial` contains the
-    /// commands of the trial entry, or is empty.
+    /// commands of the trial boot entry, or is empty.
     pub async fn write_override(
         &self,
         machine: &Machine,
         default: Option<&Entry>,
-        trial: &str,
+        trial_boot: &str,
     ) -> Result<()> {
         let path = self.directory.join("custom.cfg");
         let old = machine.fs.read_text(&path)?.unwrap_or_default();
@@ -185,8 +185,8 @@ impl Grub {
         if let Some(entry) = default {
             let block = GrubOverride {
                 default: &quote(&entry.id),
-                trial_id: TRIAL_ID,
-                trial,
+                trial_boot_id: TRIAL_BOOT_ID,
+                trial_boot,
             };
             let block = block.render().context("cannot generate custom.cfg")?;
             let separator = if new.is_empty() || new.ends_with('\n') {
@@ -217,19 +217,19 @@ impl Grub {
         )
     }
 
-    pub async fn select_trial(&self, machine: &Machine) -> Result<()> {
-        run(machine, &self.tool("reboot"), &[TRIAL_ID]).await?;
+    pub async fn select_trial_boot(&self, machine: &Machine) -> Result<()> {
+        run(machine, &self.tool("reboot"), &[TRIAL_BOOT_ID]).await?;
         flush(machine, &self.directory).await
     }
 
-    pub fn is_trial_selected(&self, machine: &Machine) -> Result<bool> {
-        Ok(self.variable(machine, "next_entry")? == TRIAL_ID)
+    pub fn is_trial_boot_selected(&self, machine: &Machine) -> Result<bool> {
+        Ok(self.variable(machine, "next_entry")? == TRIAL_BOOT_ID)
     }
 
-    pub async fn deselect_trial(&self, machine: &Machine) -> Result<()> {
+    pub async fn deselect_trial_boot(&self, machine: &Machine) -> Result<()> {
         // Ubuntu repeats a one-time boot from `prev_entry` after an attempt without an initramfs.
         for name in ["next_entry", "prev_entry"] {
-            if self.variable(machine, name)? == TRIAL_ID {
+            if self.variable(machine, name)? == TRIAL_BOOT_ID {
                 run(machine, &self.tool("editenv"), &["-", "unset", name]).await?;
                 flush(machine, &self.directory).await?;
             }

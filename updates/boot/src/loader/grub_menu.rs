@@ -1,6 +1,6 @@
 //! Reads the menu that grub-mkconfig(8) generates. GRUB has no command that lists its entries.
 
-use super::entry::{Entry, split_key, with_trial_parameters};
+use super::entry::{Entry, split_key, with_trial_boot_parameters};
 use crate::kernel::image_release;
 
 struct Item {
@@ -121,12 +121,12 @@ pub(super) fn selected_kernel(script: &str, default: &str) -> Option<String> {
     }
 }
 
-/// Returns the commands of the trial entry. GRUB would wait at its menu if a file cannot be loaded,
+/// Returns the commands of the trial boot entry. GRUB would wait at its menu if a file cannot be loaded,
 /// so the entry reboots instead.
-pub(super) fn trial_commands(entry: &Entry, parameter: &str) -> String {
+pub(super) fn trial_boot_commands(entry: &Entry, parameter: &str) -> String {
     let or_reboot = |line: &str| format!("  if ! {line}; then reboot; fi");
     let lines = entry.text.lines().map(|line| match split_key(line).0 {
-        command if loads_kernel(command) => or_reboot(&with_trial_parameters(line, parameter)),
+        command if loads_kernel(command) => or_reboot(&with_trial_boot_parameters(line, parameter)),
         "initrd" | "initrdefi" | "initrd16" => or_reboot(line),
         _ => format!("  {line}"),
     });

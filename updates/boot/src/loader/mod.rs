@@ -163,11 +163,11 @@ impl Menu {
         }
     }
 
-    /// Removes the trial entry, and overrides the default. `None` restores the host's own default.
+    /// Removes the trial boot entry, and overrides the default. `None` restores the host's own default.
     pub async fn set_default(&self, machine: &Machine, default: Option<&Entry>) -> Result<()> {
         // If the one-time entry does not exist, GRUB boots the first entry instead of the default.
         self.cancel_boot_once(machine).await?;
-        bls::remove_trial(machine, &self.entries)?;
+        bls::remove_trial_boot(machine, &self.entries)?;
 
         match &self.backend {
             Backend::Grub(grub) => grub.write_override(machine, default, "").await,
@@ -194,31 +194,31 @@ impl Menu {
     ) -> Result<()> {
         let entry = self.entry(kernel)?;
         if let Some(file) = &entry.file {
-            bls::write_trial(machine, file, &entry.text, parameter)?;
+            bls::write_trial_boot(machine, file, &entry.text, parameter)?;
             command::flush(machine, file).await?;
         }
 
         let Backend::Grub(grub) = &self.backend else {
-            return systemd_boot::select_trial(machine).await;
+            return systemd_boot::select_trial_boot(machine).await;
         };
         if !grub.uses_bls() {
-            let trial = grub_menu::trial_commands(entry, parameter);
-            grub.write_override(machine, Some(self.entry(default)?), &trial)
+            let trial_boot = grub_menu::trial_boot_commands(entry, parameter);
+            grub.write_override(machine, Some(self.entry(default)?), &trial_boot)
                 .await?;
         }
-        grub.select_trial(machine).await
+        grub.select_trial_boot(machine).await
     }
 
     /// Cancels smartup's one-time boot, but not a one-time boot of the administrator.
     pub async fn cancel_boot_once(&self, machine: &Machine) -> Result<()> {
         match &self.backend {
-            Backend::Grub(grub) => grub.deselect_trial(machine).await,
-            Backend::SystemdBoot(_) => systemd_boot::deselect_trial(machine).await,
+            Backend::Grub(grub) => grub.deselect_trial_boot(machine).await,
+            Backend::SystemdBoot(_) => systemd_boot::deselect_trial_boot(machine).await,
         }
     }
 }
 
 /// After a reboot, returns true if GRUB could not clear the one-time entry, and so did not use it.
-pub(crate) fn has_skipped_trial(machine: &Machine) -> Result<bool> {
-    Grub::detect(machine)?.map_or(Ok(false), |grub| grub.is_trial_selected(machine))
+pub(crate) fn has_skipped_trial_boot(machine: &Machine) -> Result<bool> {
+    Grub::detect(machine)?.map_or(Ok(false), |grub| grub.is_trial_boot_selected(machine))
 }

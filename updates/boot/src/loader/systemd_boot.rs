@@ -8,7 +8,7 @@ use system::{Machine, Result};
 
 use super::bls;
 use super::command::{quote, run};
-use super::entry::{Entry, TRIAL_ID, values};
+use super::entry::{Entry, TRIAL_BOOT_ID, values};
 
 const VARIABLES: &str = "/sys/firmware/efi/efivars";
 /// The vendor of the variables of systemd's Boot Loader Interface.
@@ -91,29 +91,33 @@ impl SystemdBoot {
 
 /// Returns the reason why a one-time boot is not possible.
 pub(super) fn obstacle(machine: &Machine) -> Result<Option<String>> {
-    let mounts = machine.fs.read_text("/proc/mounts")?.unwrap_or_default();
+    let mounts = machine.fs.mounts()?.unwrap_or_default();
+    // In a pod, the mount point starts with the directory at which the host is mounted.
+    let is_read_only = mounts.iter().any(|mount| {
+        mount.point.ends_with(VARIABLES) && mount.fs_type == "efivarfs" && mount.is_read_only
+    });
 
     Ok(if machine.which("bootctl").is_none() {
         Some("bootctl is not installed".into())
-    } else if mounts.contains(&format!("{VARIABLES} efivarfs ro")) {
+    } else if is_read_only {
         Some("the EFI variables are read-only".into())
     } else {
         None
     })
 }
 
-pub(super) async fn select_trial(machine: &Machine) -> Result<()> {
+pub(super) async fn select_trial_boot(machine: &Machine) -> Result<()> {
     run(
         machine,
         "bootctl",
-        &["set-oneshot", &format!("{TRIAL_ID}.conf")],
+        &["set-oneshot", &format!("{TRIAL_BOOT_ID}.conf")],
     )
     .await
     .map(drop)
 }
 
-pub(super) async fn deselect_trial(machine: &Machine) -> Result<()> {
-    if variable(machine, "LoaderEntryOneShot")?.starts_with(TRIAL_ID) {
+pub(super) async fn deselect_trial_boot(machine: &Machine) -> Result<()> {
+    if variable(machine, "LoaderEntryOneShot")?.starts_with(TRIAL_BOOT_ID) {
         run(machine, "bootctl", &["set-oneshot", ""]).await?;
     }
     Ok(())

@@ -134,7 +134,7 @@ impl TestHost {
     /// Starts the kernel that the boot loader selects, and returns its release.
     pub fn reboot(&self) -> &'static str {
         let custom = self.read(CUSTOM);
-        let (default, trial) = custom.split_once("menuentry").unwrap_or((&custom, ""));
+        let (default, trial_boot) = custom.split_once("menuentry").unwrap_or((&custom, ""));
         let choices =
             if self.get("next_entry").is_empty() && self.get("LoaderEntryOneShot").is_empty() {
                 [
@@ -144,8 +144,8 @@ impl TestHost {
                 ]
             } else {
                 [
-                    trial.to_owned(),
-                    self.read("/boot/loader/entries/smartup-trial.conf"),
+                    trial_boot.to_owned(),
+                    self.read("/boot/loader/entries/smartup-trial-boot.conf"),
                     self.get("newest"),
                 ]
             };

@@ -24,7 +24,7 @@ async fn updated(loader: Loader) -> (Arc<TestHost>, Machine) {
     (host, machine)
 }
 
-async fn on_trial(loader: Loader) -> (Arc<TestHost>, Machine) {
+async fn in_trial_boot(loader: Loader) -> (Arc<TestHost>, Machine) {
     let (host, machine) = updated(loader).await;
     arm(&machine, NEW, LIMIT, EXTEND).await.unwrap();
     assert_eq!(stage(&machine), Some(Stage::Armed));
@@ -34,7 +34,7 @@ async fn on_trial(loader: Loader) -> (Arc<TestHost>, Machine) {
 
 fn stage(machine: &Machine) -> Option<Stage> {
     match state(machine).unwrap() {
-        State::Trial { stage, .. } => Some(stage),
+        State::TrialBoot { stage, .. } => Some(stage),
         _ => None,
     }
 }
@@ -82,7 +82,7 @@ async fn a_new_kernel_never_boots_without_its_timer_after_an_interruption() {
 async fn a_confirmation_leaves_nothing_behind_also_if_it_is_repeated() {
     for loader in LOADERS {
         for limit in 0.. {
-            let (host, machine) = on_trial(loader).await;
+            let (host, machine) = in_trial_boot(loader).await;
             let is_done = confirm(&interrupted(&machine, limit)).await.is_ok();
             confirm(&machine).await.unwrap();
 
@@ -100,7 +100,7 @@ async fn a_confirmation_leaves_nothing_behind_also_if_it_is_repeated() {
 #[tokio::test]
 async fn a_failed_kernel_is_held_back_until_it_is_removed() {
     for loader in LOADERS {
-        let (host, machine) = on_trial(loader).await;
+        let (host, machine) = in_trial_boot(loader).await;
         assert_eq!(host.reboot(), OLD);
         release(&machine).await.unwrap();
         assert_eq!(stage(&machine), Some(Stage::BootFailed));
@@ -120,7 +120,7 @@ async fn a_failed_kernel_is_held_back_until_it_is_removed() {
 #[tokio::test]
 async fn a_verdict_replaces_the_mark_of_a_fallback_and_keeps_the_default() {
     for loader in LOADERS {
-        let (host, machine) = on_trial(loader).await;
+        let (host, machine) = in_trial_boot(loader).await;
         assert_eq!(host.reboot(), OLD);
         assert_eq!(withheld(&machine), [NEW]);
 
@@ -136,10 +136,10 @@ async fn a_verdict_replaces_the_mark_of_a_fallback_and_keeps_the_default() {
 }
 
 #[tokio::test]
-async fn a_withheld_kernel_can_pass_a_second_trial() {
+async fn a_withheld_kernel_can_pass_a_second_trial_boot() {
     for loader in LOADERS {
         for has_verdict in [false, true] {
-            let (host, machine) = on_trial(loader).await;
+            let (host, machine) = in_trial_boot(loader).await;
             host.write(STARTED, "");
             assert_eq!(host.reboot(), OLD);
             if has_verdict {
@@ -160,9 +160,9 @@ async fn a_withheld_kernel_can_pass_a_second_trial() {
 }
 
 #[tokio::test]
-async fn a_kernel_that_is_installed_again_after_its_rollback_awaits_a_trial() {
+async fn a_kernel_that_is_installed_again_after_its_rollback_awaits_a_trial_boot() {
     for loader in LOADERS {
-        let (host, machine) = on_trial(loader).await;
+        let (host, machine) = in_trial_boot(loader).await;
         revert(&machine, OLD).await.unwrap();
         assert_eq!(host.reboot(), OLD);
 
@@ -180,7 +180,7 @@ async fn a_kernel_that_is_installed_again_after_its_rollback_awaits_a_trial() {
 #[tokio::test]
 async fn an_unconfirmed_kernel_is_accepted_after_a_manual_boot() {
     for loader in LOADERS {
-        let (host, machine) = on_trial(loader).await;
+        let (host, machine) = in_trial_boot(loader).await;
         host.write(STARTED, "");
         disarm(&machine).await.unwrap();
         release(&machine).await.unwrap();
@@ -199,7 +199,7 @@ async fn an_unconfirmed_kernel_is_accepted_after_a_manual_boot() {
 #[tokio::test]
 async fn a_reverted_kernel_is_not_confirmed() {
     for loader in LOADERS {
-        let (host, machine) = on_trial(loader).await;
+        let (host, machine) = in_trial_boot(loader).await;
         revert(&machine, OLD).await.unwrap();
         confirm(&machine).await.unwrap();
         assert_eq!(host.reboot(), OLD);
@@ -222,10 +222,10 @@ async fn a_restored_host_boots_an_untried_kernel_only_if_it_is_complete() {
 }
 
 #[tokio::test]
-async fn a_restored_host_does_not_accept_a_kernel_on_trial() {
+async fn a_restored_host_does_not_accept_a_kernel_in_its_trial_boot() {
     for loader in LOADERS {
         for limit in 0.. {
-            let (host, machine) = on_trial(loader).await;
+            let (host, machine) = in_trial_boot(loader).await;
             let is_done = restore(&interrupted(&machine, limit)).await.is_ok();
             let notice = restore(&machine).await.unwrap();
 

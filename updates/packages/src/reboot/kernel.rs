@@ -165,7 +165,7 @@ fn boot_candidates(
         tracing::warn!("{}", e.chain());
         Kernels::default()
     });
-    let awaits_trial = move |release: &str| {
+    let awaits_trial_boot = move |release: &str| {
         confirmed
             .as_deref()
             .is_some_and(|good| supersedes(release, good))
@@ -175,7 +175,7 @@ fn boot_candidates(
     let since_boot = running.booted..=host.now();
     Ok(installed_kernels(host)?
         .into_iter()
-        .filter(move |(release, at)| since_boot.contains(at) || awaits_trial(release))
+        .filter(move |(release, at)| since_boot.contains(at) || awaits_trial_boot(release))
         .map(|(release, _)| release)
         .filter(move |release| !withheld.contains(release))
         .filter(move |release| pinned.as_ref().is_none_or(|pin| pin == release)))

@@ -14,7 +14,7 @@ use config::Role;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::Watch;
 use updates_api::api::{
-    AvailableUpdate, Baseline, InstalledUpdate, Period, PeriodResult, TrialState, UpdateListing,
+    AvailableUpdate, Baseline, InstalledUpdate, Period, PeriodResult, TrialBootState, UpdateListing,
 };
 use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateManagerSpec,
@@ -272,10 +272,13 @@ impl<'a> NodeInput<'a> {
         let (Some(t), Some(status)) = (self.transaction(), self.status()) else {
             return false;
         };
-        let trial = status.boot.as_ref().and_then(|boot| boot.trial.as_ref());
+        let trial_boot = status
+            .boot
+            .as_ref()
+            .and_then(|boot| boot.trial_boot.as_ref());
 
         t.is_broken()
-            && (trial.is_some_and(|trial| trial.state == TrialState::Running)
+            && (trial_boot.is_some_and(|trial_boot| trial_boot.state == TrialBootState::Running)
                 || !status
                     .progress
                     .as_ref()

@@ -1,7 +1,7 @@
 //! The steps that decide whether a node is fit to serve: `Verifying`, `Confirming` and `Recovering`.
 
 use updates_api::api::{
-    Change, DrainMode, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step, TrialState,
+    Change, DrainMode, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step, TrialBootState,
     UpdateTransaction,
 };
 use updates_api::{Fault, NodeCordon, Verdict};
@@ -101,12 +101,12 @@ impl ActiveUpdate<'_, '_> {
 
     pub(super) fn on_confirming(&self) -> NextStep {
         let t = self.transaction.clone();
-        match self.trial_state() {
-            Some(TrialState::Disarmed) => self.next_step(t),
-            Some(TrialState::Running) if self.is_past_deadline() => {
+        match self.trial_boot_state() {
+            Some(TrialBootState::Disarmed) => self.next_step(t),
+            Some(TrialBootState::Running) if self.is_past_deadline() => {
                 self.await_repair(t, Route::default())
             }
-            Some(TrialState::Running) => self.keep_waiting(),
+            Some(TrialBootState::Running) => self.keep_waiting(),
             _ => self.follow(t, Route::default()),
         }
     }

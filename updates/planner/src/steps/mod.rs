@@ -23,7 +23,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
     AgentProgress, Change, NodeUpdateStatus, Outcome, Period, PlannedReboot, Reason, Step,
-    TrialState, Tristate, UpdateFailure, UpdateTransaction, Work,
+    TrialBootState, Tristate, UpdateFailure, UpdateTransaction, Work,
 };
 use updates_api::{BootId, CronJobName, DrainObservation, NodeCordon, SlotLease, WaitReason};
 
@@ -240,12 +240,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             .filter(|observation| observation.at >= self.transaction.since.0)
     }
 
-    fn trial_state(&self) -> Option<TrialState> {
-        Some(self.status?.boot.as_ref()?.trial.as_ref()?.state)
+    fn trial_boot_state(&self) -> Option<TrialBootState> {
+        Some(self.status?.boot.as_ref()?.trial_boot.as_ref()?.state)
     }
 
     fn is_timer_running(&self) -> bool {
-        self.trial_state() == Some(TrialState::Running)
+        self.trial_boot_state() == Some(TrialBootState::Running)
     }
 
     /// Returns true if the transaction has not reached its first change or reboot.

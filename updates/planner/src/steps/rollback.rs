@@ -8,7 +8,7 @@ use jiff::SignedDuration;
 use updates_api::TransactionId;
 use updates_api::api::{
     Change, DrainMode, Outcome, Period, PeriodResult, Phase, Reason, Reboots, RecordState,
-    RollbackOutcome, RollbackTrigger, Rollbacks, Step, TrialState, UpdateTransaction, Version,
+    RollbackOutcome, RollbackTrigger, Rollbacks, Step, TrialBootState, UpdateTransaction, Version,
     Work,
 };
 
@@ -143,23 +143,25 @@ impl ActiveUpdate<'_, '_> {
     /// Fails an update whose host has returned from a trial boot to its previous kernel.
     fn follow_fallback(&self) -> Option<NextStep> {
         let (t, status) = (self.transaction, self.status?);
-        let trial = status.boot.as_ref()?.trial.as_ref()?;
+        let trial_boot = status.boot.as_ref()?.trial_boot.as_ref()?;
         if !t.rebooted()
             || !self.has_booted_since(t.periods.first())
-            || t.kernel.as_ref() != Some(&trial.kernel)
+            || t.kernel.as_ref() != Some(&trial_boot.kernel)
         {
             return None;
         }
 
-        let cause = match trial.state {
-            TrialState::BootFailed => "the trial boot failed",
-            TrialState::Unconfirmed => "the trial boot was not confirmed",
-            TrialState::Armed | TrialState::Running | TrialState::Disarmed => return None,
+        let cause = match trial_boot.state {
+            TrialBootState::BootFailed => "the trial boot failed",
+            TrialBootState::Unconfirmed => "the trial boot was not confirmed",
+            TrialBootState::Armed | TrialBootState::Running | TrialBootState::Disarmed => {
+                return None;
+            }
         };
-        let booted = status.wrong_kernel(Some(&trial.kernel))?;
+        let booted = status.wrong_kernel(Some(&trial_boot.kernel))?;
 
         let mut t = self.failed(Reason::RebootFailed, &format!("{booted}, because {cause}"));
-        if trial.state == TrialState::BootFailed {
+        if trial_boot.state == TrialBootState::BootFailed {
             t.periods.first_mut()?.result = PeriodResult::NodeFailed;
         }
         self.roll_back(t, Change::Fallback)
@@ -232,7 +234,7 @@ impl ActiveUpdate<'_, '_> {
 
     /// Starts the rollback of the newest change. Returns `None` if that change cannot be undone.
     pub(super) fn roll_back(&self, mut t: UpdateTransaction, change: Change) -> Option<NextStep> {
-        let leaves_kernel = change == Change::Fallback || self.is_on_trial();
+        let leaves_kernel = change == Change::Fallback || self.is_in_trial_boot();
 
         let obstacle = match self.candidates(&t).into_iter().next() {
             // The newest change of a reboot is its kernel.
@@ -366,7 +368,7 @@ impl ActiveUpdate<'_, '_> {
             Outcome::Failed | Outcome::Crashed => self.agent_message("cannot restore the packages"),
         };
 
-        if t.rollback_request().is_none() && (self.is_on_trial() || has_fallen_back(t)) {
+        if t.rollback_request().is_none() && (self.is_in_trial_boot() || has_fallen_back(t)) {
             self.leave_kernel(t.clone(), &message)
         } else {
             self.include_later_updates(updates)
@@ -515,7 +517,7 @@ impl ActiveUpdate<'_, '_> {
                 && status
                     .boot
                     .as_ref()
-                    .is_some_and(|boot| boot.no_fallback.is_some() && boot.trial.is_none())
+                    .is_some_and(|boot| boot.no_fallback.is_some() && boot.trial_boot.is_none())
         })
     }
 
@@ -575,9 +577,10 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Returns true if this update has booted a kernel that is not the default yet.
-    fn is_on_trial(&self) -> bool {
+    fn is_in_trial_boot(&self) -> bool {
         self.transaction.rebooted()
-            && (self.is_timer_running() || self.trial_state() == Some(TrialState::Disarmed))
+            && (self.is_timer_running()
+                || self.trial_boot_state() == Some(TrialBootState::Disarmed))
     }
 }
 

@@ -344,7 +344,8 @@ impl Model {
     pub(super) fn judge_rest(&mut self, state: &State) {
         if self.can_report(state) {
             for id in self.hosts.keys().copied().collect::<Vec<_>>() {
-                let is_withheld = self.workloads.nodes[&id].is_cordoned || state.is_on_trial(id);
+                let is_withheld =
+                    self.workloads.nodes[&id].is_cordoned || state.is_in_trial_boot(id);
                 let status = reported_status(state, id);
                 let has_cause = match status["status"].as_str() {
                     Some("Blocked") => status["reason"].is_string(),

@@ -7,7 +7,7 @@ use super::*;
 use crate::recovery::guard_link::GuardOrders;
 
 const LIMITS: HostLimits = HostLimits {
-    trial_seconds: 1800,
+    trial_boot_seconds: 1800,
     guard_seconds: 600,
     only_server: false,
 };
@@ -21,7 +21,7 @@ fn started_task(scenario: &Scenario) -> Option<TaskKind> {
 }
 
 #[test]
-fn the_trial_timer_runs_until_the_checks_have_passed() {
+fn the_trial_boot_timer_runs_until_the_checks_have_passed() {
     for (transaction, stops) in [
         (transaction(Phase::Rebooting), false),
         (transaction(Phase::Verifying), false),
@@ -33,9 +33,9 @@ fn the_trial_timer_runs_until_the_checks_have_passed() {
         let phase = transaction.describe_state();
         let mut scenario = Scenario::of(transaction.phase());
         scenario.transaction = transaction;
-        scenario.trial = Some(TrialState::Running);
+        scenario.trial_boot = Some(TrialBootState::Running);
         assert_eq!(
-            scenario.next(2).action == Some(HostAction::StopTrialTimer),
+            scenario.next(2).action == Some(HostAction::StopTrialBootTimer),
             stops,
             "{phase}"
         );
@@ -45,7 +45,7 @@ fn the_trial_timer_runs_until_the_checks_have_passed() {
 #[test]
 fn a_kernel_becomes_the_default_only_after_the_workloads_have_recovered() {
     let mut scenario = Scenario::of(Phase::Recovering);
-    scenario.trial = Some(TrialState::Disarmed);
+    scenario.trial_boot = Some(TrialBootState::Disarmed);
     assert_eq!(started_task(&scenario), None);
 
     scenario.transaction.step = Step::Finalizing;
@@ -77,7 +77,7 @@ fn the_only_server_keeps_its_pods_across_a_reboot() {
 }
 
 #[test]
-fn the_reboot_of_a_rollback_is_not_a_trial() {
+fn the_reboot_of_a_rollback_is_not_a_trial_boot() {
     let reboot = |target| {
         Some(TaskKind::Reboot {
             command: None,
@@ -92,7 +92,7 @@ fn the_reboot_of_a_rollback_is_not_a_trial() {
         started_task(&scenario),
         reboot(BootTarget::New {
             kernel: "6.2".into(),
-            trial_seconds: 1800
+            trial_boot_seconds: 1800
         })
     );
 
@@ -246,7 +246,8 @@ fn after_the_decision_to_roll_back_the_guard_completes_the_rollback() {
 #[test]
 fn a_host_that_the_operator_never_reboots_keeps_its_own_default_kernel() {
     let mut scenario = Scenario::of(Phase::Finalizing);
-    (scenario.trial, scenario.transaction.reboot) = (Some(TrialState::Armed), Reboots::Never);
+    (scenario.trial_boot, scenario.transaction.reboot) =
+        (Some(TrialBootState::Armed), Reboots::Never);
     assert_eq!(started_task(&scenario), Some(TaskKind::RestoreBoot));
 }
 

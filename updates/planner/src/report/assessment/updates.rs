@@ -124,7 +124,7 @@ impl Assessor<'_> {
         }
 
         let limits = t.limits?;
-        let boot = SignedDuration::from_secs(limits.trial_seconds.into());
+        let boot = SignedDuration::from_secs(limits.trial_boot_seconds.into());
         let rollback = boot + SignedDuration::from_secs(limits.guard_seconds.into());
         let has_fallback = self
             .node

@@ -372,7 +372,7 @@ fn inhibitor_lock_defers_a_kernel_before_its_installation() {
 }
 
 #[test]
-fn installed_kernel_gets_its_trial_after_a_power_cut_during_the_drain() {
+fn installed_kernel_gets_its_trial_boot_after_a_power_cut_during_the_drain() {
     let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
     let installed = host("h1", &pending)
         .in_phase("Installing", &["kernel"], &json!({}))
@@ -392,7 +392,7 @@ fn installed_kernel_gets_its_trial_after_a_power_cut_during_the_drain() {
 }
 
 #[test]
-fn installed_kernel_gets_its_trial_after_a_blocked_drain() {
+fn installed_kernel_gets_its_trial_boot_after_a_blocked_drain() {
     let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
     let late = json!({ "kernel": "6.2", "deadline": now() });
     let mut blocked = drained(host("h1", &pending).in_phase_with(

@@ -9,7 +9,7 @@ use templates::boot::KernelHook;
 
 use crate::kernel::{flavor, supersedes};
 use crate::loader::{Menu, OwnDefault, quote};
-use crate::record::{DISARMED, RECORD, Record, STARTED, Stage, Trial, boot_id};
+use crate::record::{DISARMED, RECORD, Record, STARTED, Stage, TrialBoot, boot_id};
 use crate::setup::read_menu;
 use crate::units;
 
@@ -19,15 +19,15 @@ const KERNEL_HOOKS: [&str; 2] = [
     "/etc/kernel/install.d/99-smartup.install",
 ];
 
-/// Keeps the running kernel as the default, whichever kernels are installed later. During a trial
+/// Keeps the running kernel as the default, whichever kernels are installed later. During a trial boot
 /// and after [`revert`], the previous kernel stays the default instead.
 ///
 /// # Errors
 /// Fails if the kernel has no boot entry, or if the boot configuration cannot be changed.
 pub async fn protect(machine: &Machine) -> Result<()> {
     let mut boot = Override::begin(machine)?.ok_or_else(no_loader)?;
-    if !boot.is_on_trial() {
-        boot.forget_trial().await?;
+    if !boot.is_in_trial_boot() {
+        boot.forget_trial_boot().await?;
     }
     boot.apply().await
 }
@@ -43,32 +43,37 @@ pub async fn protect(machine: &Machine) -> Result<()> {
 /// changed. The caller must not reboot then.
 pub async fn arm(machine: &Machine, kernel: &str, timeout: Duration, extend: &str) -> Result<()> {
     let mut boot = Override::begin(machine)?.ok_or_else(no_loader)?;
-    boot.forget_trial().await?;
+    boot.forget_trial_boot().await?;
     boot.apply().await?;
     boot.menu
         .check_complete(machine, kernel, &boot.record.confirmed)?;
 
-    let mut trial = Trial {
+    let mut trial_boot = TrialBoot {
         kernel: kernel.to_owned(),
         armed_in: boot_id(machine)?,
         is_selected: false,
     };
     machine.fs.remove_file(STARTED)?;
     boot.record.withheld.remove(kernel);
-    boot.record.trial = Some(trial.clone());
+    boot.record.trial_boot = Some(trial_boot.clone());
     boot.record.save(machine)?;
 
-    units::install(machine, &trial, timeout, extend)?;
+    units::install(machine, &trial_boot, timeout, extend)?;
     boot.menu
-        .boot_once(machine, &boot.record.confirmed, kernel, &trial.parameter())
+        .boot_once(
+            machine,
+            &boot.record.confirmed,
+            kernel,
+            &trial_boot.parameter(),
+        )
         .await?;
 
-    trial.is_selected = true;
-    boot.record.trial = Some(trial);
+    trial_boot.is_selected = true;
+    boot.record.trial_boot = Some(trial_boot);
     boot.record.save(machine)
 }
 
-/// Stops the timer if a trial is running. The previous kernel stays the default. Runs no command,
+/// Stops the timer if a trial boot is running. The previous kernel stays the default. Runs no command,
 /// and therefore also works from a pod.
 ///
 /// # Errors
@@ -97,12 +102,12 @@ pub async fn disarm(machine: &Machine) -> Result<()> {
 pub async fn confirm(machine: &Machine) -> Result<()> {
     disarm(machine).await?;
 
-    if let Some(mut boot) = Override::load(machine)?.filter(Override::is_on_trial) {
+    if let Some(mut boot) = Override::load(machine)?.filter(Override::is_in_trial_boot) {
         // After `revert` and `restore`, the running kernel must not become the default again.
         if !boot.record.withheld.contains(&machine.kernel_release()) {
             boot.record.accept_running_kernel(machine)?;
         }
-        boot.record.trial = None;
+        boot.record.trial_boot = None;
         boot.record.save(machine)?;
     }
     release(machine).await
@@ -131,7 +136,7 @@ pub async fn revert(machine: &Machine, kernel: &str) -> Result<()> {
         );
     };
     if boot.stage == Some(Stage::Armed) {
-        boot.forget_trial().await?;
+        boot.forget_trial_boot().await?;
     }
 
     if machine.kernel_release() != kernel {
@@ -142,17 +147,17 @@ pub async fn revert(machine: &Machine, kernel: &str) -> Result<()> {
     boot.apply().await
 }
 
-/// Replaces the releases that get no trial, and ends the report of a fallback. The default kernel
-/// does not change, because only a trial ends the override. Does nothing without an override, or
-/// during a trial.
+/// Replaces the releases that get no trial boot, and ends the report of a fallback. The default kernel
+/// does not change, because only a trial boot ends the override. Does nothing without an override, or
+/// during a trial boot.
 ///
 /// # Errors
 /// Fails if the boot configuration cannot be read or changed.
 pub async fn withhold(machine: &Machine, kernels: BTreeSet<String>) -> Result<()> {
-    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_on_trial()) else {
+    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_in_trial_boot()) else {
         return Ok(());
     };
-    boot.forget_trial().await?;
+    boot.forget_trial_boot().await?;
 
     // The rollback of the running kernel is not complete before the reboot.
     let running = machine.kernel_release();
@@ -161,12 +166,12 @@ pub async fn withhold(machine: &Machine, kernels: BTreeSet<String>) -> Result<()
     boot.record.save(machine)
 }
 
-/// Makes the withheld releases for which `is_requested` returns true available for another trial.
+/// Makes the withheld releases for which `is_requested` returns true available for another trial boot.
 ///
 /// # Errors
 /// Fails if the boot configuration cannot be read or changed.
 pub async fn readmit(machine: &Machine, is_requested: impl Fn(&str) -> bool) -> Result<()> {
-    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_on_trial()) else {
+    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_in_trial_boot()) else {
         return Ok(());
     };
     if !boot
@@ -178,7 +183,7 @@ pub async fn readmit(machine: &Machine, is_requested: impl Fn(&str) -> bool) -> 
         return Ok(());
     }
 
-    boot.forget_trial().await?;
+    boot.forget_trial_boot().await?;
     boot.record.withheld.retain(|kernel| !is_requested(kernel));
     boot.record.save(machine)
 }
@@ -189,21 +194,23 @@ pub async fn readmit(machine: &Machine, is_requested: impl Fn(&str) -> bool) -> 
 /// # Errors
 /// Fails if the boot configuration cannot be read or changed.
 pub async fn release(machine: &Machine) -> Result<()> {
-    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_on_trial()) else {
+    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_in_trial_boot()) else {
         return Ok(());
     };
 
     let unconfirmed = boot.unconfirmed_kernels()?;
     let Record {
-        withheld, trial, ..
+        withheld,
+        trial_boot,
+        ..
     } = &mut boot.record;
     withheld.retain(|kernel| unconfirmed.contains(kernel));
     let has_fallen_back = matches!(boot.stage, Some(Stage::BootFailed | Stage::Unconfirmed));
-    let is_installed = trial
+    let is_installed = trial_boot
         .as_ref()
-        .is_some_and(|trial| withheld.contains(&trial.kernel));
+        .is_some_and(|trial_boot| withheld.contains(&trial_boot.kernel));
     if !has_fallen_back || !is_installed {
-        boot.forget_trial().await?;
+        boot.forget_trial_boot().await?;
     }
 
     if unconfirmed.is_empty() {
@@ -227,12 +234,15 @@ pub async fn restore(machine: &Machine) -> Result<Option<String>> {
     }
 
     if let Some(mut boot) = Override::load(machine)?
-        && (boot.is_on_trial() || boot.stage == Some(Stage::Armed))
+        && (boot.is_in_trial_boot() || boot.stage == Some(Stage::Armed))
     {
         let record = &mut boot.record;
-        let kernel = record.trial.as_ref().map(|trial| trial.kernel.clone());
+        let kernel = record
+            .trial_boot
+            .as_ref()
+            .map(|trial_boot| trial_boot.kernel.clone());
         record.withheld.extend(kernel);
-        // Otherwise, the running kernel would count as the administrator's choice after the trial.
+        // Otherwise, the running kernel would count as the administrator's choice after the trial boot.
         record.confirmed_in = boot_id(machine)?;
         record.save(machine)?;
     }
@@ -311,7 +321,7 @@ impl<'a> Override<'a> {
                 confirmed: machine.kernel_release(),
                 confirmed_in: boot_id(machine)?,
                 withheld: BTreeSet::new(),
-                trial: None,
+                trial_boot: None,
                 own_default: OwnDefault::default(),
             },
         };
@@ -325,7 +335,7 @@ impl<'a> Override<'a> {
         }))
     }
 
-    fn is_on_trial(&self) -> bool {
+    fn is_in_trial_boot(&self) -> bool {
         matches!(self.stage, Some(Stage::Running | Stage::Disarmed))
     }
 
@@ -344,15 +354,15 @@ impl<'a> Override<'a> {
         Ok(kernels)
     }
 
-    /// Cancels a trial. A reboot at any point neither counts as a failure of the kernel, nor starts
+    /// Cancels a trial boot. A reboot at any point neither counts as a failure of the kernel, nor starts
     /// a timer that the record does not explain.
-    async fn forget_trial(&mut self) -> Result<()> {
-        if let Some(trial) = &mut self.record.trial {
-            trial.is_selected = false;
+    async fn forget_trial_boot(&mut self) -> Result<()> {
+        if let Some(trial_boot) = &mut self.record.trial_boot {
+            trial_boot.is_selected = false;
             self.record.save(self.machine)?;
             self.menu.cancel_boot_once(self.machine).await?;
         }
-        self.record.trial = None;
+        self.record.trial_boot = None;
         Ok(())
     }
 
@@ -362,7 +372,7 @@ impl<'a> Override<'a> {
         self.record.own_default = self.menu.own_default(entry);
         self.record.save(self.machine)?;
 
-        // The removal of the one-time entry destroys the evidence that GRUB has skipped the trial.
+        // The removal of the one-time entry destroys the evidence that GRUB has skipped the trial boot.
         if self.stage == Some(Stage::Unconfirmed) {
             self.machine.fs.write_atomically(STARTED, b"", 0o600)?;
         }
@@ -377,7 +387,7 @@ impl<'a> Override<'a> {
     }
 
     fn remove_files(&self) -> Result<()> {
-        if !self.is_on_trial() {
+        if !self.is_in_trial_boot() {
             units::remove(self.machine)?;
         }
         KERNEL_HOOKS

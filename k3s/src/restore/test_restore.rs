@@ -1,4 +1,4 @@
-//! Verifies a snapshot with a trial restore into a temporary, isolated etcd.
+//! Verifies a snapshot with a test restore into a temporary, isolated etcd.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,22 +10,22 @@ use super::cluster_reset::cluster_reset_flags;
 use crate::settings::role_flags::unknown_flags;
 use crate::{EnvFile, K3sFlags, K3sHost, SnapshotFile, effective_settings, host_binary};
 
-/// Timeout for a trial restore. The value allows for a large database on a slow disk.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(900);
-/// The name of the transient systemd unit that runs a trial restore. The fixed name prevents two
-/// concurrent trial restores.
+/// Timeout for a test restore. The value allows for a large database on a slow disk.
+const TEST_RESTORE_TIMEOUT: Duration = Duration::from_secs(900);
+/// The name of the transient systemd unit that runs a test restore. The fixed name prevents two
+/// concurrent test restores.
 const UNIT: &str = "smartup-snapshot-verify.service";
 /// The number of journal lines that are searched for the error of k3s.
 const LOG_LINES: usize = 50;
 /// Disk space for etcd's write-ahead log in addition to the database, in bytes: two files of 64 MB
 /// (`wal.go` in etcd).
 const WAL_BYTES: u64 = 128 << 20;
-/// The fixed part of the memory limit of a trial restore, in bytes. Twice the size of the snapshot
-/// is added. The limit does not depend on the host, so a small host can still complete a trial.
+/// The fixed part of the memory limit of a test restore, in bytes. Twice the size of the snapshot
+/// is added. The limit does not depend on the host, so a small host can still complete a test restore.
 const BASE_MEMORY: u64 = 1 << 30;
-/// The flags of the k3s server unit that a trial restore omits, including their short forms.
+/// The flags of the k3s server unit that a test restore omits, including their short forms.
 const OMITTED_FLAGS: &[&str] = &[
-    // The trial's network has only a loopback interface.
+    // The test restore's network has only a loopback interface.
     "node-ip",
     "i",
     "bind-address",
@@ -34,22 +34,22 @@ const OMITTED_FLAGS: &[&str] = &[
     "s",
     "vpn-auth",
     "vpn-auth-file",
-    // These addresses can belong to another IP family than the trial's node IP, 127.0.0.1.
+    // These addresses can belong to another IP family than the test restore's node IP, 127.0.0.1.
     "advertise-address",
     "node-external-ip",
     "cluster-cidr",
     "service-cidr",
     "cluster-dns",
-    // The trial can write only to its own directory.
+    // The test restore can write only to its own directory.
     "data-dir",
     "d",
     "write-kubeconfig",
     "o",
     "log",
     "l",
-    // The trial reads no config file of the host.
+    // The test restore reads no config file of the host.
     "config",
-    // The trial uses the snapshot's token.
+    // The test restore uses the snapshot's token.
     "token",
     "t",
     "token-file",
@@ -68,7 +68,7 @@ const OMITTED_FLAGS: &[&str] = &[
 pub async fn try_snapshot(k3s: &K3sHost, snapshot: &Path, token: &JoinToken) -> Result<()> {
     let file = SnapshotFile::read(k3s, snapshot)?;
     let directory = Path::new(Host::STATE).join("snapshot-verify");
-    // An interrupted trial may have left the directory behind.
+    // An interrupted test restore may have left the directory behind.
     k3s.fs.remove_tree(&directory)?;
 
     let context = format!("cannot read {}", snapshot.display());
@@ -98,8 +98,8 @@ async fn server_flags(k3s: &K3sHost) -> Result<K3sFlags> {
 }
 
 /// Returns true if a flag of the k3s server unit works in the private network and the temporary
-/// directory of a trial restore.
-fn works_in_trial(flag: &str) -> bool {
+/// directory of a test restore.
+fn works_in_test_restore(flag: &str) -> bool {
     let mut parts = flag.split('=').map(|part| part.trim_start_matches('-'));
     match (parts.next().unwrap_or_default(), parts.next()) {
         ("etcd-arg", Some(option)) => {
@@ -129,10 +129,12 @@ async fn restore_into(
     k3s.fs
         .write_atomically(directory.join("env"), environment.text().as_bytes(), 0o600)?;
     let binary = host_binary(k3s)?;
-    let arguments = trial_arguments(directory, &binary, snapshot, size, flags);
+    let arguments = test_restore_arguments(directory, &binary, snapshot, size, flags);
 
     let since = k3s.now();
-    let out = k3s.run("systemd-run", &arguments, TRIAL_TIMEOUT).await?;
+    let out = k3s
+        .run("systemd-run", &arguments, TEST_RESTORE_TIMEOUT)
+        .await?;
     if out.success() {
         return Ok(());
     }
@@ -149,10 +151,10 @@ async fn restore_into(
     )))
 }
 
-/// Returns the `systemd-run` arguments for a trial restore. The command adds a default route, which
+/// Returns the `systemd-run` arguments for a test restore. The command adds a default route, which
 /// k3s requires. The output goes to the journal, because `SELinux` can forbid a service to pass
 /// its pipes to systemd (`--pipe`).
-fn trial_arguments(
+fn test_restore_arguments(
     directory: &Path,
     binary: &Path,
     snapshot: &Path,
@@ -172,13 +174,16 @@ fn trial_arguments(
         &format!("--property=EnvironmentFile={directory}/env"),
         "--property=PrivateTmp=yes",
         "--property=Nice=10",
-        // Weights slow the trial down only while other units need the CPU or the disk.
+        // Weights slow the test restore down only while other units need the CPU or the disk.
         "--property=CPUWeight=20",
         "--property=IOWeight=20",
         &format!("--property=MemoryMax={memory}"),
-        // If the host has no free memory, the kernel kills the trial instead of the live etcd.
+        // If the host has no free memory, the kernel kills the test restore instead of the live etcd.
         "--property=OOMScoreAdjust=1000",
-        &format!("--property=RuntimeMaxSec={}", TRIAL_TIMEOUT.as_secs()),
+        &format!(
+            "--property=RuntimeMaxSec={}",
+            TEST_RESTORE_TIMEOUT.as_secs()
+        ),
         "sh",
         "-c",
         "ip route add default dev lo && exec \"$@\"",
@@ -193,7 +198,7 @@ fn trial_arguments(
     .map(str::to_owned)
     .into();
 
-    let inherited = flags.iter().filter(|flag| works_in_trial(flag));
+    let inherited = flags.iter().filter(|flag| works_in_test_restore(flag));
     arguments.extend(inherited.map(str::to_owned));
     arguments.extend(cluster_reset_flags(snapshot));
     arguments
@@ -214,7 +219,7 @@ fn check_disk_space(machine: &Machine, size: u64) -> Result<()> {
     let free = machine
         .free_space(Path::new(Host::STATE))
         .context(&context)?;
-    // Reserve extra space, because the live etcd keeps writing during the trial.
+    // Reserve extra space, because the live etcd keeps writing during the test restore.
     let needed = size.saturating_mul(3).saturating_add(2 * WAL_BYTES);
     if free >= needed {
         return Ok(());
@@ -233,8 +238,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_trial_can_write_nowhere_else() {
-        let arguments = trial_arguments(
+    fn the_test_restore_can_write_nowhere_else() {
+        let arguments = test_restore_arguments(
             Path::new("/var/lib/smartup/snapshot-verify"),
             Path::new("/usr/local/bin/k3s"),
             Path::new("/var/lib/rancher/k3s/server/db/snapshots/s"),
@@ -245,14 +250,14 @@ mod tests {
     }
 
     #[test]
-    fn the_trial_omits_only_flags_that_cannot_work() {
+    fn the_test_restore_omits_only_flags_that_cannot_work() {
         for flag in [
             "--etcd-s3",
             "--https-listen-port=9443",
             "--secrets-encryption-provider=secretbox",
             "--etcd-arg=quota-backend-bytes=8589934592",
         ] {
-            assert!(works_in_trial(flag), "{flag}");
+            assert!(works_in_test_restore(flag), "{flag}");
         }
         for flag in [
             "--flannel-iface=eth0",
@@ -265,7 +270,7 @@ mod tests {
             "--etcd-arg=--wal-dir=/mnt/wal",
             "--etcd-arg=listen-metrics-urls=http://10.0.0.11:2381",
         ] {
-            assert!(!works_in_trial(flag), "{flag}");
+            assert!(!works_in_test_restore(flag), "{flag}");
         }
     }
 
