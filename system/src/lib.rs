@@ -46,6 +46,7 @@ pub use fs::file_system::{Access, FileSystem, Interceptor};
 pub use fs::files::if_found;
 pub use fs::install::{backup_path, install_binary, install_file};
 pub use fs::mount_escapes::unescape_mount_field;
+pub use fs::mounts::Mount;
 pub use fs::restore_file::{RestoreFileStep, restore_checkpoint};
 pub use fs::symlink::SymlinkStep;
 pub use history::audit_log::{audit_changes, log_run};

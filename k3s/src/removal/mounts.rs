@@ -7,12 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use system::{Context as _, Error, FileSystem, Machine, Result, unescape_mount_field};
+use system::{Context as _, Error, FileSystem, Machine, Mount, Result};
 
 use crate::K3sHost;
 use crate::paths::{self, KUBELET};
-
-const MOUNT_TABLE: &str = "/proc/self/mountinfo";
 
 /// The time that a file system has to respond to a query, or to write its data during an unmount.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -184,12 +182,13 @@ pub async fn check_reset_storage(k3s: &K3sHost) -> Result<()> {
 /// Queries the file system of each directory, if the host has a network file system. The directories
 /// do not have to exist.
 async fn require_response(machine: &Machine, directories: &[PathBuf]) -> Result<()> {
-    let table = machine.fs.read_text(MOUNT_TABLE)?.unwrap_or_default();
-    let has_remote = table
-        .lines()
-        .filter_map(|line| line.split_once(" - "))
-        .any(|(_, kind)| REMOTE_TYPES.iter().any(|prefix| kind.starts_with(prefix)));
-    if !has_remote {
+    let mounts = machine.fs.mounts()?.unwrap_or_default();
+    let is_remote = |mount: &Mount| {
+        REMOTE_TYPES
+            .iter()
+            .any(|prefix| mount.fs_type.starts_with(prefix))
+    };
+    if !mounts.iter().any(is_remote) {
         return Ok(());
     }
 
@@ -263,14 +262,10 @@ pub(crate) fn belongs_to_k3s(path: &Path, data_dir: &Path) -> bool {
 
 /// Returns the mount points of the host, in the order of the mount table.
 fn list_mounts(fs: &FileSystem) -> Result<Vec<String>> {
-    let table = fs
-        .read_to_string(MOUNT_TABLE)
-        .context(format!("cannot read {MOUNT_TABLE}"))?;
-    Ok(table
-        .lines()
-        .filter_map(|l| l.split_whitespace().nth(4))
-        .map(unescape_mount_field)
-        .collect())
+    let mounts = fs
+        .mounts()?
+        .ok_or_else(|| Error::failed(format!("{} does not exist", Mount::TABLE)))?;
+    Ok(mounts.into_iter().map(|mount| mount.point).collect())
 }
 
 /// Returns the first of the `targets` that is `data_dir` or belongs to k3s, and is not mounted.

@@ -10,6 +10,7 @@ pub(crate) mod file_system;
 pub(crate) mod files;
 pub(crate) mod install;
 pub(crate) mod mount_escapes;
+pub(crate) mod mounts;
 pub(crate) mod remove_tree;
 pub(crate) mod restore_file;
 pub(crate) mod symlink;

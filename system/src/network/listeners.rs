@@ -4,14 +4,18 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use config::PortProtocol;
+use procfs_core::net::{TcpNetEntries, TcpState, UdpNetEntries, UdpState};
+use procfs_core::{ExplicitSystemInfo, FromBufReadSI};
 
 use crate::{FileSystem, Machine, Result};
 
-/// The code of the socket state `TCP_LISTEN` in the tables in `/proc/net`.
-const LISTENING: &str = "0A";
-/// The code of the socket state `TCP_CLOSE`, which `/proc/net` reports for a UDP socket without a
-/// peer.
-const UNCONNECTED: &str = "07";
+/// The parsers of the socket tables use only the byte order.
+const SYSTEM_INFO: ExplicitSystemInfo = ExplicitSystemInfo {
+    boot_time_secs: 0,
+    ticks_per_second: 0,
+    page_size: 0,
+    is_little_endian: cfg!(target_endian = "little"),
+};
 
 /// A listening TCP socket, or an unconnected UDP socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,41 +66,38 @@ pub fn listeners(machine: &Machine) -> Result<Vec<Listener>> {
 }
 
 pub(crate) fn parse_listeners(table: &str, protocol: PortProtocol) -> Vec<Listener> {
-    let state = match protocol {
-        PortProtocol::Tcp => LISTENING,
-        PortProtocol::Udp => UNCONNECTED,
-    };
+    // procfs-core rejects a whole table if one socket has an unknown state, so each row is parsed alone.
     table
         .lines()
-        .filter_map(|line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            if *fields.get(3)? != state {
-                return None;
-            }
-            let (address, port) = fields.get(1)?.split_once(':')?;
-            Some(Listener {
-                address: parse_address(address)?,
-                port: u16::from_str_radix(port, 16).ok()?,
-                protocol,
-                inode: fields.get(9)?.parse().ok()?,
-            })
-        })
+        .filter_map(|row| parse_listener(row, protocol))
         .collect()
 }
 
-/// Parses an address from `/proc/net`. The kernel prints an address as 32-bit hexadecimal numbers
-/// in the byte order of the host.
-fn parse_address(digits: &str) -> Option<IpAddr> {
-    let mut bytes: Vec<u8> = Vec::new();
-    for start in (0..digits.len()).step_by(8) {
-        let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
-        bytes.extend(word.to_ne_bytes());
-    }
-    if let Ok(ipv4) = <[u8; 4]>::try_from(bytes.as_slice()) {
-        return Some(IpAddr::from(ipv4));
-    }
-    let ipv6 = <[u8; 16]>::try_from(bytes.as_slice()).ok()?;
-    Some(IpAddr::from(ipv6).to_canonical())
+/// Returns `None` for the header, and for a socket that does not listen.
+fn parse_listener(row: &str, protocol: PortProtocol) -> Option<Listener> {
+    let table = format!("header\n{row}");
+    let (local, inode) = match protocol {
+        PortProtocol::Tcp => TcpNetEntries::from_buf_read(table.as_bytes(), &SYSTEM_INFO)
+            .ok()?
+            .0
+            .into_iter()
+            .find(|socket| socket.state == TcpState::Listen)
+            .map(|socket| (socket.local_address, socket.inode))?,
+        // The kernel reports a UDP socket without a peer as closed.
+        PortProtocol::Udp => UdpNetEntries::from_buf_read(table.as_bytes(), &SYSTEM_INFO)
+            .ok()?
+            .0
+            .into_iter()
+            .find(|socket| socket.state == UdpState::Close)
+            .map(|socket| (socket.local_address, socket.inode))?,
+    };
+
+    Some(Listener {
+        address: local.ip().to_canonical(),
+        port: local.port(),
+        protocol,
+        inode,
+    })
 }
 
 fn socket_owner(fs: &FileSystem, inode: u64) -> Option<String> {
@@ -124,7 +125,8 @@ mod tests {
         sl local_address rem_address st tx_queue rx_queue tr tm->when retrnsmt uid timeout inode
         0: 00000000:24E3 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345 1
         1: 0100007F:0016 0100007F:8000 01 00000000:00000000 00:00000000 00000000 0 0 99 1
-        2: 3500007F:0035 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 7 2";
+        2: 3500007F:0035 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 7 2
+        3: 0100007F:0017 00000000:0000 7F 00000000:00000000 00:00000000 00000000 0 0 8 1";
 
     #[test]
     fn parses_listening_and_unconnected_sockets() {
@@ -140,7 +142,10 @@ mod tests {
 
     #[test]
     fn parses_ipv6_addresses() {
-        let parse = |digits: &str| parse_address(digits).map(|address| address.to_string());
+        let parse = |digits: &str| {
+            let row = format!("0: {digits}:0016 {digits}:0000 0A 0:0 00:0 0 0 0 12345 1");
+            parse_listener(&row, PortProtocol::Tcp).map(|socket| socket.address.to_string())
+        };
         assert_eq!(parse("00000000000000000000000001000000").unwrap(), "::1");
         let mapped = "0000000000000000FFFF00000100007F";
         assert_eq!(parse(mapped).unwrap(), "127.0.0.1");
