@@ -167,7 +167,11 @@ impl HostConfig {
             drop_in,
             own_flags,
             flags,
-            node_timing: node_timing.filter(|_| effective.flags().etcd_timing().is_none()),
+            node_timing: if effective.flags().etcd_timing().is_none() {
+                node_timing
+            } else {
+                None
+            },
             effective,
         })
     }

@@ -196,7 +196,7 @@ impl SnapshotFile {
 
             // Older revisions remain in the file until etcd is defragmented.
             let is_newer = newest.as_ref().is_none_or(|(known, _)| revision > *known);
-            if let Some(files) = SharedFiles::decrypt(value, token).filter(|_| is_newer) {
+            if is_newer && let Some(files) = SharedFiles::decrypt(value, token) {
                 newest = Some((revision, files));
             }
         }

@@ -34,7 +34,7 @@ pub async fn set_attributes(
     let patch = |node: &Node| {
         let (patch, changes) = attributes_patch(node, desired);
         found.replace(changes);
-        patch.filter(|_| !dry_run)
+        if dry_run { None } else { patch }
     };
     match patch_node(client, name, None, "label", patch).await? {
         Some(_) => Ok(found.into_inner()),

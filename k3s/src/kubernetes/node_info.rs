@@ -86,9 +86,11 @@ impl NodeInfo {
             role,
             witness: role == Role::Server && !labels.is_some_and(Role::runs_api),
             ready: readiness,
-            reason: ready
-                .filter(|_| readiness != Readiness::Ready)
-                .and_then(|c| c.message.clone()),
+            reason: if readiness == Readiness::Ready {
+                None
+            } else {
+                ready.and_then(|c| c.message.clone())
+            },
             version: status
                 .and_then(|s| s.node_info.as_ref())
                 .map(|i| i.kubelet_version.clone())

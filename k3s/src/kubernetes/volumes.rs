@@ -79,7 +79,7 @@ fn selects(term: &NodeSelectorTerm, node: &Node) -> bool {
         .all(|rule| is_met(rule, labels.and_then(|all| all.get(&rule.key))))
         && fields
             .iter()
-            .all(|rule| is_met(rule, name.filter(|_| rule.key == NAME_FIELD)))
+            .all(|rule| is_met(rule, if rule.key == NAME_FIELD { name } else { None }))
 }
 
 fn is_met(rule: &NodeSelectorRequirement, value: Option<&String>) -> bool {

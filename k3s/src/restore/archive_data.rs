@@ -70,15 +70,14 @@ impl Step for ArchiveDataStep {
             ))?;
 
         let server = paths::data(&self.k3s).join("server");
-        let identity = IDENTITY
-            .iter()
-            .filter(|_| self.identity)
-            .map(|name| server.join(name));
+        let mut archived = vec![paths::etcd(&self.k3s)];
+        if self.identity {
+            archived.extend(IDENTITY.iter().map(|name| server.join(name)));
+        }
         // k3s exits if its Secrets encryption key is newer than the key in the cluster.
-        let secrets_key = SECRETS_KEY.iter().map(|name| server.join(name));
-        let etcd = std::iter::once(paths::etcd(&self.k3s));
+        archived.extend(SECRETS_KEY.iter().map(|name| server.join(name)));
 
-        for path in etcd.chain(identity).chain(secrets_key) {
+        for path in archived {
             let Some(name) = path.file_name() else {
                 continue;
             };

@@ -100,8 +100,12 @@ impl K3sSettings {
 
     /// Returns the network of the cluster. `predicted` is the result of [`Self::predict`].
     pub fn cluster_network(&self, predicted: &EffectiveSettings) -> ClusterNetwork {
-        let known = self.network.clone().filter(|_| self.role == Role::Agent);
-        known.unwrap_or_else(|| network_of(&predicted.to_config(), self.node_ip.is_ipv6()))
+        if self.role == Role::Agent
+            && let Some(known) = &self.network
+        {
+            return known.clone();
+        }
+        network_of(&predicted.to_config(), self.node_ip.is_ipv6())
     }
 
     /// On an agent node, moves the network settings of the servers from `config` to `network`. The

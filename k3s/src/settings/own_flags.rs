@@ -89,9 +89,12 @@ impl OwnFlags<'_> {
         let settings = self.settings;
         let mut flags = self.without_superseded(existing);
         flags.merge(own);
-        let requested = settings
-            .requested_encryption()
-            .filter(|_| settings.role == Role::Server && !settings.registered);
+
+        let requested = if settings.role == Role::Server && !settings.registered {
+            settings.requested_encryption()
+        } else {
+            None
+        };
         if let Some(on) = settings.secrets_encryption.or(requested) {
             flags.set_secrets_encryption(on);
         }

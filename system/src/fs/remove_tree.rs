@@ -106,7 +106,9 @@ impl TreeRemoval {
         if mount_id(child.as_fd()).map_err(|_| Errno::IO)? != self.mount {
             return Err(RemovalError::Mounted(path_of(directory, name)));
         }
-        if let Some(outermost) = ancestors.first().filter(|_| ancestors.len() == MAX_DEPTH) {
+        if ancestors.len() == MAX_DEPTH
+            && let Some(outermost) = ancestors.first()
+        {
             return Ok(self.move_up(directory, name, *outermost)?);
         }
 

@@ -84,7 +84,9 @@ impl HostFacts {
         let named = options.settings.interface.as_ref();
         let named = named.map(|name| self.require_link(name)).transpose()?;
 
-        if let Some(vip) = vip.filter(|_| options.runs_keepalived()) {
+        if let Some(vip) = vip
+            && options.runs_keepalived()
+        {
             return self.place_vip(syntax, vip, named, node_ip);
         }
         if let Some(address) = node_ip {

@@ -113,11 +113,18 @@ pub fn select(
         )));
     }
 
+    // The member of a host that has a successor belongs to the successor.
+    let (own, member) = if successor.is_some() {
+        (None, None)
+    } else {
+        (own, member)
+    };
+
     Ok(Selection {
         node: Some(index),
-        member: own.filter(|_| successor.is_none()),
+        member: own,
         successor: successor.map(|(index, _)| index),
-        liveness: liveness(node.is_running, member.filter(|_| successor.is_none())),
+        liveness: liveness(node.is_running, member),
     })
 }
 

@@ -185,7 +185,11 @@ fn replacement(pod: &Pod, owner: &OwnerReference, template: Option<PodTemplateSp
         (metadata, spec)
     } else {
         let spec = PodSpec {
-            node_name: current.node_name.filter(|_| bypasses_scheduler(pod)),
+            node_name: if bypasses_scheduler(pod) {
+                current.node_name
+            } else {
+                None
+            },
             ephemeral_containers: None,
             overhead: None,
             preemption_policy: None,

@@ -58,7 +58,10 @@ impl Surge {
         if released_from(pod).is_some() {
             return Ok(Self::On);
         }
-        let Some(name) = deployment_of(pod).filter(|_| pod_reports_ready(pod)) else {
+        if !pod_reports_ready(pod) {
+            return Ok(Self::Off);
+        }
+        let Some(name) = deployment_of(pod) else {
             return Ok(Self::Off);
         };
 
@@ -374,8 +377,10 @@ pub(super) async fn restore_pods(client: &Client, node: &str) -> Result<()> {
 }
 
 async fn restore_pod(client: &Client, pod: &Pod) -> kube::Result<()> {
-    let is_terminating = pod.metadata.deletion_timestamp.is_some();
-    let Some(replica_set) = released_from(pod).filter(|_| !is_terminating) else {
+    if pod.metadata.deletion_timestamp.is_some() {
+        return Ok(());
+    }
+    let Some(replica_set) = released_from(pod) else {
         return Ok(());
     };
 
