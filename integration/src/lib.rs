@@ -134,8 +134,11 @@ pub fn smartup_command(args: &[&str]) -> Vec<String> {
 /// Returns the path of the smartup binary for the hosts of new labs. Uses `$SMARTUP_LAB_BIN` if
 /// set, and otherwise the Cargo build.
 pub fn smartup() -> anyhow::Result<std::path::PathBuf> {
-    let mut paths = binaries::smartup()?.into_iter().map(|(_, path)| path);
-    paths.next().context("smartup binary not found")
+    binaries::smartup()?
+        .into_iter()
+        .map(|(_, path)| path)
+        .next()
+        .context("smartup binary not found")
 }
 
 /// Returns the path of the k3s binary for the hosts of new labs. Uses `$SMARTUP_LAB_K3S` if set,

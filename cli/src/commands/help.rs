@@ -35,7 +35,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     ("Backup", &["snapshot"]),
     ("Diagnostics", &["status", "doctor", "drill", "support"]),
-    ("Other", &["completion", "version"]),
+    ("Other", &["completion"]),
 ];
 
 /// Returns the definition of the command line with grouped top-level help.
@@ -79,8 +79,11 @@ mod tests {
     #[test]
     fn each_visible_command_is_in_exactly_one_group() {
         let root = Cli::command();
-        let visible = root.get_subcommands().filter(|c| !c.is_hide_set());
-        let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
+        let mut visible: Vec<&str> = root
+            .get_subcommands()
+            .filter(|c| !c.is_hide_set())
+            .map(Command::get_name)
+            .collect();
         let mut grouped = GROUPS.map(|(_, names)| names).concat();
         visible.sort_unstable();
         grouped.sort_unstable();
@@ -133,7 +136,6 @@ mod tests {
 
         Other:
           completion      Print a shell completion script
-          version         Print the version, the commit and the build ID of smartup
 
         Options:
           -v, --verbose...           Print more details on stderr. Use -vv or -vvv for debug logs, or set a log filter

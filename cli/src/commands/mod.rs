@@ -46,7 +46,6 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand, ValueEnum};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
-use host::version::Build;
 use system::platform::require_linux;
 use system::{Machine, Result};
 
@@ -146,12 +145,6 @@ enum Command {
     Updates(Box<updates::UpdatesCommand>),
     Ui(ui::UiCommand),
     Completion(completion::CompletionCommand),
-    /// Print the version, the commit and the build ID of smartup
-    #[command(after_help = "\
-Examples:
-  # Print the version
-  smartup version")]
-    Version,
     #[command(hide = true)]
     Node(node::NodeCommand),
     #[command(hide = true)]
@@ -215,12 +208,6 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Updates(c) => c.run(machine).boxed_local(),
         Command::Ui(c) => c.run().boxed_local(),
         Command::Completion(c) => return c.run(),
-        Command::Version => {
-            let Build { version, id } = Build::own();
-            let commit = env!("SMARTUP_COMMIT");
-            anstream::println!("smartup {version}\ncommit: {commit}\nbuild: {id}");
-            return Ok(ExitCode::SUCCESS);
-        }
         Command::Node(c) => c.run(machine).map(Ok).boxed_local(),
         Command::Daemon(c) => c.run().boxed_local(),
         Command::Handover(c) => c.run().boxed_local(),
@@ -342,7 +329,7 @@ mod tests {
     }
 
     /// The commands that change no host, no cluster object and no kubeconfig.
-    const READ_ONLY_COMMANDS: [&str; 19] = [
+    const READ_ONLY_COMMANDS: [&str; 18] = [
         "completion",
         "config example",
         "config schema",
@@ -361,7 +348,6 @@ mod tests {
         "updates plan",
         "updates report",
         "updates status",
-        "version",
     ];
 
     #[test]

@@ -375,11 +375,12 @@ impl RestoreCommand {
             .reach
             .hosts(machine, scope, self.dry_run, verbose)
             .await?;
-        let done = Box::pin(restore.run(&*hosts, token)).await;
-        let done = done.map(|changes| RestoreReport {
-            dry_run: self.dry_run,
-            changes,
-        });
+        let done = Box::pin(restore.run(&*hosts, token))
+            .await
+            .map(|changes| RestoreReport {
+                dry_run: self.dry_run,
+                changes,
+            });
 
         self.reach
             .output

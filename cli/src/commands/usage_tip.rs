@@ -2,9 +2,11 @@
 
 use std::ffi::OsString;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, FromArgMatches as _};
+use host::version::Build;
 
 use super::Cli;
 use super::help::command_with_grouped_help;
@@ -12,12 +14,19 @@ use super::help::command_with_grouped_help;
 /// The command-line flags that select the target cluster and take a value.
 const TARGET_FLAGS: [&str; 4] = ["-f", "--file", "--kubeconfig", "--context"];
 
+/// The output of `--version` after the name of the binary. `-V` prints only the version.
+static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
+    let Build { version, id } = Build::own();
+    let commit = env!("SMARTUP_COMMIT");
+    format!("{version}\ncommit: {commit}\nbuild: {id}")
+});
+
 /// Parses the command line. The first word is the name of the binary.
 ///
 /// # Errors
 /// Returns clap's usage error, with a tip for common mistakes.
 pub fn parse_command_line(words: &[OsString]) -> Result<Cli, clap::Error> {
-    let root = command_with_grouped_help();
+    let root = command_with_grouped_help().long_version(LONG_VERSION.as_str());
     let (words, command) = move_target_flags(&root, words);
 
     let is_top_level = command.get_name() == root.get_name();
@@ -90,6 +99,7 @@ fn command_tip(error: &clap::Error) -> Option<&'static str> {
         "backup" => "to back up etcd, use 'smartup snapshot save'",
         "restore" => "to restore an etcd snapshot, use 'smartup snapshot restore'",
         "disable-updates" => "to uninstall the operator, use 'smartup disable'",
+        "version" => "to print the version, use 'smartup --version'",
         _ => return None,
     })
 }
@@ -115,6 +125,26 @@ mod tests {
         assert_eq!(error.kind(), ErrorKind::UnknownArgument, "{line}");
         assert_eq!(error.exit_code(), 2, "{line}");
         error.to_string()
+    }
+
+    #[test]
+    fn only_the_long_version_flag_prints_the_commit_and_the_build() {
+        let output = |flag: &str| {
+            let error = parse_command_line(&["smartup".into(), flag.into()]).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::DisplayVersion);
+            error.to_string()
+        };
+        let Build { version, id } = Build::own();
+        let commit = env!("SMARTUP_COMMIT");
+
+        assert_eq!(
+            output("--version"),
+            format!("smartup {version}\ncommit: {commit}\nbuild: {id}\n")
+        );
+        assert_eq!(
+            output("-V"),
+            format!("smartup {}\n", env!("CARGO_PKG_VERSION"))
+        );
     }
 
     #[test]

@@ -86,17 +86,22 @@ pub async fn preview_takeovers<'a>(
     spec: &serde_json::Value,
 ) -> Vec<String> {
     let job: PreviewTakeover = read_or_default(spec);
-    let results = remote.call_all(hosts, &job).await.into_iter();
-    describe_takeovers(results.map(|(host, result)| {
-        (
-            if remote.is_local() {
-                "this host"
-            } else {
-                host.host.as_str()
-            },
-            result,
-        )
-    }))
+    describe_takeovers(
+        remote
+            .call_all(hosts, &job)
+            .await
+            .into_iter()
+            .map(|(host, result)| {
+                (
+                    if remote.is_local() {
+                        "this host"
+                    } else {
+                        host.host.as_str()
+                    },
+                    result,
+                )
+            }),
+    )
 }
 
 /// Groups the results of [`PreviewTakeover`] by policy.
@@ -178,10 +183,11 @@ pub async fn enable_from_config(
         }
 
         // An unchanged operator takes over only the hosts that a plan would add.
-        let new = orchestrator
+        let new: Vec<_> = orchestrator
             .host_outcomes()
-            .filter(|(id, ..)| agreed.is_none() && !orchestrator.is_member(*id));
-        let new: Vec<_> = new.map(|(_, host, _)| host.name.as_str()).collect();
+            .filter(|(id, ..)| agreed.is_none() && !orchestrator.is_member(*id))
+            .map(|(_, host, _)| host.name.as_str())
+            .collect();
         let affected: Vec<_> = (remote.cluster.hosts.iter())
             .filter(|host| !preview.changes.is_empty() || new.contains(&host.host.as_str()))
             .collect();

@@ -197,8 +197,12 @@ pub fn describe_changes(
         ));
         for StateChange { description, diff } in group {
             text.push(format!("  {description}"));
-            let lines = diff.as_deref().unwrap_or_default().lines();
-            text.extend(lines.map(|line| format!("    {line}")));
+            text.extend(
+                diff.as_deref()
+                    .unwrap_or_default()
+                    .lines()
+                    .map(|line| format!("    {line}")),
+            );
         }
     }
 

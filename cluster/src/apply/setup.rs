@@ -46,8 +46,10 @@ fn require_success(remote: &Deployment, orchestrator: &Orchestrator) -> Result<(
         return Err(error.clone().on_host(host));
     }
 
-    let mut outcomes = orchestrator.host_outcomes();
-    match outcomes.find(|(_, _, outcome)| !outcome.is_some_and(HostOutcome::is_success)) {
+    match orchestrator
+        .host_outcomes()
+        .find(|(_, _, outcome)| !outcome.is_some_and(HostOutcome::is_success))
+    {
         None => Ok(()),
         Some((_, listed, _)) => Err(Error::failed(format!(
             "setup did not start on {}",

@@ -99,8 +99,11 @@ impl PayloadFiles {
     /// Adds the objects of a manifest. As with `kubectl apply`, the last definition of an object wins.
     fn add_objects(&mut self, objects: Vec<ManifestObject>) {
         for object in objects {
-            let mut known = self.objects.iter_mut();
-            match known.find(|known| known.reference.names_same(&object.reference)) {
+            match self
+                .objects
+                .iter_mut()
+                .find(|known| known.reference.names_same(&object.reference))
+            {
                 Some(known) => *known = object,
                 None => self.objects.push(object),
             }

@@ -99,8 +99,12 @@ pub fn describe_schedule(spec: &Value) -> String {
         }));
     }
 
-    let blackouts = schedule.blackouts.iter();
-    lines.extend(blackouts.map(|blackout| format!("No update starts {blackout}.")));
+    lines.extend(
+        schedule
+            .blackouts
+            .iter()
+            .map(|blackout| format!("No update starts {blackout}.")),
+    );
 
     if !schedule.pilot_nodes.is_empty() {
         lines.push(format!(

@@ -40,8 +40,9 @@ pub async fn write_bundle(
 ) -> Result<String> {
     let message = format!("cannot write {}", path.display());
     // Create the file first to report an unwritable path before the slow data collection.
-    let archive = NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")));
-    let mut archive = archive.context(&message).map_err(into_invalid)?;
+    let mut archive = NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))
+        .context(&message)
+        .map_err(into_invalid)?;
     let files = stop
         .run_until_cancelled(collect_files(remote, only, console, stop))
         .await

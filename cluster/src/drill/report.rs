@@ -139,8 +139,12 @@ impl FaultReport {
     fn service_notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         for (title, report) in self.services() {
-            let reasons = report.not_measured.iter();
-            notes.extend(reasons.map(|reason| format!("  {title} not measured from {reason}")));
+            notes.extend(
+                report
+                    .not_measured
+                    .iter()
+                    .map(|reason| format!("  {title} not measured from {reason}")),
+            );
 
             if let Some(outage) = report.outage.as_ref().filter(|o| o.failed_after_fault > 0) {
                 let count = outage.failed_after_fault;

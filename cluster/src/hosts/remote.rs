@@ -166,8 +166,11 @@ impl RemoteHosts {
     /// # Errors
     /// Returns `Invalid` if a key file is unreadable.
     pub fn snapshot_stores(&self) -> Result<Vec<(String, OpenStore)>> {
-        let schedule = self.cluster.snapshot_schedule.iter();
-        let stores = schedule.flat_map(|schedule| &schedule.targets);
+        let stores = self
+            .cluster
+            .snapshot_schedule
+            .iter()
+            .flat_map(|schedule| &schedule.targets);
         // The workstation uses the proxy in its own environment.
         let proxy = HttpProxy::default();
         let open = stores.map(|store| {

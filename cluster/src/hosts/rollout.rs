@@ -50,8 +50,9 @@ impl RollingHost for SurveyedHost<'_> {
     }
 
     fn holds_vip(&self) -> bool {
-        let mut member = self.info.iter().flat_map(|info| &info.member);
-        member.any(|member| member.holds_vip)
+        self.info
+            .as_ref()
+            .is_ok_and(|info| info.member.as_ref().is_some_and(|member| member.holds_vip))
     }
 }
 

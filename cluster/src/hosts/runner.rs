@@ -422,12 +422,11 @@ impl JobRunner {
         hosts: impl IntoIterator<Item = &'a HostSpec>,
         job: &J,
     ) -> Result<Vec<J::Output>> {
-        let named = self
-            .call_all(hosts, job)
+        self.call_all(hosts, job)
             .await
             .into_iter()
-            .map(|(host, result)| result.map_err(|e| self.on_host(host, e)));
-        named.collect()
+            .map(|(host, result)| result.map_err(|e| self.on_host(host, e)))
+            .collect()
     }
 }
 

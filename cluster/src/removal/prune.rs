@@ -205,8 +205,10 @@ async fn forecast_removals(
     };
 
     let quiet = EventReporter::default();
-    let forecasts = remote.run_on_a_server(|_| job.clone(), &quiet).await;
-    let mut forecasts = forecasts.map(Vec::into_iter);
+    let mut forecasts = remote
+        .run_on_a_server(|_| job.clone(), &quiet)
+        .await
+        .map(Vec::into_iter);
 
     for node in nodes {
         let forecast = match &mut forecasts {

@@ -136,8 +136,8 @@ impl<'a> ClusterRestore<'a> {
         };
         let restored = self
             .call(first, &job, "restoring etcd from the snapshot")
-            .await;
-        let restored = restored.map_err(|e| self.remote.on_host(first.spec, e))?;
+            .await
+            .map_err(|e| self.remote.on_host(first.spec, e))?;
 
         if let Some(restored) = &restored {
             changes.extend_from_slice(&restored.changes);

@@ -411,8 +411,9 @@ impl RequestProgress {
                 }
                 if open.waiting_for != current.waiting_for {
                     open.waiting_for.clone_from(&current.waiting_for);
-                    let waits = current.waiting_for.iter();
-                    changes.extend(waits.map(|wait| format!("{node}: waiting: {wait}")));
+                    if let Some(wait) = &current.waiting_for {
+                        changes.push(format!("{node}: waiting: {wait}"));
+                    }
                 }
                 open.missing = 0;
 

@@ -120,8 +120,7 @@ impl PageProxy {
         let request = Request::builder()
             .method(method)
             .uri(path)
-            .header(header::HOST, "localhost");
-        let request = request
+            .header(header::HOST, "localhost")
             .body(String::new())
             .context("invalid HTTP request")?;
 

@@ -161,9 +161,11 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
             plan.skip_pending(&format!("{} failed, which stops the rollout", host.name()));
         }
 
-        let outcomes = self.hosts.iter().zip(&plan.outcomes);
-        for (host, host_outcome) in
-            outcomes.filter(|(_, host_outcome)| !matches!(host_outcome, HostOutcome::Changed))
+        for (host, host_outcome) in self
+            .hosts
+            .iter()
+            .zip(&plan.outcomes)
+            .filter(|(_, host_outcome)| !matches!(host_outcome, HostOutcome::Changed))
         {
             self.show(host, &HostActivity::Ended(host_outcome));
         }
@@ -274,8 +276,12 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
         host: &SurveyedHost<'_>,
         outcome: Outcome<()>,
     ) {
-        let mut outcomes = self.hosts.iter().zip(&mut plan.outcomes);
-        if let Some((_, slot)) = outcomes.find(|(other, _)| other.name() == host.name()) {
+        if let Some((_, slot)) = self
+            .hosts
+            .iter()
+            .zip(&mut plan.outcomes)
+            .find(|(other, _)| other.name() == host.name())
+        {
             *slot = match outcome {
                 Outcome::Done(()) => HostOutcome::Changed,
                 Outcome::Skipped(reason) => HostOutcome::NotStarted(reason),

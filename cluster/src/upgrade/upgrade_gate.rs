@@ -66,8 +66,9 @@ impl UpgradeGate {
     /// # Errors
     /// Fails if the API is unavailable, or if the `UpdateManager` is invalid.
     pub async fn connect(remote: &RemoteHosts, stop: &CancellationToken) -> Result<Self> {
-        let image = host::operator_image::operator_image(&remote.workstation).ok();
-        let image = image.map(|image| image.reference().to_string());
+        let image = host::operator_image::operator_image(&remote.workstation)
+            .ok()
+            .map(|image| image.reference().to_string());
         let open = async |always_tunnel| {
             let client = ApiRoute::client(remote, always_tunnel).await?;
             Self::load(client, image.clone(), stop.clone()).await

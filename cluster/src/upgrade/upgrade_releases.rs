@@ -75,12 +75,14 @@ impl OfferedReleases {
 
         let (version, others, intermediates) = if is_channel(text) {
             let channels = ReleaseChannels::of_mirror(mirror.as_deref()).await?;
-            let newest = channels.newest(text);
-            let newest = newest.ok_or_else(|| invalid("the channel has no release"))?;
+            let newest = channels
+                .newest(text)
+                .ok_or_else(|| invalid("the channel has no release"))?;
             (newest, channels.releases(), Intermediates::Known)
         } else {
-            let version = text.parse::<ReleaseReference>();
-            let version = version.map_err(|_| invalid("not a k3s version or channel"))?;
+            let version = text
+                .parse::<ReleaseReference>()
+                .map_err(|_| invalid("not a k3s version or channel"))?;
             let intermediates = Intermediates::of_release(version.sha256().is_some());
             (version, Vec::new(), intermediates)
         };

@@ -3,12 +3,12 @@
 
 use std::sync::LazyLock;
 
-use config::ApiHost;
 use cluster::drill::outage::{
     ApiProbe, HolderChange, is_api_stable, measure_outage, split_brain_time,
 };
 use cluster::hosts::clock::ClockOffset;
 use cluster::kubeconfig::{AdminAccess, EntryName, MergeChange, merge_kubeconfig};
+use config::ApiHost;
 use fuzz::split_input;
 use libfuzzer_sys::{Corpus, fuzz_target};
 
@@ -50,8 +50,8 @@ fuzz_target!(|data: &[u8]| -> Corpus {
 /// Asserts that merging into the kubeconfig `text` is idempotent.
 fn merge(text: &str, use_context: bool) {
     if let Ok(merged) = merge_kubeconfig(Some(text), &OURS, use_context) {
-        let repeated = merge_kubeconfig(Some(&merged.text), &OURS, use_context);
-        let repeated = repeated.unwrap_or_else(|e| panic!("{}", e.chain()));
+        let repeated = merge_kubeconfig(Some(&merged.text), &OURS, use_context)
+            .unwrap_or_else(|e| panic!("{}", e.chain()));
         assert!(repeated.change == MergeChange::None && repeated.text == merged.text);
         assert_eq!(repeated.current, merged.current);
     }

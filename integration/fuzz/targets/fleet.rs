@@ -5,13 +5,13 @@
 use std::fmt::Debug;
 
 use config::Role;
-use system::Error;
+use fuzz::split_input;
+use libfuzzer_sys::{Corpus, fuzz_target};
 use remote::orchestrator::{HostOrder, ListedHost, Orchestrator};
 use remote::protocol::{FromNode, ToNode, WireSecret};
 use remote::ssh::fuzzing::{read_config, read_known_hosts};
-use fuzz::split_input;
-use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};
+use system::Error;
 
 fuzz_target!(|data: &[u8]| -> Corpus {
     if let Some((b'f', script)) = data.split_first() {
@@ -71,8 +71,8 @@ fn simulate_run(script: &[u8]) {
     let Some((mode, script)) = script.split_first() else {
         return;
     };
-    let run = Orchestrator::new((0..HOSTS).map(host).collect(), 2, mode & 1 == 1);
-    let mut run = run.with_token(Some(WireSecret("s3cret".into())));
+    let mut run = Orchestrator::new((0..HOSTS).map(host).collect(), 2, mode & 1 == 1)
+        .with_token(Some(WireSecret("s3cret".into())));
     let check = |orders: Vec<HostOrder>| {
         for HostOrder { host, message } in orders {
             match message {

@@ -338,12 +338,12 @@ fn paused_runtime() -> tokio::runtime::Runtime {
 
 fn on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
-        let result = std::thread::Builder::new()
+        std::thread::Builder::new()
             .stack_size(STACK_BYTES)
             .spawn_scoped(scope, work)
             .unwrap()
-            .join();
-        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 

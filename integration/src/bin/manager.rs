@@ -150,11 +150,11 @@ async fn update(
     id: &updates_api::TransactionId,
 ) -> Result<PackageTransaction> {
     let available = manager.available(host, &parse("{}")?, &[]).await?;
-    let builds = available
+    let mut builds: Vec<_> = available
         .upgrades
         .into_iter()
-        .flat_map(|u| u.requires.into_iter().chain([u.package]));
-    let mut builds: Vec<_> = builds.collect();
+        .flat_map(|u| u.requires.into_iter().chain([u.package]))
+        .collect();
     builds.sort_by(|a, b| b.cmp_build(a));
     builds.dedup_by(|a, b| a.is_same_package(b));
 

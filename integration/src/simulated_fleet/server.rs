@@ -172,8 +172,9 @@ impl<'a> Server<'a> {
             .context("the controller has exited")?;
         let mebibytes = |field: &str| -> Result<f64> {
             let line = status.lines().find_map(|line| line.strip_prefix(field));
-            let value = line.and_then(|line| line.split_whitespace().next());
-            let value = value.with_context(|| format!("the controller's status lacks {field}"))?;
+            let value = line
+                .and_then(|line| line.split_whitespace().next())
+                .with_context(|| format!("the controller's status lacks {field}"))?;
             Ok(value.parse::<f64>()? / 1024.0)
         };
 

@@ -216,8 +216,10 @@ impl Simulator {
             "the update of {name} did not succeed: {spec}"
         );
 
-        let node = self.nodes.get_mut(&name);
-        let node = node.with_context(|| format!("{name} is not a simulated node"))?;
+        let node = self
+            .nodes
+            .get_mut(&name)
+            .with_context(|| format!("{name} is not a simulated node"))?;
         node.phase = spec["transaction"]["phase"].as_str().map(str::to_owned);
         node.has_reported = !status.is_null();
         node.is_updated = node.phase.is_none() && status["history"][0]["rebooted"] == true;

@@ -69,8 +69,8 @@ fn judge(builds: &FixBuilds, check: &PackageCheck) -> (CveState, String) {
     let listing = &check.listing;
     if !builds.missing.is_empty() {
         let blocked = listing.blocked.iter().find(|blocked| {
-            let mut missing = builds.missing.iter();
-            blocked.cause != BlockCause::NotRunning && missing.any(|b| blocked.update.provides(b))
+            blocked.cause != BlockCause::NotRunning
+                && builds.missing.iter().any(|b| blocked.update.provides(b))
         });
         let remedy = blocked.map_or_else(String::new, |b| format!(" ({})", b.message));
         let names = describe_builds(&builds.missing);

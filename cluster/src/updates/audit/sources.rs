@@ -215,11 +215,12 @@ pub(super) fn merge(
 /// Returns the node name for `name`, which is a node name or else a host in cluster.yaml.
 fn node_name(nodes: &[NodeRecords], name: &str) -> String {
     let is_host = |n: &&NodeRecords| n.host.as_ref().is_some_and(|h| h.host.as_str() == name);
-    let found = nodes
+    nodes
         .iter()
         .find(|n| n.node == name)
-        .or_else(|| nodes.iter().find(is_host));
-    found.map_or(name, |n| n.node.as_str()).to_owned()
+        .or_else(|| nodes.iter().find(is_host))
+        .map_or(name, |n| n.node.as_str())
+        .to_owned()
 }
 
 /// Keeps the `selected` nodes, and the unreachable hosts that could be one of those nodes.

@@ -58,8 +58,11 @@ async fn wait_for_lookups(
     let started = Instant::now();
     let mut announced = 0;
     loop {
-        let nodes = objects.nodes.list(&ListParams::default()).await;
-        let nodes = nodes.map_err(|e| api_error("cannot list the nodes", e))?;
+        let nodes = objects
+            .nodes
+            .list(&ListParams::default())
+            .await
+            .map_err(|e| api_error("cannot list the nodes", e))?;
         let mut updates: BTreeMap<_, _> = objects
             .read_node_updates()
             .await?

@@ -204,8 +204,11 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
     let status = manager.status()?;
     let request = &rollout.request;
     let now = objects.api_time().await?;
-    let nodes = objects.nodes.list(&ListParams::default()).await;
-    let nodes = nodes.map_err(|e| api_error("cannot list the nodes", e))?;
+    let nodes = objects
+        .nodes
+        .list(&ListParams::default())
+        .await
+        .map_err(|e| api_error("cannot list the nodes", e))?;
     let updates = objects.read_node_updates().await?;
     let updates: BTreeMap<_, _> = updates.iter().map(|u| (u.name_any(), u)).collect();
 

@@ -93,8 +93,10 @@ pub fn check_outcomes(request: &FixRequest, outcomes: &[FixOutcome]) -> Result<(
     }
 
     let installed = outcomes.iter().filter(|o| o.state == FixState::Installed);
-    let mut targets = request.targets();
-    match targets.find(|target| installed.clone().all(|o| o.target != *target)) {
+    match request
+        .targets()
+        .find(|target| installed.clone().all(|o| o.target != *target))
+    {
         Some(target) => Err(Error::failed(format!("no node has an update for {target}"))
             .hint("run `smartup updates report` to list the missing fixes")),
         None => Ok(()),
@@ -305,9 +307,11 @@ pub fn find_not_running<'a>(
     listing: &'a UpdateListing<PackageName>,
 ) -> Option<&'a BlockedUpdate<PackageName>> {
     listing.blocked.iter().find(|blocked| {
-        let mut installed = builds.installed.iter();
         blocked.cause == BlockCause::NotRunning
-            && installed.any(|build| may_share_code(build, &blocked.update.name))
+            && builds
+                .installed
+                .iter()
+                .any(|build| may_share_code(build, &blocked.update.name))
     })
 }
 

@@ -151,12 +151,11 @@ impl State {
     }
 
     pub(crate) fn runs_kubelet(&self, cluster: usize, node: &str) -> bool {
-        let mut processes = self
-            .hosts
+        self.hosts
             .iter()
             .filter(|host| !host.is_isolated)
-            .filter_map(|host| host.k3s.as_ref());
-        processes.any(|k3s| k3s.ready && k3s.cluster == Some(cluster) && k3s.node_name == node)
+            .filter_map(|host| host.k3s.as_ref())
+            .any(|k3s| k3s.ready && k3s.cluster == Some(cluster) && k3s.node_name == node)
     }
 
     fn heartbeat_age(&self, cluster: usize, node: &str) -> Option<i64> {

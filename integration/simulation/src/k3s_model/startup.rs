@@ -176,8 +176,8 @@ impl State {
     fn open_cluster(&mut self, host: HostId, process: &mut K3sProcess) -> Result<(), Blocked> {
         let token = self
             .configured_token(host, process, "token")
-            .or_else(|| self.hosts[host].disk.read(format!("{DATA}/server/token")));
-        let token = token.ok_or_else(|| fatal("token is required"))?;
+            .or_else(|| self.hosts[host].disk.read(format!("{DATA}/server/token")))
+            .ok_or_else(|| fatal("token is required"))?;
 
         let cluster = if process.role == Role::Server {
             let (cluster, member) = self.open_datastore(host, process, &token)?;
@@ -363,9 +363,10 @@ impl State {
         if !self.has_quorum(cluster) {
             return Err(Blocked::Waiting);
         }
-        let mut members = self.clusters[cluster].members.iter_mut();
-        if let Some(learner) =
-            members.find(|member| member.learner && Some(member.id) == process.member)
+        if let Some(learner) = self.clusters[cluster]
+            .members
+            .iter_mut()
+            .find(|member| member.learner && Some(member.id) == process.member)
         {
             learner.learner =
                 self.now.duration_since(process.started).as_secs() < PROMOTION_INTERVAL;

@@ -119,8 +119,11 @@ impl State {
         }
         if unit == DAEMON {
             let disk = &self.hosts[host].disk;
-            let mut units = disk.list("/etc/systemd/system").into_iter();
-            if units.any(|drop_ins| disk.exists(drop_ins.join("10-smartup-health.conf"))) {
+            if disk
+                .list("/etc/systemd/system")
+                .into_iter()
+                .any(|drop_ins| disk.exists(drop_ins.join("10-smartup-health.conf")))
+            {
                 self.network.with_endpoint.insert(host);
             } else {
                 self.network.with_endpoint.remove(&host);

@@ -292,11 +292,11 @@ impl PackageManager for ModelManager {
     ) -> Result<Vec<PackageName>> {
         let is_owner = |id: &&PackageName| {
             let build = self.repository.build(id);
-            let mut files = build
+            build
                 .kernel
                 .iter()
-                .flat_map(|release| kernel_files(release));
-            files.any(|file| paths.contains(file.as_str()))
+                .flat_map(|release| kernel_files(release))
+                .any(|file| paths.contains(file.as_str()))
         };
         Ok(installed.iter().filter(is_owner).cloned().collect())
     }

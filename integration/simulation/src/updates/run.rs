@@ -390,12 +390,12 @@ impl Run {
         }
 
         let waits = |id: HostId| {
-            let waits = node_update(&state, id)["spec"]["disrupted"]["workloads"]
+            node_update(&state, id)["spec"]["disrupted"]["workloads"]
                 .as_array()
                 .into_iter()
                 .flatten()
-                .map(|entry| &entry["wait"]);
-            waits.filter(|wait| !wait.is_null())
+                .map(|entry| &entry["wait"])
+                .filter(|wait| !wait.is_null())
         };
 
         let watch = |id: HostId| &node_update(&state, id)["spec"]["watch"];
@@ -549,8 +549,8 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
         .as_array()
         .into_iter()
         .flatten()
-        .filter_map(|node| time(&node["rpmPackages"]["until"]));
-    let waits = waits.filter(|until| model.windows.is_open(*until));
+        .filter_map(|node| time(&node["rpmPackages"]["until"]))
+        .filter(|until| model.windows.is_open(*until));
 
     let onsets = model
         .hosts

@@ -38,8 +38,12 @@ pub(crate) fn failure(result: Result<()>, text: &str) -> String {
 #[track_caller]
 pub(crate) fn follow(world: &World, host: HostId, report: &str, prefix: &str) {
     assert_contains(report, &format!("`{prefix}"));
-    let command = report.split('`').find(|text| text.starts_with(prefix));
-    let command = command.unwrap().replace("HOST", "s3").replace("NODE", "s3");
+    let command = report
+        .split('`')
+        .find(|text| text.starts_with(prefix))
+        .unwrap()
+        .replace("HOST", "s3")
+        .replace("NODE", "s3");
 
     world.execute(host, &command.replace("NAME", "s4")).unwrap();
     world.wait(30);

@@ -47,6 +47,22 @@ fn apply_refuses_to_encrypt_an_existing_cluster() {
 }
 
 #[test]
+fn the_k3s_flag_creates_an_unencrypted_cluster() {
+    let flag = "k3sArgs: [--secrets-encryption=false]\n";
+    let world = World::empty();
+    world.edit_config(|yaml| format!("{flag}{yaml}"));
+    world.run(World::apply).unwrap();
+
+    let encryption_config = format!("{DATA}/server/cred/encryption-config.json");
+    for server in SERVERS {
+        assert!(!world.disk(server).exists(&encryption_config));
+    }
+
+    world.edit_config(|yaml| yaml.replace(flag, "secretsEncryption: true\n"));
+    failure(world.run(World::apply), PROCEDURE);
+}
+
+#[test]
 fn a_server_that_requests_encryption_cannot_join_an_unencrypted_cluster() {
     let world = unencrypted_cluster();
 

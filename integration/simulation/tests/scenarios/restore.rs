@@ -95,8 +95,8 @@ fn check_restored(state: &State, hosts: &[HostId]) -> Result<(), String> {
         let disk = &state.hosts[host].disk;
         if !state.hosts[host]
             .k3s
-            .iter()
-            .any(|k3s| k3s.ready && k3s.cluster == Some(state.clusters.len() - 1))
+            .as_ref()
+            .is_some_and(|k3s| k3s.ready && k3s.cluster == Some(state.clusters.len() - 1))
         {
             return Err(format!("{name} is not in the restored cluster"));
         }

@@ -300,8 +300,12 @@ impl Site {
     /// of pods.
     pub fn print_logs(&self) {
         let list = "timeout 20 k3s kubectl get pods --all-namespaces -o wide";
-        let mut servers = self.cluster.servers.iter();
-        if let Some(pods) = servers.find_map(|server| server.sh(list).ok()) {
+        if let Some(pods) = self
+            .cluster
+            .servers
+            .iter()
+            .find_map(|server| server.sh(list).ok())
+        {
             eprintln!("{pods}");
         }
 

@@ -233,14 +233,17 @@ impl Model {
                 self.judge_lasting_harm(now, id, window.opened);
             }
 
-            let missing = self.builds.iter().filter(|build| {
-                build.is_security_fix
-                    && !self.is_culprit(build)
-                    && !self.is_acknowledged(build)
-                    && build.published <= due_since
-                    && !self.hosts[&id].has(build)
-            });
-            let missing: Vec<_> = missing.collect();
+            let missing: Vec<_> = self
+                .builds
+                .iter()
+                .filter(|build| {
+                    build.is_security_fix
+                        && !self.is_culprit(build)
+                        && !self.is_acknowledged(build)
+                        && build.published <= due_since
+                        && !self.hosts[&id].has(build)
+                })
+                .collect();
             let is_held_up = !missing.is_empty();
 
             let is_healthy = self

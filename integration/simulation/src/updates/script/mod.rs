@@ -170,8 +170,12 @@ impl Script {
         Ok(Some(match words.command()? {
             Keyword::Cluster => return self.set_hosts(words).map(|()| None),
             Keyword::KnownFailure => {
-                let invariant = words.next()?.parse().ok().and_then(Invariant::from_repr);
-                let invariant = invariant.ok_or("no invariant has this number")?;
+                let invariant = words
+                    .next()?
+                    .parse()
+                    .ok()
+                    .and_then(Invariant::from_repr)
+                    .ok_or("no invariant has this number")?;
                 self.known_failures.insert(invariant, words.next()?.into());
                 return Ok(None);
             }

@@ -31,10 +31,10 @@ pub fn elements(value: &Value) -> &[Value] {
 
 /// Returns the `Ready` condition of a pod or a node, or null if the condition is absent.
 pub fn ready_condition(object: &Value) -> &Value {
-    let ready = elements(&object["status"]["conditions"])
+    elements(&object["status"]["conditions"])
         .iter()
-        .find(|condition| condition["type"] == "Ready");
-    ready.unwrap_or(&Value::Null)
+        .find(|condition| condition["type"] == "Ready")
+        .unwrap_or(&Value::Null)
 }
 
 /// Returns the name of the application of a pod, which is also the name of the pod's Service.

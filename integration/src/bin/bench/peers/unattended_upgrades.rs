@@ -58,8 +58,8 @@ pub fn measure(binary: &Binary) -> Result<CheckTimes> {
     let log = fs::read_to_string(root.join("var/log/unattended-upgrades/unattended-upgrades.log"))?;
     let selected = log
         .lines()
-        .find_map(|line| line.split_once("will be upgraded: "));
-    let selected = selected.map_or(0, |(_, names)| names.split(' ').count());
+        .find_map(|line| line.split_once("will be upgraded: "))
+        .map_or(0, |(_, names)| names.split(' ').count());
     ensure!(
         selected >= PENDING,
         "unattended-upgrade missed updates: {log}"
