@@ -65,8 +65,11 @@ pub fn read_env_file(text: &str) {
 /// Fuzzes the comparison of k3s versions and the version skew checks, because a node can report an
 /// arbitrary version.
 pub fn compare_versions(text: &str) {
-    let versions = text.split_whitespace().take(3);
-    let versions: Vec<K3sVersion> = versions.filter_map(|v| v.parse().ok()).collect();
+    let versions: Vec<K3sVersion> = text
+        .split_whitespace()
+        .take(3)
+        .filter_map(|v| v.parse().ok())
+        .collect();
     let [own, other, ..] = versions.as_slice() else {
         return;
     };

@@ -158,8 +158,11 @@ pub fn known_units(k3s: &K3sHost) -> Vec<String> {
 
 fn standard_units_and(current: Option<String>) -> Vec<String> {
     let custom = current.filter(|unit| !STANDARD_UNITS.contains(&unit.as_str()));
-    let standard = STANDARD_UNITS.into_iter().map(str::to_owned);
-    standard.chain(custom).collect()
+    STANDARD_UNITS
+        .into_iter()
+        .map(str::to_owned)
+        .chain(custom)
+        .collect()
 }
 
 #[cfg(test)]

@@ -94,8 +94,12 @@ impl Redactor {
             // `auth_pass`.
             format!(r#"(?:--[a-z0-9-]*{NAME}|auth_pass)(?:[ \t]+|\\?",\s*){VALUE}"#),
         ];
-        let all = named.iter().map(String::as_str).chain(PATTERNS);
-        let patterns = all.map(Regex::new).collect::<Result<_, _>>();
+        let patterns = named
+            .iter()
+            .map(String::as_str)
+            .chain(PATTERNS)
+            .map(Regex::new)
+            .collect::<Result<_, _>>();
         Ok(Self {
             patterns: patterns.context("internal error: invalid redaction pattern")?,
             known: BTreeSet::new(),
@@ -158,11 +162,9 @@ impl Redactor {
     }
 
     fn find_matches(&self, text: &str) -> Vec<Range<usize>> {
-        let matches = self
-            .patterns
+        self.patterns
             .iter()
-            .flat_map(|pattern| pattern.captures_iter(text));
-        matches
+            .flat_map(|pattern| pattern.captures_iter(text))
             .filter_map(|groups| groups.iter().skip(1).flatten().next())
             .filter(|value| !is_harmless(&text[..value.start()], value.as_str()))
             .map(|value| value.range())

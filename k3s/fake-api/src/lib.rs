@@ -309,14 +309,16 @@ fn with_prefix<'a>(
     objects: &'a BTreeMap<String, Stored>,
     prefix: &str,
 ) -> impl Iterator<Item = (&'a String, &'a Stored)> {
-    let rest = objects.range(prefix.to_owned()..);
-    rest.take_while(move |(path, _)| path.starts_with(prefix))
+    objects
+        .range(prefix.to_owned()..)
+        .take_while(move |(path, _)| path.starts_with(prefix))
 }
 
 /// Returns a decoded query parameter. A missing parameter is empty.
 fn parameter(query: &str, name: &str) -> String {
-    let mut pairs = query.split('&');
-    let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    let value = query
+        .split('&')
+        .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     let decoded = percent_encoding::percent_decode_str(value.unwrap_or_default());
     decoded.decode_utf8_lossy().into_owned()
 }

@@ -30,8 +30,11 @@ impl OtherMembers {
     /// Evaluates the member list. `has_leader` is false only if the local member reported that it
     /// has no leader.
     pub fn of(peers: &[Peer], has_leader: bool) -> Self {
-        let running = peers.iter().filter(|peer| peer.responds);
-        let names: Vec<String> = running.map(|peer| peer.name.clone()).collect();
+        let names: Vec<String> = peers
+            .iter()
+            .filter(|peer| peer.responds)
+            .map(|peer| peer.name.clone())
+            .collect();
         if !names.is_empty() {
             return Self::Running(names);
         }

@@ -116,8 +116,11 @@ fn only_a_declarative_run_removes_settings() {
 #[test]
 fn the_vip_is_in_the_certificate_and_is_not_the_node_address() {
     let flags = |role, first| {
-        let plan = managed(role, "", "").plan(&settings(role, first));
-        plan.unwrap().flags.to_string()
+        managed(role, "", "")
+            .plan(&settings(role, first))
+            .unwrap()
+            .flags
+            .to_string()
     };
     assert_eq!(
         flags(Role::Server, true),
@@ -265,8 +268,11 @@ fn encryption_is_decided_when_a_server_joins() {
             registered,
             ..server(desired)
         };
-        let plan = managed(Role::Server, present, "").plan(&settings);
-        plan.unwrap().effective.is_true(ENCRYPTION)
+        managed(Role::Server, present, "")
+            .plan(&settings)
+            .unwrap()
+            .effective
+            .is_true(ENCRYPTION)
     };
     let flag = "--secrets-encryption";
     assert!(encrypts("", "", Some(true), false));

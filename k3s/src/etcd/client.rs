@@ -445,11 +445,10 @@ impl InitialCluster {
 
         let EtcdConfig { cluster, name } =
             serde_saphyr::from_str(config).map_err(|e| e.to_string())?;
-        let members = cluster
+        let others = cluster
             .split(',')
-            .filter_map(|member| member.split_once('='));
-        let others = members.filter(|(member_name, _)| Some(*member_name) != name.as_deref());
-        let others = others
+            .filter_map(|member| member.split_once('='))
+            .filter(|(member_name, _)| Some(*member_name) != name.as_deref())
             .map(|(_, url)| format!("https://{}:{CLIENT_PORT}", host_of(url)))
             .collect();
         Ok(Self { name, others })

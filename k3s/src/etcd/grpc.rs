@@ -104,12 +104,13 @@ impl GrpcEndpoint {
             url: url.to_owned(),
             reason,
         };
-        let endpoint = Endpoint::from_shared(url.to_owned()).and_then(|e| {
-            e.connect_timeout(timeout)
-                .timeout(timeout)
-                .tls_config(self.tls.clone())
-        });
-        let endpoint = endpoint.map_err(|e| unreachable(root_cause(&e)))?;
+        let endpoint = Endpoint::from_shared(url.to_owned())
+            .and_then(|e| {
+                e.connect_timeout(timeout)
+                    .timeout(timeout)
+                    .tls_config(self.tls.clone())
+            })
+            .map_err(|e| unreachable(root_cause(&e)))?;
 
         let call = async {
             let channel: Channel = endpoint
@@ -123,16 +124,14 @@ impl GrpcEndpoint {
                 .map_err(|e| unreachable(root_cause(&e)))?;
 
             let codec = ProstCodec::<Q, A>::default();
-            let result = grpc
-                .unary(
-                    Request::new(message),
-                    PathAndQuery::from_static(path),
-                    codec,
-                )
-                .await;
-            result
-                .map(tonic::Response::into_inner)
-                .map_err(|status| EtcdError::from_status(url, &status))
+            grpc.unary(
+                Request::new(message),
+                PathAndQuery::from_static(path),
+                codec,
+            )
+            .await
+            .map(tonic::Response::into_inner)
+            .map_err(|status| EtcdError::from_status(url, &status))
         };
 
         // The outer timeout covers the whole request, because the connect timeout excludes the TLS

@@ -252,9 +252,12 @@ pub fn checksum_of(list: &str, name: &str) -> Option<String> {
 
 fn cluster_cas(k3s: &K3sHost) -> Vec<Certificate> {
     let found = [paths::server_ca(k3s), paths::agent_ca(k3s)].map(|path| k3s.fs.read(path));
-    let bundles = found.iter().flatten();
-    let certificates = bundles.filter_map(|pem| Certificate::from_pem_bundle(pem).ok());
-    certificates.flatten().collect()
+    found
+        .iter()
+        .flatten()
+        .filter_map(|pem| Certificate::from_pem_bundle(pem).ok())
+        .flatten()
+        .collect()
 }
 
 /// Downloads the binary of a k3s release to `target`, in a directory that only root can read.

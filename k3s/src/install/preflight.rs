@@ -255,8 +255,11 @@ pub async fn check_etcd_access(k3s: &K3sHost, settings: &K3sSettings) -> Result<
         return Ok(());
     }
 
-    let members = settings.join_target().etcd_addresses(k3s).await;
-    let members = members.unwrap_or_default();
+    let members = settings
+        .join_target()
+        .etcd_addresses(k3s)
+        .await
+        .unwrap_or_default();
     if members.is_empty() || any_accepts(k3s, &members).await {
         return Ok(());
     }
@@ -723,8 +726,9 @@ mod tests {
     #[test]
     fn only_an_api_server_with_an_endpoint_needs_the_health_port() {
         let needs = |settings: &K3sSettings| {
-            let mut ports = required_ports(settings).into_iter();
-            ports.any(|(port, _)| port == HEALTH_PORT)
+            required_ports(settings)
+                .into_iter()
+                .any(|(port, _)| port == HEALTH_PORT)
         };
         let mut settings = crate::settings::desired::tests::settings(Role::Server, true);
         assert!(!needs(&settings));

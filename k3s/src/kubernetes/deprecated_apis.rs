@@ -45,8 +45,10 @@ fn find_removed(metrics: &str, target: (u64, u64)) -> BTreeSet<String> {
             let (major, minor) = label_value(labels, "removed_release")?.split_once('.')?;
             let removed = (major.parse().ok()?, minor.parse().ok()?);
 
-            let group = label_value(labels, "group").filter(|g| !g.is_empty());
-            let group = group.map(|g| format!(".{g}")).unwrap_or_default();
+            let group = label_value(labels, "group")
+                .filter(|g| !g.is_empty())
+                .map(|g| format!(".{g}"))
+                .unwrap_or_default();
 
             (removed <= target).then_some(format!(
                 "{}{group}/{}",

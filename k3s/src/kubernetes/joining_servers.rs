@@ -66,8 +66,10 @@ fn is_retryable(error: &kube::Error) -> bool {
 }
 
 async fn try_admit(client: &Client, addresses: &[IpAddr], now: Timestamp) -> kube::Result<()> {
-    let nodes = Api::<Node>::all(client.clone());
-    let nodes = nodes.list(&ListParams::default()).await?.items;
+    let nodes = Api::<Node>::all(client.clone())
+        .list(&ListParams::default())
+        .await?
+        .items;
     let registered: Vec<IpAddr> = nodes.iter().flat_map(node_addresses).collect();
     let mut joining = addresses.to_vec();
     joining.retain(|address| !registered.contains(address));
@@ -139,8 +141,12 @@ fn watch_admissions(client: Client) -> impl Stream<Item = Admissions> {
                 Ok(Event::InitDone | Event::Apply(_) | Event::Delete(_))
             );
             let current = is_complete.then(|| {
-                let found = store.state().pop();
-                found.as_deref().map(parse_admissions).unwrap_or_default()
+                store
+                    .state()
+                    .pop()
+                    .as_deref()
+                    .map(parse_admissions)
+                    .unwrap_or_default()
             });
             std::future::ready(current)
         })
@@ -199,8 +205,10 @@ mod tests {
         let fake = api_with_a_node();
         let mut codes = [404, 409, 503].into_iter();
         fake.on(move |_, request| {
-            let code = (request.method == "POST").then(|| codes.next())??;
-            Some(k3s_fake_api::status(code, "try again"))
+            if request.method != "POST" {
+                return None;
+            }
+            Some(k3s_fake_api::status(codes.next()?, "try again"))
         });
         admit_servers(&fake.client(), &[address(2)], Timestamp::now())
             .await

@@ -63,16 +63,21 @@ impl Kured {
 /// Fails if the `DaemonSets` cannot be listed.
 pub async fn find_kured(client: &Client) -> Result<Vec<Kured>> {
     let api = Api::<DaemonSet>::all(client.clone());
-    let all = api.list(&ListParams::default()).await;
-    let all = all.map_err(|e| api_failure("cannot list the DaemonSets", &e))?;
+    let all = api
+        .list(&ListParams::default())
+        .await
+        .map_err(|e| api_failure("cannot list the DaemonSets", &e))?;
 
-    let found = all.iter().filter(|set| runs_kured(set)).map(|set| Kured {
-        namespace: set.namespace().unwrap_or_default(),
-        name: set.name_any(),
-        has_blocking_selector: has_blocking_selector(set),
-        locks_while_blocked: locks_while_blocked(set),
-    });
-    Ok(found.collect())
+    Ok(all
+        .iter()
+        .filter(|set| runs_kured(set))
+        .map(|set| Kured {
+            namespace: set.namespace().unwrap_or_default(),
+            name: set.name_any(),
+            has_blocking_selector: has_blocking_selector(set),
+            locks_while_blocked: locks_while_blocked(set),
+        })
+        .collect())
 }
 
 /// The manifest and the chart of kured both name the container or the binary `kured`.

@@ -123,11 +123,10 @@ impl LeaseWatch {
 /// Returns the duration in the Lease, or [`LEASE_DURATION`] if the value is missing or not
 /// positive.
 fn lease_duration(spec: &LeaseSpec) -> Duration {
-    let seconds = spec
-        .lease_duration_seconds
+    spec.lease_duration_seconds
         .and_then(|s| u64::try_from(s).ok())
-        .filter(|s| *s > 0);
-    seconds.map_or(LEASE_DURATION, Duration::from_secs)
+        .filter(|s| *s > 0)
+        .map_or(LEASE_DURATION, Duration::from_secs)
 }
 
 /// Returns the Lease to write in order to acquire it for `holder`, based on the `existing` Lease.

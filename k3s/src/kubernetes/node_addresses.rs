@@ -67,8 +67,10 @@ pub async fn watch_nodes(
 /// Fails if the kubeconfig cannot be used, or if the API is unavailable.
 pub async fn list_node_addresses(k3s: &K3sHost, kubeconfig: &Path) -> Result<Vec<Vec<IpAddr>>> {
     let api = Api::<Node>::all(crate::api_client(k3s, kubeconfig, None).await?);
-    let nodes = api.list(&ListParams::default()).await;
-    let nodes = nodes.context("cannot list the nodes")?;
+    let nodes = api
+        .list(&ListParams::default())
+        .await
+        .context("cannot list the nodes")?;
     Ok(nodes.items.iter().map(node_addresses).collect())
 }
 
@@ -111,12 +113,14 @@ pub fn node_addresses(node: &Node) -> Vec<IpAddr> {
         .status
         .iter()
         .flat_map(|s| s.addresses.iter().flatten());
-    let annotations = node.metadata.annotations.iter();
     status
         .filter(|a| a.type_ == "InternalIP" || a.type_ == "ExternalIP")
         .map(|a| &a.address)
         .chain(
-            annotations.flat_map(|all| FLANNEL_ANNOTATIONS.iter().filter_map(|key| all.get(*key))),
+            node.metadata
+                .annotations
+                .iter()
+                .flat_map(|all| FLANNEL_ANNOTATIONS.iter().filter_map(|key| all.get(*key))),
         )
         .filter_map(|address| address.parse().ok())
         .collect()

@@ -125,8 +125,8 @@ impl NodeInfo {
 pub async fn list_nodes(client: &Client) -> Result<Vec<NodeInfo>> {
     let list = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
-        .await;
-    let list = list.map_err(|e| api_failure("cannot list the nodes", &e))?;
+        .await
+        .map_err(|e| api_failure("cannot list the nodes", &e))?;
     let mut nodes: Vec<NodeInfo> = list.items.iter().map(NodeInfo::from_node).collect();
     nodes.sort_by(|a, b| (a.role == Role::Agent, &a.name).cmp(&(b.role == Role::Agent, &b.name)));
     Ok(nodes)

@@ -60,8 +60,10 @@ fn is_only_on(volume: &PersistentVolume, name: &str, nodes: &[Node]) -> bool {
 }
 
 pub(super) fn is_selected(selector: &NodeSelector, node: &Node) -> bool {
-    let mut terms = selector.node_selector_terms.iter();
-    terms.any(|term| selects(term, node))
+    selector
+        .node_selector_terms
+        .iter()
+        .any(|term| selects(term, node))
 }
 
 /// Returns true if the node selector term selects `node`, by the same rules as the scheduler. An
@@ -101,8 +103,9 @@ fn is_met(rule: &NodeSelectorRequirement, value: Option<&String>) -> bool {
 /// Returns true if the node selector term lists `name` as a hostname or as a node name in an `In`
 /// requirement.
 fn lists_name(term: &NodeSelectorTerm, name: &str) -> bool {
-    let expressions = term.match_expressions.iter().flatten();
-    expressions
+    term.match_expressions
+        .iter()
+        .flatten()
         .chain(term.match_fields.iter().flatten())
         .filter(|rule| matches!(rule.key.as_str(), HOSTNAME_LABEL | NAME_FIELD))
         .filter(|rule| rule.operator == "In")
@@ -111,13 +114,21 @@ fn lists_name(term: &NodeSelectorTerm, name: &str) -> bool {
 
 /// Returns the required node affinity of a volume, or `None` if the volume has no such affinity.
 pub(super) fn required_nodes(volume: &PersistentVolume) -> Option<&NodeSelector> {
-    let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
-    affinity.required.as_ref()
+    volume
+        .spec
+        .as_ref()?
+        .node_affinity
+        .as_ref()?
+        .required
+        .as_ref()
 }
 
 fn volume_name(volume: &PersistentVolume) -> String {
-    let claim = volume.spec.as_ref().and_then(|s| s.claim_ref.as_ref());
-    let claim = claim.and_then(|c| Some(format!("{}/{}", c.namespace.as_ref()?, c.name.as_ref()?)));
+    let claim = volume
+        .spec
+        .as_ref()
+        .and_then(|s| s.claim_ref.as_ref())
+        .and_then(|c| Some(format!("{}/{}", c.namespace.as_ref()?, c.name.as_ref()?)));
     claim.unwrap_or_else(|| volume.metadata.name.clone().unwrap_or_default())
 }
 

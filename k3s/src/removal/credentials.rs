@@ -62,9 +62,12 @@ pub fn known_tokens(k3s: &K3sHost, role: Role) -> Result<BTreeSet<String>> {
         }
     }
 
-    let tokens = found.into_iter().flatten();
-    let tokens = tokens.filter_map(|text| JoinToken::parse(&text).ok());
-    Ok(tokens.map(|token| token.password().to_owned()).collect())
+    Ok(found
+        .into_iter()
+        .flatten()
+        .filter_map(|text| JoinToken::parse(&text).ok())
+        .map(|token| token.password().to_owned())
+        .collect())
 }
 
 /// Stops and disables every k3s unit on this host.
@@ -137,8 +140,11 @@ fn data_to_erase(fs: &FileSystem, data_dir: &Path) -> Result<Vec<PathBuf>> {
         if fs.link_target(&directory)?.is_some() {
             found.push(directory);
         } else {
-            let entries = fs.entries(&directory)?.into_iter();
-            found.extend(entries.filter(|path| !KEPT.iter().any(|name| path.ends_with(name))));
+            found.extend(
+                fs.entries(&directory)?
+                    .into_iter()
+                    .filter(|path| !KEPT.iter().any(|name| path.ends_with(name))),
+            );
         }
     }
     Ok(found)
@@ -208,8 +214,8 @@ fn redact_tree(fs: &FileSystem, path: &Path, tokens: &BTreeSet<String>) -> Resul
 fn redact(text: &str, tokens: &BTreeSet<String>) -> String {
     let redact_line = |line: &str| {
         let names_token = line.to_ascii_lowercase().contains("token");
-        let secrets = tokens.iter();
-        secrets
+        tokens
+            .iter()
             .filter(|token| names_token || token.len() >= MIN_UNIQUE_LENGTH)
             .fold(line.to_owned(), |line, token| {
                 line.replace(token, "REMOVED")

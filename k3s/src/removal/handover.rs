@@ -248,9 +248,11 @@ fn needs_restart(before: Option<&SettingSources>, after: &SettingSources) -> Res
     let Some((before, Ok(old))) = before.map(|sources| (sources, sources.evaluate())) else {
         return Ok(true);
     };
-    let mut keys = old.differing_keys(&settings).into_iter();
     Ok(variables(before) != variables(after)
-        || keys.any(|key| !KEYS_WITHOUT_RESTART.contains(&key.as_str())))
+        || old
+            .differing_keys(&settings)
+            .into_iter()
+            .any(|key| !KEYS_WITHOUT_RESTART.contains(&key.as_str())))
 }
 
 /// Returns the environment of k3s. A later source overrides an earlier source.

@@ -135,16 +135,23 @@ impl MountTable {
         };
 
         let resolved = resolve_if_present(fs, parent)?.join(name);
-        let roots = self.data_dir.ancestors().chain(self.kubelet.ancestors());
-        let disks: Vec<&Path> = roots.filter(|root| self.is_mounted(root)).collect();
+        let disks: Vec<&Path> = self
+            .data_dir
+            .ancestors()
+            .chain(self.kubelet.ancestors())
+            .filter(|root| self.is_mounted(root))
+            .collect();
         if disks.contains(&resolved.as_path())
             || self.storage().any(|mount| resolved.starts_with(mount))
         {
             return Ok(false);
         }
 
-        let mut kept = self.storage().chain(disks);
-        if !kept.any(|mount| mount.starts_with(&resolved)) {
+        if !self
+            .storage()
+            .chain(disks)
+            .any(|mount| mount.starts_with(&resolved))
+        {
             return fs.remove_tree(path);
         }
 
@@ -215,8 +222,11 @@ pub(crate) fn external_storage(fs: &FileSystem, table: &MountTable) -> Result<BT
 /// Returns the directories that users move to other storage, relative to the data directory.
 /// Parents precede their children.
 pub(crate) fn movable_directories() -> Vec<&'static Path> {
-    let names = DIRECTORIES.into_iter().chain(NESTED_DIRECTORIES);
-    names.map(Path::new).collect()
+    DIRECTORIES
+        .into_iter()
+        .chain(NESTED_DIRECTORIES)
+        .map(Path::new)
+        .collect()
 }
 
 /// Maps each mount point in the data directory to itself, and each symlink among `names` to its

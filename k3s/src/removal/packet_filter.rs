@@ -115,8 +115,10 @@ async fn try_to_remove(
 /// Returns the input for `iptables-restore --noflush` that removes the chains and rules of k3s.
 /// `rules` is the output of `iptables-save`. The result is empty if there is nothing to remove.
 pub(crate) fn removal_of_k3s(rules: &str) -> String {
-    let tables = rules.split_inclusive("COMMIT\n");
-    tables.filter_map(removal_from_table).collect()
+    rules
+        .split_inclusive("COMMIT\n")
+        .filter_map(removal_from_table)
+        .collect()
 }
 
 fn removal_from_table(table: &str) -> Option<String> {

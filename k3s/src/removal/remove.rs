@@ -94,9 +94,12 @@ impl SetupRecord {
             }
         }
 
-        let names = kubelet.iter().filter_map(|path| path.file_name());
         Ok(Self {
-            kubelet: names.map(PathBuf::from).collect(),
+            kubelet: kubelet
+                .iter()
+                .filter_map(|path| path.file_name())
+                .map(PathBuf::from)
+                .collect(),
             absent,
             present: present.into_iter().collect(),
             empty,

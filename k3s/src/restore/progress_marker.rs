@@ -51,14 +51,15 @@ impl RestoreMarker {
         let Some(file) = machine.fs.read_optional(&path)? else {
             return Ok(None);
         };
-        let marker = serde_json::from_slice(&file.content)
-            .context(format!("cannot parse {}", path.display()));
-        marker.map(Some).map_err(|e| {
-            e.hint(format!(
-                "run `rm {}`, then start the restore again",
-                path.display()
-            ))
-        })
+        serde_json::from_slice(&file.content)
+            .context(format!("cannot parse {}", path.display()))
+            .map(Some)
+            .map_err(|e| {
+                e.hint(format!(
+                    "run `rm {}`, then start the restore again",
+                    path.display()
+                ))
+            })
     }
 
     /// Creates a marker for a restore that starts at the current time.

@@ -115,10 +115,10 @@ const VITAL: [&str; 3] = [
 /// communicate with other nodes. `data` is the data directory of k3s. Returns `None` if no such
 /// certificate is readable.
 pub fn vital_certificates_expiry(host: &Machine, data: &Path) -> Option<Timestamp> {
-    let read = VITAL
+    VITAL
         .iter()
-        .flat_map(|file| parse_certificates(host, &data.join(file)));
-    read.flatten()
+        .flat_map(|file| parse_certificates(host, &data.join(file)))
+        .flatten()
         .map(|certificate| certificate.not_after)
         .min()
 }
@@ -203,12 +203,14 @@ pub fn record_unrenewed_certificates(k3s: &K3sHost) -> Result<()> {
         return Ok(());
     }
 
-    let before = k3s
+    let text = k3s
         .fs
         .read_text(unrenewed_record_path())?
-        .unwrap_or_default();
-    let all = before.lines().map(str::to_owned).chain(lines);
-    let text = all.fold(String::new(), |text, line| text + &line + "\n");
+        .unwrap_or_default()
+        .lines()
+        .map(str::to_owned)
+        .chain(lines)
+        .fold(String::new(), |text, line| text + &line + "\n");
 
     tracing::warn!("k3s did not renew these certificates when it restarted:\n{text}");
     let file = unrenewed_record_path();

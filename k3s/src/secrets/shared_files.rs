@@ -110,11 +110,14 @@ fn password_of<'a>(text: &'a str, user: &str) -> Option<&'a str> {
 
 /// Returns the text of the `passwd` file of k3s with the password of `user` replaced.
 pub(crate) fn with_password(text: &str, user: &str, password: &str) -> String {
-    let lines = text.lines().map(|line| match line.split_once(',') {
-        Some((_, rest)) if rest.split(',').next() == Some(user) => format!("{password},{rest}\n"),
-        _ => format!("{line}\n"),
-    });
-    lines.collect()
+    text.lines()
+        .map(|line| match line.split_once(',') {
+            Some((_, rest)) if rest.split(',').next() == Some(user) => {
+                format!("{password},{rest}\n")
+            }
+            _ => format!("{line}\n"),
+        })
+        .collect()
 }
 
 #[cfg(test)]

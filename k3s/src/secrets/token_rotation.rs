@@ -126,8 +126,11 @@ fn write_passwords(k3s: &K3sHost, old: &JoinToken, agent_token: &JoinToken) -> R
     let file = &paths::passwd(k3s);
     let context = format!("cannot update {}", file.display());
     let before = k3s.fs.read_to_string(file).context(&context)?;
-    let modified = k3s.fs.metadata(file).and_then(|m| m.modified());
-    let modified = modified.context(&context)?;
+    let modified = k3s
+        .fs
+        .metadata(file)
+        .and_then(|m| m.modified())
+        .context(&context)?;
 
     let text = with_password(&before, "server", old.password());
     let text = with_password(&text, "node", agent_token.password());

@@ -105,8 +105,9 @@ impl LostWritesStep {
             return Ok(false);
         }
 
-        let metadata = fs.symlink_metadata(&pause);
-        let metadata = metadata.context(format!("cannot examine {}", pause.display()))?;
+        let metadata = fs
+            .symlink_metadata(&pause)
+            .context(format!("cannot examine {}", pause.display()))?;
         Ok(metadata.mode() & 0o111 != 0)
     }
 
@@ -116,8 +117,8 @@ impl LostWritesStep {
 
     /// Returns `None` unless `path` is a regular file.
     fn file_size(&self, path: &Path) -> Result<Option<u64>> {
-        let metadata = if_found(self.k3s.fs.symlink_metadata(path));
-        let metadata = metadata.context(format!("cannot examine {}", path.display()))?;
+        let metadata = if_found(self.k3s.fs.symlink_metadata(path))
+            .context(format!("cannot examine {}", path.display()))?;
         Ok(metadata.and_then(|file| file.is_file().then_some(file.len())))
     }
 

@@ -70,8 +70,13 @@ async fn k3s_uptime(k3s: &K3sHost, role: Role, node: &Node) -> Result<Option<Uni
 }
 
 fn awaits_cloud_controller(k3s: &K3sHost, node: &Node) -> Result<bool> {
-    let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
-    if !taints.any(|taint| taint.key == UNINITIALIZED_TAINT) {
+    if !node
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.taints)
+        .flatten()
+        .any(|taint| taint.key == UNINITIALIZED_TAINT)
+    {
         return Ok(false);
     }
 

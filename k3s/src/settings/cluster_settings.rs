@@ -119,8 +119,11 @@ mod tests {
     fn differences(recorded: &str, requested: &str) -> Vec<String> {
         let [recorded, requested] =
             [recorded, requested].map(|flags| ClusterSettings::from_flags(&K3sFlags::parse(flags)));
-        let differences = recorded.differences(&requested);
-        differences.iter().map(ToString::to_string).collect()
+        recorded
+            .differences(&requested)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]

@@ -53,8 +53,11 @@ fn configured_in(machine: &Machine, directory: &Path) -> Option<Cni> {
 }
 
 pub(crate) fn has_run_flannel(node: &Node) -> bool {
-    let mut annotations = node.metadata.annotations.iter().flatten();
-    annotations.any(|(key, _)| key.starts_with(FLANNEL_ANNOTATIONS))
+    node.metadata
+        .annotations
+        .iter()
+        .flatten()
+        .any(|(key, _)| key.starts_with(FLANNEL_ANNOTATIONS))
 }
 
 #[cfg(test)]

@@ -119,10 +119,11 @@ impl K3sSettings {
         let specified = network_of(config, self.node_ip.is_ipv6());
         let network = self.network.get_or_insert_with(|| specified.clone());
 
-        let mut cidrs = CIDR_KEYS
+        if CIDR_KEYS
             .into_iter()
-            .flat_map(|key| parse_items::<IpNet>(&items_of(config, key)));
-        if cidrs.any(|cidr| !network.cidrs.contains(&cidr)) {
+            .flat_map(|key| parse_items::<IpNet>(&items_of(config, key)))
+            .any(|cidr| !network.cidrs.contains(&cidr))
+        {
             network.cidrs = specified.cidrs;
         }
 
@@ -164,9 +165,10 @@ fn network_of(config: &K3sConfig, ipv6: bool) -> ClusterNetwork {
 /// Returns the values of `key` in a k3s config, trimmed and without empty items, as
 /// [`EffectiveSettings::values`] does.
 pub(crate) fn items_of(config: &K3sConfig, key: &str) -> Vec<String> {
-    let items = config.values(key);
-    let trimmed = items.iter().map(|item| item.trim());
-    trimmed
+    config
+        .values(key)
+        .iter()
+        .map(|item| item.trim())
         .filter(|item| !item.is_empty())
         .map(str::to_owned)
         .collect()
@@ -226,16 +228,21 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn config(flags: &str) -> K3sConfig {
-        let words = flags.split_whitespace();
-        let args: Vec<config::K3sArg> = words.map(|flag| flag.parse().unwrap()).collect();
+        let args: Vec<config::K3sArg> = flags
+            .split_whitespace()
+            .map(|flag| flag.parse().unwrap())
+            .collect();
         K3sConfig::from_args(&args)
     }
 
     #[test]
     fn the_network_follows_the_settings() {
         let cidrs = |flags: &str, ipv6| {
-            let cidrs = network_of(&config(flags), ipv6).cidrs;
-            cidrs.iter().map(ToString::to_string).collect::<Vec<_>>()
+            network_of(&config(flags), ipv6)
+                .cidrs
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
         };
         assert_eq!(cidrs("", false), ["10.42.0.0/16", "10.43.0.0/16"]);
         assert_eq!(cidrs("", true), ["fd00:42::/56", "fd00:43::/112"]);

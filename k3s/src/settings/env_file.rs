@@ -38,8 +38,11 @@ pub struct EnvFile {
 impl EnvFile {
     pub fn parse(text: &str) -> Self {
         // systemd also treats each '\r' as the end of a line.
-        let lines = text.lines().map(|line| line.trim_end_matches('\r'));
-        let text: String = lines.flat_map(|line| [line, "\n"]).collect();
+        let text: String = text
+            .lines()
+            .map(|line| line.trim_end_matches('\r'))
+            .flat_map(|line| [line, "\n"])
+            .collect();
         let mut entries = Vec::new();
         let mut rest = text.as_str();
         while !rest.is_empty() {
@@ -125,8 +128,11 @@ impl EnvFile {
             return;
         }
 
-        let mut last_first = self.entries.iter().rev();
-        let following = last_first.position(|entry| value_of(entry, key).is_some());
+        let following = self
+            .entries
+            .iter()
+            .rev()
+            .position(|entry| value_of(entry, key).is_some());
         // An unterminated value at the end of the file would absorb an appended line.
         let ends_open = self
             .entries

@@ -188,12 +188,10 @@ impl K3sFlags {
     /// Returns the pairs of flags that `self` and `other` set to different values. For such a pair,
     /// k3s would silently use the last value.
     pub fn find_conflicts(&self, other: &K3sFlags) -> Vec<(String, String)> {
-        let pairs = self
-            .0
+        self.0
             .iter()
             .filter(|flag| !REPEATABLE.contains(&flag_name(flag)))
-            .flat_map(|a| other.0.iter().map(move |b| (a, b)));
-        pairs
+            .flat_map(|a| other.0.iter().map(move |b| (a, b)))
             .filter(|(a, b)| {
                 flag_name(a) == flag_name(b) && !other.0.contains(a) && !self.0.contains(b)
             })

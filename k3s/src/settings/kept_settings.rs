@@ -97,12 +97,15 @@ impl KeptSetting {
         }
 
         // The other sources are valid, so only a second spelling of the key can be an error.
-        let after = sources.clone().with_file(path, &config.to_yaml());
-        let after = after.evaluate().map_err(|e| {
-            Error::refused(format!("cannot change the k3s setting `{self}`"))
-                .because(e)
-                .hint(self.hint())
-        })?;
+        let after = sources
+            .clone()
+            .with_file(path, &config.to_yaml())
+            .evaluate()
+            .map_err(|e| {
+                Error::refused(format!("cannot change the k3s setting `{self}`"))
+                    .because(e)
+                    .hint(self.hint())
+            })?;
         let own = SettingSource::File(path.to_owned());
         for key in file_key.into_iter().chain([self.key()]) {
             if let Some(source) = after.source(key).filter(|source| **source != own) {

@@ -102,8 +102,10 @@ impl OwnFlags<'_> {
     }
 
     fn without_superseded(&self, flags: &K3sFlags) -> K3sFlags {
-        let kept = flags.iter().filter(|flag| !self.is_superseded(flag));
-        kept.collect()
+        flags
+            .iter()
+            .filter(|flag| !self.is_superseded(flag))
+            .collect()
     }
 
     /// Returns true for an optional flag of smartup that the config replaces or makes unnecessary.
@@ -156,8 +158,12 @@ impl OwnFlags<'_> {
     /// not specified.
     fn cidrs(&self) -> Vec<IpNet> {
         if self.settings.role == Role::Agent {
-            let network = self.settings.network.as_ref();
-            return network.map(|n| n.cidrs.clone()).unwrap_or_default();
+            return self
+                .settings
+                .network
+                .as_ref()
+                .map(|n| n.cidrs.clone())
+                .unwrap_or_default();
         }
         let configured = self.configured("cluster-cidr");
         if configured.is_empty() {
@@ -190,10 +196,14 @@ impl OwnFlags<'_> {
             return Ok(vec![own]);
         }
 
-        let mut candidates = present.iter().chain(&settings.addresses).copied();
-        let other = candidates.find(is_other_family).ok_or_else(|| {
-            let family = if own.is_ipv6() { "IPv4" } else { "IPv6" };
-            Error::invalid(format!(
+        let other = present
+            .iter()
+            .chain(&settings.addresses)
+            .copied()
+            .find(is_other_family)
+            .ok_or_else(|| {
+                let family = if own.is_ipv6() { "IPv4" } else { "IPv6" };
+                Error::invalid(format!(
                 "the cluster is dual-stack, but interface {} has no global {family} address",
                 settings.interface
             ))
@@ -201,7 +211,7 @@ impl OwnFlags<'_> {
                 "add an {family} address to the interface, or list one address of each family in \
                  the k3s setting `node-ip`"
             ))
-        })?;
+            })?;
 
         Ok(if networks.first().is_some_and(is_other_family) {
             vec![other, own]

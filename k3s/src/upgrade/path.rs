@@ -81,8 +81,11 @@ pub fn plan_upgrade_path(
 }
 
 fn oldest_version(nodes: &[RunningNode], role: Role) -> Option<&K3sVersion> {
-    let of_role = nodes.iter().filter(|n| n.role == role);
-    of_role.map(|n| &n.version).min()
+    nodes
+        .iter()
+        .filter(|n| n.role == role)
+        .map(|n| &n.version)
+        .min()
 }
 
 /// Returns the release that follows `current` on the path to `target`.

@@ -30,8 +30,9 @@ struct ReleaseChannel {
 impl ReleaseChannel {
     /// Returns true for the channel of a single minor version, such as `v1.33`.
     fn is_minor_version(&self) -> bool {
-        let number = self.id.strip_prefix("v1.");
-        number.is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()))
+        self.id
+            .strip_prefix("v1.")
+            .is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()))
     }
 }
 
@@ -79,8 +80,10 @@ impl ReleaseChannels {
         };
 
         let context = "cannot read the k3s release channels";
-        let text = tokio::time::timeout(HOST_QUERY_TIMEOUT, download).await;
-        let text = text.context(context)?.context(context)?;
+        let text = tokio::time::timeout(HOST_QUERY_TIMEOUT, download)
+            .await
+            .context(context)?
+            .context(context)?;
         serde_json::from_str(&text).context(context)
     }
 
@@ -111,20 +114,29 @@ impl ReleaseChannels {
     /// Returns the newest release of a channel, such as `stable`, `latest` or `v1.37`. Returns
     /// `None` if the channel is unknown or has no valid release.
     pub fn newest(&self, channel: &str) -> Option<ReleaseReference> {
-        let found = self.data.iter().find(|c| c.id == channel)?;
-        found.latest.parse().ok()
+        self.data
+            .iter()
+            .find(|c| c.id == channel)?
+            .latest
+            .parse()
+            .ok()
     }
 
     /// Returns the newest release of each minor version.
     pub fn releases(&self) -> Vec<ReleaseReference> {
-        let found = self.data.iter().filter(|c| c.is_minor_version());
-        found.filter_map(|c| c.latest.parse().ok()).collect()
+        self.data
+            .iter()
+            .filter(|c| c.is_minor_version())
+            .filter_map(|c| c.latest.parse().ok())
+            .collect()
     }
 
     /// Returns the versions of [`Self::releases`].
     pub fn latest_patches(&self) -> Vec<K3sVersion> {
-        let releases = self.releases();
-        releases.iter().map(|r| r.version().clone()).collect()
+        self.releases()
+            .iter()
+            .map(|r| r.version().clone())
+            .collect()
     }
 }
 
@@ -156,8 +168,10 @@ mod tests {
 
     #[tokio::test]
     async fn refuses_a_plain_http_mirror() {
-        let refused = ReleaseChannels::of_mirror(Some("http://mirror.example/k3s")).await;
-        let refused = refused.unwrap_err().message;
+        let refused = ReleaseChannels::of_mirror(Some("http://mirror.example/k3s"))
+            .await
+            .unwrap_err()
+            .message;
         assert!(refused.contains("plain HTTP"), "{refused}");
     }
 }

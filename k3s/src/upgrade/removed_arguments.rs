@@ -65,8 +65,9 @@ const REMOVED: [RemovedArguments; 5] = [
 
 /// Returns the `flags` that pass an argument which the components of `version` reject.
 pub(crate) fn removed_arguments(version: &K3sVersion, flags: &K3sFlags) -> K3sFlags {
-    let refused = REMOVED.iter().filter(|r| version.minor() >= r.from);
-    refused
+    REMOVED
+        .iter()
+        .filter(|r| version.minor() >= r.from)
         .flat_map(|removed| {
             flags
                 .values(removed.flag)
@@ -80,8 +81,11 @@ impl RemovedArguments {
     /// Returns true if `argument`, in the form `name=value` or `name`, was removed. The kubelet
     /// treats `_` in a name as `-`.
     fn has(&self, argument: &str) -> bool {
-        let name = argument.split('=').next().unwrap_or_default();
-        let name = name.replace('_', "-");
+        let name = argument
+            .split('=')
+            .next()
+            .unwrap_or_default()
+            .replace('_', "-");
         self.names.iter().any(|removed| {
             name == *removed || (removed.ends_with('-') && name.starts_with(removed))
         })

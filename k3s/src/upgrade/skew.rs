@@ -24,8 +24,7 @@ pub struct RunningNode {
 impl TryFrom<&NodeInfo> for RunningNode {
     type Error = Error;
     fn try_from(node: &NodeInfo) -> Result<Self> {
-        let version = node.version.parse::<K3sVersion>();
-        let version = version.map_err(|e| {
+        let version = node.version.parse::<K3sVersion>().map_err(|e| {
             Error::failed(format!(
                 "cannot determine the k3s version of node {}: {e}",
                 node.name
@@ -232,8 +231,12 @@ pub fn may_change_etcd(to: &K3sVersion, members: &[MemberState]) -> Result<()> {
 /// Returns the minimum k3s release that etcd requires on all servers before an upgrade to the
 /// Kubernetes minor version `minor`. Returns `None` if there is no such requirement.
 pub(crate) fn needed_before(minor: u64) -> Option<K3sVersion> {
-    let rule = ETCD_RULES.iter().find(|rule| rule.from == minor)?;
-    rule.required_release.parse().ok()
+    ETCD_RULES
+        .iter()
+        .find(|rule| rule.from == minor)?
+        .required_release
+        .parse()
+        .ok()
 }
 
 /// Returns true if a server may upgrade to the version `server` while an agent node runs the

@@ -18,14 +18,16 @@ impl FileSystem {
 
     /// Returns true if `path` is a directory. Fails like [`Self::exists`].
     pub fn is_dir(&self, path: impl AsRef<Path>) -> Result<bool> {
-        let metadata = self.optional_metadata(path.as_ref())?;
-        Ok(metadata.is_some_and(|found| found.is_dir()))
+        Ok(self
+            .optional_metadata(path.as_ref())?
+            .is_some_and(|found| found.is_dir()))
     }
 
     /// Returns true if `path` is a regular file. Fails like [`Self::exists`].
     pub fn is_file(&self, path: impl AsRef<Path>) -> Result<bool> {
-        let metadata = self.optional_metadata(path.as_ref())?;
-        Ok(metadata.is_some_and(|found| found.is_file()))
+        Ok(self
+            .optional_metadata(path.as_ref())?
+            .is_some_and(|found| found.is_file()))
     }
 
     fn optional_metadata(&self, path: &Path) -> Result<Option<fs::Metadata>> {

@@ -109,8 +109,10 @@ impl CommandProgress {
     }
 
     fn recorded_lines(&self) -> MutexGuard<'_, VecDeque<String>> {
-        let lines = self.state.recorded.lock();
-        lines.unwrap_or_else(PoisonError::into_inner)
+        self.state
+            .recorded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn current_mark(&self) -> ProgressMark {
@@ -138,8 +140,10 @@ struct ProcessTimes {
 }
 
 fn read_processes() -> Vec<ProcessTimes> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries
+    fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
         .filter_map(|entry| parse_process(&fs::read_to_string(entry.path().join("stat")).ok()?))
         .collect()
 }

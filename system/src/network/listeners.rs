@@ -131,8 +131,8 @@ mod tests {
     #[test]
     fn parses_listening_and_unconnected_sockets() {
         let parse = |protocol| -> Vec<String> {
-            let found = parse_listeners(TABLE, protocol).into_iter();
-            found
+            parse_listeners(TABLE, protocol)
+                .into_iter()
                 .map(|socket| format!("{}:{} {}", socket.address, socket.port, socket.inode))
                 .collect()
         };

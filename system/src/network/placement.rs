@@ -81,8 +81,12 @@ impl HostFacts {
             self.check_node_ip(syntax, address, vip)?;
         }
 
-        let named = options.settings.interface.as_ref();
-        let named = named.map(|name| self.require_link(name)).transpose()?;
+        let named = options
+            .settings
+            .interface
+            .as_ref()
+            .map(|name| self.require_link(name))
+            .transpose()?;
 
         if let Some(vip) = vip
             && options.runs_keepalived()

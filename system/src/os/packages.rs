@@ -173,8 +173,9 @@ impl PackageInstaller {
         let removed = simulation
             .stdout
             .lines()
-            .filter_map(|line| line.strip_prefix("Remv ")?.split(' ').next());
-        let removed = removed.collect::<Vec<_>>().join(", ");
+            .filter_map(|line| line.strip_prefix("Remv ")?.split(' ').next())
+            .collect::<Vec<_>>()
+            .join(", ");
 
         if removed.is_empty() {
             return Ok(simulation.success());
@@ -213,8 +214,10 @@ fn distribution_ids(os_release: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the value of `key` in the text of os-release(5), without quotes.
 pub fn os_release_field<'a>(os_release: &'a str, key: &str) -> Option<&'a str> {
-    let mut pairs = os_release.lines().filter_map(|line| line.split_once('='));
-    let (_, value) = pairs.find(|(name, _)| *name == key)?;
+    let (_, value) = os_release
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .find(|(name, _)| *name == key)?;
     Some(value.trim_matches(['"', '\'']))
 }
 

@@ -168,8 +168,10 @@ impl SystemBus {
     async fn unit_property(&self, name: &str, key: &str) -> Result<String> {
         let context = format!("cannot read the state of {name}");
         let path = ObjectPath::try_from(unit_object_path(name)).context(&context)?;
-        let value = property(self.bus().await?, &path, "Unit", key).await;
-        value.and_then(OwnedVariant::try_into).context(context)
+        property(self.bus().await?, &path, "Unit", key)
+            .await
+            .and_then(OwnedVariant::try_into)
+            .context(context)
     }
 
     /// Returns the uptime of a unit, or `None` unless `state_property` has the expected value.
@@ -221,8 +223,10 @@ impl ServiceManager for SystemBus {
     async fn is_oneshot(&self, service: &str) -> Result<bool> {
         let context = format!("cannot read the type of {service}");
         let path = ObjectPath::try_from(unit_object_path(service)).context(&context)?;
-        let value = property(self.bus().await?, &path, "Service", "Type").await;
-        let kind: String = value.and_then(OwnedVariant::try_into).context(context)?;
+        let kind: String = property(self.bus().await?, &path, "Service", "Type")
+            .await
+            .and_then(OwnedVariant::try_into)
+            .context(context)?;
         Ok(kind == "oneshot")
     }
 
@@ -267,12 +271,12 @@ impl ServiceManager for SystemBus {
             ("Type", Variant::from("oneshot")),
             ("ExecStart", Variant::from(vec![(binary, argv, false)])),
         ];
-        let started = self
-            .manager()
+        self.manager()
             .await?
             .start_transient_unit(unit, "fail", &properties, &[])
-            .await;
-        started.map(|_| ()).context(format!("cannot run {unit}"))
+            .await
+            .map(|_| ())
+            .context(format!("cannot run {unit}"))
     }
 
     async fn reboot_through_logind(&self) -> Result<()> {
@@ -321,8 +325,11 @@ impl ServiceManager for SystemBus {
 
     async fn daemon_reload(&self) -> Result<()> {
         tracing::debug!("reloading the systemd configuration");
-        let reply = self.manager().await?.reload().await;
-        reply.context("cannot reload the systemd configuration")
+        self.manager()
+            .await?
+            .reload()
+            .await
+            .context("cannot reload the systemd configuration")
     }
 
     async fn unit_file_state(&self, name: &str) -> Result<UnitFileState> {
@@ -561,8 +568,8 @@ fn is_bus_failure(error: &str) -> bool {
 
 pub(super) async fn manager_proxy(bus: &Connection) -> Result<ManagerProxy<'_>> {
     // A property cache would fetch all properties and subscribe to their changes.
-    let proxy = ManagerProxy::builder(bus).cache_properties(CacheProperties::No);
-    proxy
+    ManagerProxy::builder(bus)
+        .cache_properties(CacheProperties::No)
         .build()
         .await
         .context("cannot connect to systemd over D-Bus")

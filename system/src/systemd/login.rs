@@ -100,8 +100,11 @@ async fn login(bus: &Connection) -> Result<LoginProxy<'_>> {
 
 pub(super) async fn request_reboot(bus: &Connection) -> Result<()> {
     // Root needs no interactive authorization.
-    let requested = login(bus).await?.reboot(false).await;
-    requested.context("cannot query logind")
+    login(bus)
+        .await?
+        .reboot(false)
+        .await
+        .context("cannot query logind")
 }
 
 fn describe_inhibitors(listed: Result<Vec<Inhibitor>>) -> Option<String> {

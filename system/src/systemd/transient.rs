@@ -21,11 +21,11 @@ impl Systemd {
             ("Description", Variant::from(description)),
             ("PIDs", Variant::from(processes)),
         ];
-        let moved = self
-            .manager()
+        self.manager()
             .await?
             .start_transient_unit(scope, "fail", &properties, &[])
-            .await;
-        moved.map(|_| ()).context(format!("cannot create {scope}"))
+            .await
+            .map(|_| ())
+            .context(format!("cannot create {scope}"))
     }
 }

@@ -215,10 +215,9 @@ pub enum ServerOrigin {
 /// Returns `Refused` if smartup added servers to a cluster that is adopted, or that may be adopted.
 pub fn check_server_origins(servers: &[(&str, ServerOrigin)]) -> Result<()> {
     let names = |origins: &[ServerOrigin]| {
-        let matching = servers
+        servers
             .iter()
-            .filter(|(_, origin)| origins.contains(origin));
-        matching
+            .filter(|(_, origin)| origins.contains(origin))
             .map(|(name, _)| *name)
             .collect::<Vec<_>>()
             .join(", ")

@@ -85,8 +85,11 @@ pub async fn denied_replacements(client: &Client, pods: &[Pod]) -> BTreeMap<PodN
         });
     }
 
-    let denials = futures::future::join_all(checks).await;
-    denials.into_iter().flatten().collect()
+    futures::future::join_all(checks)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 async fn check_replacement(

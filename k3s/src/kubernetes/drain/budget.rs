@@ -46,8 +46,8 @@ impl DisruptionBudget {
         let selector = pdb
             .spec
             .and_then(|s| s.selector)
-            .and_then(|s| Selector::try_from(s).ok());
-        let selector = selector.filter(|s| empty_selects_all || !s.selects_all());
+            .and_then(|s| Selector::try_from(s).ok())
+            .filter(|s| empty_selects_all || !s.selects_all());
 
         let status = pdb.status.unwrap_or_default();
         let healthy = status.current_healthy;
@@ -219,11 +219,10 @@ async fn list_in_version(
         .list(&ListParams::default())
         .await?;
     // The fields that are read here are the same in both API versions.
-    let parsed = found
+    Ok(found
         .items
         .into_iter()
-        .filter_map(|o| o.try_parse::<PodDisruptionBudget>().ok());
-    Ok(parsed
+        .filter_map(|o| o.try_parse::<PodDisruptionBudget>().ok())
         .map(|pdb| DisruptionBudget::from_pdb(pdb, version == "v1"))
         .collect())
 }

@@ -102,8 +102,9 @@ pub async fn uncordon_for(
 /// # Errors
 /// Fails if the node does not exist or the API is unavailable.
 pub(super) async fn is_cordoned(client: &Client, node: &str) -> Result<bool> {
-    let found = patch_node(client, node, None, "read", |_| None).await?;
-    let found = found.ok_or_else(|| unknown_node(node))?;
+    let found = patch_node(client, node, None, "read", |_| None)
+        .await?
+        .ok_or_else(|| unknown_node(node))?;
     Ok(CordonOwner::of_node(&found) != CordonOwner::None)
 }
 

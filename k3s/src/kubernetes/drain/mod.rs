@@ -199,8 +199,10 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
     }
 
     let session = DrainSession::new(client, node, rules);
-    let pods = session.list_pods(PodSource::Fresh).await;
-    let pods = pods.map_err(|e| session.list_error(&e))?;
+    let pods = session
+        .list_pods(PodSource::Fresh)
+        .await
+        .map_err(|e| session.list_error(&e))?;
     let plan = session
         .plan(&pods)
         .await
@@ -209,8 +211,9 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
 
     for pod in &plan.evict {
         let name = PodName::of_pod(pod);
-        let surge = Surge::of_pod(client, pod).await;
-        let surge = surge.map_err(|e| api_failure(&format!("cannot check pod {name}"), &e))?;
+        let surge = Surge::of_pod(client, pod)
+            .await
+            .map_err(|e| api_failure(&format!("cannot check pod {name}"), &e))?;
         changes.push(match surge {
             Surge::Off => format!("evict pod {name}"),
             Surge::On => format!("start a replacement for pod {name}, then evict the pod"),
@@ -486,8 +489,9 @@ impl DrainSession {
         }
 
         let is_only_node = self.is_only_node.get_or_try_init(|| async {
-            let only = placement::only_node(&self.client).await;
-            only.map(|only| only.as_ref() == Some(&self.node))
+            placement::only_node(&self.client)
+                .await
+                .map(|only| only.as_ref() == Some(&self.node))
         });
         if *is_only_node.await? {
             let budgets = budget::list_budgets(&self.client, &plan.evict).await?;
@@ -549,8 +553,8 @@ impl DrainSession {
             let blocking = budget::blocking_budgets(pod, &budgets);
             let is_resolved_by_surge = self.is_resolved_by_surge(pod, &blocking).await?;
             if !irreplaceable.contains_key(&name) && !is_resolved_by_surge {
-                let message = describe_blocking_budgets(pod, &budgets);
-                let message = message.unwrap_or_else(|| format!("{name}: {reason}"));
+                let message = describe_blocking_budgets(pod, &budgets)
+                    .unwrap_or_else(|| format!("{name}: {reason}"));
                 found.rejected.push((message, Relief::of(pod, &blocking)));
             }
         }
@@ -587,11 +591,16 @@ impl DrainSession {
             return Ok(None);
         };
 
-        let mut rejected = rejected.iter().map(|(pod, _)| pod);
-        let mut pods = plan.evict.iter().chain(&plan.terminating);
         let cause = rejected
+            .iter()
+            .map(|(pod, _)| pod)
             .find(|pod| failure.rejected.contains(workload_uid(pod)))
-            .or_else(|| pods.find(|pod| failure.terminating.contains(workload_uid(pod))));
+            .or_else(|| {
+                plan.evict
+                    .iter()
+                    .chain(&plan.terminating)
+                    .find(|pod| failure.terminating.contains(workload_uid(pod)))
+            });
         let Some(cause) = cause.map(|pod| PodName::of_pod(pod)) else {
             return Ok(None);
         };
@@ -638,14 +647,16 @@ impl DrainSession {
             );
         }
 
-        let found = unplaced.into_iter().map(|(budget, pod)| {
-            let name = PodName::of_pod(pod);
-            let message = format!(
-                "{budget} requires a replacement for {name}, but no other node can run the pod"
-            );
-            (name, message)
-        });
-        Ok(found.collect())
+        Ok(unplaced
+            .into_iter()
+            .map(|(budget, pod)| {
+                let name = PodName::of_pod(pod);
+                let message = format!(
+                    "{budget} requires a replacement for {name}, but no other node can run the pod"
+                );
+                (name, message)
+            })
+            .collect())
     }
 
     /// Sends dry-run evictions, and returns each rejected pod with the reason. Fails if the API is
@@ -716,8 +727,12 @@ impl DrainSession {
 
         if order.blocked.len() < pods.len() && !self.rules.disable_eviction {
             for budget in self.visible_budgets(pods).await? {
-                let replaced = budget.pods_to_replace(pods).into_iter();
-                order.blocked.extend(replaced.map(PodName::of_pod));
+                order.blocked.extend(
+                    budget
+                        .pods_to_replace(pods)
+                        .into_iter()
+                        .map(PodName::of_pod),
+                );
             }
         }
 
@@ -915,8 +930,8 @@ impl DrainSession {
         gate: &mut impl EvictionGate,
     ) -> Result<DrainProgress> {
         self.initial_uids.get_or_insert_with(|| {
-            let workloads = pods.iter().map(|pod| workload_uid(pod).to_owned());
-            workloads
+            pods.iter()
+                .map(|pod| workload_uid(pod).to_owned())
                 .chain(pods.iter().filter_map(ResourceExt::uid))
                 .collect()
         });
@@ -1039,12 +1054,10 @@ impl DrainSession {
 
     /// Returns true if the eviction of `pod` was rejected and the retry delay has not elapsed.
     fn awaits_retry(&self, pod: &Pod) -> bool {
-        let refusal = pod
-            .metadata
+        pod.metadata
             .uid
             .as_ref()
-            .and_then(|uid| self.refused.get(uid));
-        refusal
+            .and_then(|uid| self.refused.get(uid))
             .and_then(|r| r.retry_at)
             .is_some_and(|retry_at| Instant::now() < retry_at)
     }

@@ -33,17 +33,25 @@ pub fn fits_node(pod: &PodSpec, node: &Node, is_ignored: impl Fn(&Taint) -> bool
             || tolerations.any(|t| tolerates(t, taint))
     };
 
-    let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
-    let mut selector = pod.node_selector.iter().flatten();
-    let affinity = pod.affinity.as_ref().and_then(|a| a.node_affinity.as_ref());
-    let required = affinity.and_then(|a| {
-        a.required_during_scheduling_ignored_during_execution
-            .as_ref()
-    });
+    let required = pod
+        .affinity
+        .as_ref()
+        .and_then(|a| a.node_affinity.as_ref())
+        .and_then(|a| {
+            a.required_during_scheduling_ignored_during_execution
+                .as_ref()
+        });
 
-    selector.all(|(key, value)| node.labels().get(key) == Some(value))
+    pod.node_selector
+        .iter()
+        .flatten()
+        .all(|(key, value)| node.labels().get(key) == Some(value))
         && required.is_none_or(|required| is_selected(required, node))
-        && taints.all(is_tolerated)
+        && node
+            .spec
+            .iter()
+            .flat_map(|s| s.taints.iter().flatten())
+            .all(is_tolerated)
 }
 
 /// Returns the name of the node of a single-node cluster. A node that is down or cordoned counts.
@@ -97,8 +105,11 @@ pub(super) async fn pinned_pods(
     let pinned = without_other_node(client, drained, items, |(pod, volumes), node| {
         may_run_on(pod, node) && volumes.iter().all(|volume| is_selected(volume, node))
     });
-    let pinned = pinned.await?.into_iter();
-    Ok(pinned.map(|(pod, _)| PodName::of_pod(pod)).collect())
+    Ok(pinned
+        .await?
+        .into_iter()
+        .map(|(pod, _)| PodName::of_pod(pod))
+        .collect())
 }
 
 /// Returns true if the taints and labels of `node` admit `pod` and its bound volumes.

@@ -241,8 +241,12 @@ impl<'a> DrainPlan<'a> {
 
     /// Returns the number of ready pods that the drain must remove. A blocking pod counts as ready.
     pub(super) fn ready_pods(&self) -> usize {
-        let pods = self.evict.iter().chain(&self.terminating);
-        pods.filter(|pod| pod_reports_ready(pod)).count() + self.blocked.len()
+        self.evict
+            .iter()
+            .chain(&self.terminating)
+            .filter(|pod| pod_reports_ready(pod))
+            .count()
+            + self.blocked.len()
     }
 }
 
@@ -270,8 +274,12 @@ fn skip_reason(
         .zip(created_at)
         .is_some_and(|(start, at)| at.0 > start);
 
-    let mut tolerations = pod.spec.iter().flat_map(|s| s.tolerations.iter().flatten());
-    let can_return = bypasses_scheduler(pod) || tolerations.any(tolerates_a_cordon);
+    let can_return = bypasses_scheduler(pod)
+        || pod
+            .spec
+            .iter()
+            .flat_map(|s| s.tolerations.iter().flatten())
+            .any(tolerates_a_cordon);
 
     if rules.needed.contains(&PodName::of_pod(pod)) {
         Some(SkipReason::Needed)
@@ -297,8 +305,9 @@ pub fn is_pod_finished(pod: &Pod) -> bool {
 }
 
 pub fn controller_of(pod: &Pod) -> Option<&OwnerReference> {
-    let mut owners = pod.owner_references().iter();
-    owners.find(|owner| owner.controller == Some(true))
+    pod.owner_references()
+        .iter()
+        .find(|owner| owner.controller == Some(true))
 }
 
 fn controller_kind(pod: &Pod) -> Option<&str> {
@@ -314,9 +323,10 @@ pub(super) fn workload_uid(pod: &Pod) -> &str {
 /// Returns true if the pod was created with `nodeName`. The scheduler sets that field through the
 /// subresource `binding`, which the managed fields do not record.
 pub(super) fn bypasses_scheduler(pod: &Pod) -> bool {
-    let managers = pod.managed_fields().iter();
-    let mut fields = managers.filter_map(|manager| manager.fields_v1.as_ref());
-    fields.any(|fields| fields.0.pointer("/f:spec/f:nodeName").is_some())
+    pod.managed_fields()
+        .iter()
+        .filter_map(|manager| manager.fields_v1.as_ref())
+        .any(|fields| fields.0.pointer("/f:spec/f:nodeName").is_some())
 }
 
 /// Returns the name of the `ReplicaSet` from which a drain has released `pod`.

@@ -108,8 +108,9 @@ fn template_hash(replica_set: &str) -> &str {
 }
 
 pub(super) fn claim_names(pod: &Pod) -> Vec<&str> {
-    let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
-    volumes
+    pod.spec
+        .iter()
+        .flat_map(|s| s.volumes.iter().flatten())
         .filter_map(|v| Some(v.persistent_volume_claim.as_ref()?.claim_name.as_str()))
         .collect()
 }
@@ -130,8 +131,10 @@ pub async fn exclusive_claim<'p>(client: &Client, pod: &'p Pod) -> kube::Result<
 }
 
 fn is_shareable(claim: PersistentVolumeClaim) -> bool {
-    let modes = claim.spec.and_then(|spec| spec.access_modes);
-    let modes = modes.unwrap_or_default();
+    let modes = claim
+        .spec
+        .and_then(|spec| spec.access_modes)
+        .unwrap_or_default();
     modes.iter().any(|mode| mode == "ReadWriteMany") || modes == ["ReadOnlyMany"]
 }
 

@@ -780,7 +780,10 @@ async fn nodes_are_listed_only_until_every_replacement_has_a_node() {
     );
     let mut disks = ["hdd", "ssd", "ssd"].into_iter();
     api.on(move |_, request| {
-        let disk = (request.path == "/api/v1/nodes").then(|| disks.next())??;
+        if request.path != "/api/v1/nodes" {
+            return None;
+        }
+        let disk = disks.next()?;
         let node = json!({ "metadata": { "name": disk, "labels": { "disk": disk } } });
         Some((
             200,
