@@ -27,7 +27,6 @@ pub fn report_code(passed: bool) -> ExitCode {
     }
 }
 
-/// Prints an error to stderr and returns the exit code for the error.
 pub fn report_error(error: &Error) -> ExitCode {
     anstream::eprintln!("{}", error_text(error));
     ExitCode::from(error.kind.exit_code())

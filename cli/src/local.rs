@@ -14,7 +14,6 @@ pub fn undiscovered_host(machine: &Machine) -> K3sHost {
     K3sHost::new(machine.clone(), Arc::new(NetworkConnector))
 }
 
-/// Returns the host set that contains only this host.
 pub async fn this_host(
     machine: &Machine,
     dry_run: bool,

@@ -63,7 +63,6 @@ pub trait Console: Send + Sync {
 /// The pending changes of a host, as pairs of a step name and the changes of the step.
 pub type Changes = Vec<(String, Vec<StateChange>)>;
 
-/// The options for displaying the progress of multiple hosts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProgressOptions {
     /// If true, the progress is a stream of machine-readable events instead of text.
@@ -75,13 +74,11 @@ pub struct ProgressOptions {
 /// A progress display for multiple hosts, which also collects the warnings and pending changes of
 /// the hosts.
 pub trait HostProgress {
-    /// Records and displays an activity of a host.
     fn handle_activity(&mut self, host: HostId, activity: &HostActivity<'_>);
 
     /// Records and displays an activity of the host `name`. Ignores an unknown host.
     fn handle_activity_by_name(&mut self, name: &str, activity: &HostActivity<'_>);
 
-    /// Returns the pending changes of each host.
     fn changes(&self) -> &BTreeMap<HostId, Changes>;
 
     /// Adds a host to the progress display. Call this method only after [`Self::finish`], because

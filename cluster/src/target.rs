@@ -72,7 +72,6 @@ impl Scope {
         }
     }
 
-    /// Returns the error for a command that found no target in this scope.
     fn not_found(self, is_kubectl_plugin: bool) -> Error {
         match self {
             Self::Config => Error::invalid("no cluster config found")

@@ -212,7 +212,6 @@ impl Host {
             .find(|pid| is_leader(*pid))
     }
 
-    /// Returns whether the host is powered on and systemd is running.
     pub fn is_up(&self) -> bool {
         self.leader().is_some()
     }
@@ -582,7 +581,6 @@ impl Host {
         command
     }
 
-    /// Returns the content of a file on the host.
     pub fn read(&self, path: &str) -> Result<String> {
         self.run(["cat", "--", path])
     }
@@ -680,7 +678,6 @@ impl Probe {
         self.enter(&self.group(), argv)
     }
 
-    /// Returns the probe's IPv4 address.
     pub fn ipv4(&self) -> std::net::Ipv4Addr {
         Address::probe().v4
     }
@@ -718,7 +715,6 @@ impl Probe {
         Ok(Outcome::new(&feed(&mut self.command(argv), b"")?))
     }
 
-    /// Starts a command in the probe in the background.
     pub fn spawn<S: AsRef<std::ffi::OsStr>>(
         &self,
         argv: impl IntoIterator<Item = S>,

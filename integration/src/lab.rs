@@ -24,7 +24,6 @@ use crate::{binaries, gc, paths};
 const MAX_PARALLEL_HOSTS: usize = 8;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The k3s components that are installed on the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum K3s {
     None,
@@ -46,7 +45,6 @@ struct Preparation {
     prepare: fn(&Lab) -> Result<()>,
 }
 
-/// The specification of the hosts and software of a lab.
 #[derive(Debug, Clone)]
 pub struct LabSpec {
     hosts: Vec<Variant>,
@@ -91,7 +89,6 @@ impl LabSpec {
         self
     }
 
-    /// Omits k3s and its dependencies from the hosts.
     #[must_use]
     pub fn without_k3s(mut self) -> Self {
         self.k3s = K3s::None;
@@ -114,7 +111,6 @@ impl LabSpec {
         self
     }
 
-    /// Omits the smartup binary from the hosts.
     #[must_use]
     pub fn without_smartup(mut self) -> Self {
         self.smartup = false;
@@ -338,7 +334,6 @@ impl Lab {
         &self.hosts
     }
 
-    /// Returns the host with the given name, for example `h1`.
     pub fn host(&self, name: &str) -> Result<&Host> {
         self.hosts
             .iter()

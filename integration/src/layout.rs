@@ -9,11 +9,9 @@ use serde::{Deserialize, Serialize};
 
 /// The IPv4 network of a lab. All labs use the same network, in separate network namespaces.
 pub const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 0);
-/// The prefix length of [`NETWORK`].
 pub const PREFIX: u8 = 24;
 /// The IPv6 network of a lab, on the same link as [`NETWORK`].
 pub const NETWORK6: Ipv6Addr = Ipv6Addr::new(0xfd79, 0, 0, 0, 0, 0, 0, 0);
-/// The prefix length of [`NETWORK6`].
 pub const PREFIX6: u8 = 64;
 /// The IPv4 network of the lab hosts behind the router. The prefix length is [`PREFIX`].
 const ROUTED_NETWORK: Ipv4Addr = Ipv4Addr::new(10, 80, 0, 0);
@@ -93,7 +91,6 @@ impl Address {
     }
 }
 
-/// The configuration of a single host in the lab's plan.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct HostPlan {
     /// The host's number, for example 1 for h1.
@@ -129,7 +126,6 @@ pub(crate) struct Plan {
     pub(crate) hosts: Vec<HostPlan>,
 }
 
-/// The ID and state directory of a lab.
 #[derive(Debug, Clone)]
 pub(crate) struct LabLayout {
     pub(crate) id: String,
@@ -151,7 +147,6 @@ impl LabLayout {
         })
     }
 
-    /// Returns the layout of the lab in `directory`.
     pub(crate) fn at(directory: &Path) -> Result<Self> {
         let state = directory
             .parent()
@@ -195,7 +190,6 @@ impl LabLayout {
         self.directory.join("layer")
     }
 
-    /// Returns the directory that contains a host's disk.
     pub(crate) fn host(&self, host: &str) -> PathBuf {
         self.directory.join("hosts").join(host)
     }

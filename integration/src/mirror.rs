@@ -71,7 +71,6 @@ impl Drop for Mirror {
     }
 }
 
-/// The directory that the mirror serves.
 #[derive(Debug)]
 struct Files {
     directory: PathBuf,

@@ -66,7 +66,6 @@ impl Variant {
     }
 }
 
-/// The recipe for the container images of the lab's pods.
 pub(crate) const IMAGES: Recipe<'static> = Recipe {
     name: "images",
     script: include_str!("../recipes/images.sh"),
@@ -150,7 +149,6 @@ pub(crate) const KINE: Recipe<'static> = Recipe {
     ],
 };
 
-/// The recipe for the disk of the lab's VM.
 pub(crate) const VM: Recipe<'static> = Recipe {
     name: "vm",
     script: include_str!("../recipes/vm.sh"),
@@ -359,7 +357,6 @@ impl Recipe<'_> {
     }
 }
 
-/// Returns the last `count` lines of `text`.
 pub(crate) fn tail(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines

@@ -10,9 +10,7 @@ const ZERO_THRESHOLD: Duration = Duration::from_millis(10);
 /// A table with a title, a header and rows. Each row has as many cells as the header.
 #[derive(Debug)]
 pub struct Table {
-    /// The title that is printed above the table.
     pub title: &'static str,
-    /// The column headers of the table.
     pub head: Vec<String>,
     /// The rows of the table, each with one cell per column.
     pub rows: Vec<Vec<String>>,
@@ -50,7 +48,6 @@ impl Table {
     }
 }
 
-/// Converts cells to a row of a [`Table`].
 pub fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).to_vec()
 }

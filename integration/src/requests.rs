@@ -31,10 +31,8 @@ pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The period without failed requests after which the Services count as reachable.
 const STABLE_PERIOD: Duration = Duration::from_secs(6);
 
-/// A finished request of a client pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodRequest {
-    /// The name of the client's node.
     pub node: String,
     /// The name that the client's arguments give to the destination.
     pub check: String,

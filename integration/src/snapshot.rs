@@ -102,7 +102,6 @@ pub struct Change {
 pub struct Diff(Vec<Change>);
 
 impl Diff {
-    /// Returns whether the two snapshots are equal.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -28,7 +28,6 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Starts monitoring which of `hosts` hold `vip`.
     pub fn start(hosts: &[Host], vip: IpAddr) -> Self {
         let (stopped, changes) = (
             Arc::new(AtomicBool::new(false)),

@@ -21,7 +21,6 @@ pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// The result of a request that creates a `ConfigMap`.
 #[derive(Debug, Clone)]
 pub struct Write {
-    /// The name of the `ConfigMap` that the request creates.
     pub name: String,
     /// The start time of the write, and whether the API acknowledged the write.
     pub request: Request,

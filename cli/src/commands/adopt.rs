@@ -116,7 +116,6 @@ impl AdoptCommand {
         )
     }
 
-    /// Queries a server for the nodes of its cluster, and generates the config.
     async fn generate(&self, server: &SshDestination, api: &ApiAddress) -> Result<GeneratedConfig> {
         let path = self.config.path();
         let file = path.display();

@@ -108,7 +108,6 @@ impl ApiTargetArgs {
         ))
     }
 
-    /// Returns the SSH flags of the command.
     pub fn connect(&self) -> ConnectArgs {
         self.target.connect()
     }
@@ -187,7 +186,6 @@ impl ApiTargetArgs {
         &self.target
     }
 
-    /// Returns true if the target is this host.
     pub fn is_local(&self) -> bool {
         self.resolve().is_ok_and(|target| target == Target::Local)
     }
@@ -204,7 +202,6 @@ impl ApiTargetArgs {
         self.target.resolve(scope, self.kubeconfig.as_deref())
     }
 
-    /// Returns the route to the API, and the hosts if the target is a cluster config.
     async fn find_route(&self, timeout: Duration) -> Result<(ApiRoute, Option<Box<RemoteHosts>>)> {
         let mut hosts = None;
         let route = match self.resolve()? {

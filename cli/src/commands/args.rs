@@ -85,7 +85,6 @@ pub struct ReachArgs {
 }
 
 impl ReachArgs {
-    /// Returns the hosts of the cluster config, or only this host.
     pub async fn hosts(
         &self,
         machine: &Machine,
@@ -199,7 +198,6 @@ impl HostArgs {
         })
     }
 
-    /// Returns the source of the k3s binary that `--k3s-binary` or `--k3s-version` selects.
     fn k3s_source(&self) -> Result<K3sSource> {
         match (&self.k3s_binary, &self.k3s_version) {
             (Some(path), _) if !path.is_file() => Err(Error::invalid(format!(

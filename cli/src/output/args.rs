@@ -5,7 +5,6 @@ use cluster::console::ProgressOptions;
 use serde::Serialize;
 use system::{Context as _, Result};
 
-/// The help heading of `--output` and `--events`.
 pub const OUTPUT_OPTIONS: &str = "Output options";
 
 /// The `--output` flag. `F` lists the formats that the command supports, and must include `table`.
@@ -32,7 +31,6 @@ pub struct OutputArgs {
     pub events: Option<EventFormat>,
 }
 
-/// The final event that a command prints with `--events`.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 enum LastEvent<'a, T> {

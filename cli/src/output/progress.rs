@@ -17,7 +17,6 @@ pub struct ProgressDisplay {
     task: JoinHandle<()>,
 }
 
-/// The options for displaying run events.
 #[derive(Debug, Clone, Copy)]
 pub struct ViewOptions {
     events: Option<EventFormat>,
@@ -29,7 +28,6 @@ pub struct ViewOptions {
 }
 
 impl ProgressDisplay {
-    /// Creates a progress display, and starts the background task that prints its events.
     pub fn start(events: Option<EventFormat>, verbose: bool, dry_run: bool) -> Self {
         let (sender, receiver) = unbounded_channel();
         let view = ViewOptions {
@@ -47,7 +45,6 @@ impl ProgressDisplay {
         }
     }
 
-    /// Returns a reporter that sends run events to this progress display.
     pub fn reporter(&self) -> EventReporter {
         self.reporter.clone().unwrap_or_default()
     }

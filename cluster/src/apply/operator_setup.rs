@@ -28,7 +28,6 @@ use crate::hosts::set::HostSet;
 /// The hint after `smartup apply` has installed or updated the operator.
 const NEXT_COMMAND: &str = "To see the update status of each node, run `smartup updates status`.";
 
-/// Returns the message after the installation of `preview`.
 fn installed_notice(preview: &EnablePreview) -> String {
     // If a CRD changes, the previewed spec can lack an existing suspension.
     let spec = StoredSpec::parse(&preview.spec).valid;
@@ -340,7 +339,6 @@ pub async fn install_operator(
         .unwrap_or_default())
 }
 
-/// Installs the operator's image on every host.
 async fn install_images(
     remote: &dyn HostSet,
     hosts: &[SurveyedHost<'_>],

@@ -298,7 +298,6 @@ const OUTCOMES: [(&str, &str); 7] = [
     ("unchanged", "unchanged"),
 ];
 
-/// Returns the human-readable label of a host outcome.
 fn outcome_label(outcome: Option<&HostOutcome>) -> &'static str {
     let word = outcome.map_or("unknown", outcome_name);
     OUTCOMES

@@ -15,7 +15,6 @@ use super::report::ApplyFailure;
 use crate::console::Console;
 use crate::hosts::deployment::Deployment;
 
-/// The timeout for writing the apply status to the cluster.
 const STATUS_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Applies the cluster config, and then each change to the config. A failed run is retried, unless
@@ -192,7 +191,6 @@ impl<A: AsyncFn(&Deployment) -> Result<Option<ApplyFailure>>> ApplyWatch<'_, A> 
     }
 }
 
-/// Shows an error on the console, and converts the error to an `ApplyFailure` for the apply status.
 fn report_failure(console: &dyn Console, error: &Error) -> ApplyFailure {
     console.error(error);
     ApplyFailure {

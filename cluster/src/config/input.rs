@@ -105,7 +105,6 @@ pub fn display_name(path: &Path) -> String {
     }
 }
 
-/// Returns an error that lists all problems of an invalid file.
 pub fn invalid_file(name: &str, problems: &file::FileProblems) -> Error {
     let count = config::pluralize(problems.0.len(), "error");
     Error::invalid(format!(

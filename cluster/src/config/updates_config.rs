@@ -60,7 +60,6 @@ struct UpdateSchedule {
     pilot_nodes: Vec<String>,
 }
 
-/// The maintenance windows of a node group.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct GroupSchedule {

@@ -12,12 +12,9 @@ use serde::Serialize;
 
 use crate::hosts::clock::ClockOffset;
 
-/// A doctor finding, with the name of the affected host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HostFinding {
-    /// The name of the host in the cluster config.
     pub host: String,
-    /// The result of one doctor check on the host.
     #[serde(flatten)]
     pub finding: DoctorFinding,
 }
@@ -30,7 +27,6 @@ pub const CONNECTIVITY_CHECK: &str = "connectivity";
 /// A host from the cluster config, with the results of the doctor checks that ran on the host.
 #[derive(Debug, Clone)]
 pub struct HostFindings {
-    /// The name of the host in the cluster config.
     pub name: String,
     /// The role of the host in the cluster config: server or agent. A witness counts as a server.
     pub role: Role,
@@ -145,7 +141,6 @@ fn check_same_cluster(hosts: &[HostFindings], api: &ApiAddress, port: TcpPort) -
         .collect()
 }
 
-/// Returns the membership details of the hosts that have joined a cluster.
 fn cluster_members(hosts: &[HostFindings]) -> impl Iterator<Item = &ClusterMember> {
     hosts
         .iter()
@@ -187,7 +182,6 @@ fn describe_api(api: &ApiAddress, port: TcpPort) -> String {
     format!("the {} {api} with the server port {port}", api.kind())
 }
 
-/// Returns the most frequent string, or `None` if the iterator is empty.
 fn most_frequent<'a>(all: impl Iterator<Item = &'a String>) -> Option<&'a String> {
     let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
     for value in all {
@@ -269,7 +263,6 @@ pub struct PortCheck {
 /// or of the VIP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ProbeMethod {
-    /// The probe is sent directly to the port.
     Direct(PortProbe),
     /// The probe connects to the destination's kubelet through the pod network. The pod network
     /// requires the tested port in both directions.
@@ -342,7 +335,6 @@ fn port_checks_from(
     all
 }
 
-/// Returns the ports that the host `from` must be able to reach on the host `to`.
 fn required_ports(from: &HostFindings, to: &HostFindings, port: TcpPort) -> Vec<HostPort> {
     let external_cni = from.examination.external_cni || to.examination.external_cni;
     let mut all = port_probe::required_ports(to.role, port, external_cni);
@@ -399,7 +391,6 @@ fn probe_at(address: IpAddr, port: u16, transport: PortProtocol, smartup: bool) 
     }
 }
 
-/// Returns the probes that a host must send for `port_checks`.
 pub fn port_probes(port_checks: &[PortCheck]) -> Vec<PortProbe> {
     port_checks
         .iter()

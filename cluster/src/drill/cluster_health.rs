@@ -11,16 +11,13 @@ use system::{Error, Result};
 /// The health of a server from the cluster config, as input for the check of whether a drill can
 /// inject a fault.
 pub struct ServerHealth<'a> {
-    /// The name of the server in the cluster config.
     pub name: &'a str,
-    /// The node IP address of the server, or `None` if the address is unknown.
     pub address: Option<IpAddr>,
     /// The health that the server reported, or the reason why the health is unknown.
     pub health: Result<&'a HostHealth, String>,
 }
 
 impl ServerHealth<'_> {
-    /// Returns true if the server reported that it holds the VIP.
     fn holds_vip(&self) -> bool {
         self.health.as_ref().is_ok_and(|l| l.holds)
     }

@@ -137,7 +137,6 @@ impl<'a> PeerLink<'a> {
         }
     }
 
-    /// Returns true if the host reported `boot` as its boot ID.
     fn has_boot(&self, boot: &str) -> bool {
         self.participant.as_ref().is_some_and(|h| h.boot == boot)
     }
@@ -157,7 +156,6 @@ struct DrillRecord {
 /// An event that ends a drill's wait for messages from the hosts: a reply, upload progress, a lost
 /// session or the deadline.
 enum PeerEvent {
-    /// The host with this index sent a reply to the drill.
     Reply(usize, DrillReply),
     /// The upload of smartup to the host with this index made progress.
     Uploading(usize),
@@ -486,7 +484,6 @@ impl<'a> DrillSession<'a> {
         measure_service(&hosts, period)
     }
 
-    /// Returns true if the host with the index `host` is the target of the next fault.
     fn is_target(&self, host: usize) -> bool {
         self.fixed_target
             .map_or(self.links[host].holds, |target| target == host)
@@ -1087,7 +1084,6 @@ impl<'a> DrillSession<'a> {
     }
 }
 
-/// Converts a duration to microseconds.
 fn to_us(time: Duration) -> i64 {
     i64::try_from(time.as_micros()).unwrap_or(i64::MAX)
 }

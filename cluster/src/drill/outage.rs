@@ -218,7 +218,6 @@ pub fn worst_outage(
     .or_else(|| longest_outage(outages.iter()))
 }
 
-/// Returns true if `host` acquired the VIP in any of the `changes`.
 fn has_held_vip(changes: &[HolderChange], host: usize) -> bool {
     changes.iter().any(|c| c.host == host && c.holds)
 }

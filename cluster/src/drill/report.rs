@@ -130,7 +130,6 @@ impl FaultReport {
         cells
     }
 
-    /// Returns the report for each Service, with the title of its column.
     fn services(&self) -> [(&'static str, &ServiceReport); 2] {
         [("DNS", &self.dns), ("API Service", &self.api_service)]
     }

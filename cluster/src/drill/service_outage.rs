@@ -23,7 +23,6 @@ pub struct ServiceProbe {
     pub error: Option<String>,
 }
 
-/// The effect of a fault on a Service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct ServiceReport {
     /// The longest outage that any host measured, or `None` if no host could measure the Service.
@@ -45,7 +44,6 @@ pub struct ServiceOutage {
     pub lower_bound: bool,
     /// The number of requests that were sent during the outage.
     pub requests: usize,
-    /// The number of requests that failed during the outage.
     pub failed: usize,
     /// The number of requests from all hosts that failed after the fault had ended.
     pub failed_after_fault: usize,

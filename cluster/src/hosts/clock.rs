@@ -28,7 +28,6 @@ impl ClockOffset {
         }
     }
 
-    /// Converts a time on the remote clock to a time on the local clock.
     pub fn to_local(self, remote: i64) -> i64 {
         remote
             .saturating_sub(self.ahead)

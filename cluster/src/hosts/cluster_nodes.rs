@@ -18,7 +18,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval between two attempts to list the nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The maximum number of node names in a hint.
 pub(crate) const MAX_NODES_IN_HINT: usize = 10;
 
 /// Lists the nodes of the cluster.
@@ -145,7 +144,6 @@ pub async fn wait_until_ready(hosts: &dyn HostSet, names: &[NodeName]) -> Result
     }
 }
 
-/// Returns true if `nodes` contains a Ready node with the given name.
 fn is_node_ready(nodes: &[NodeInfo], name: &str) -> bool {
     nodes.iter().any(|n| n.name == name && n.is_ready())
 }

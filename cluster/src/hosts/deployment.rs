@@ -35,7 +35,6 @@ pub enum Goal {
 #[derive(Clone)]
 pub struct Deployment {
     remote: RemoteHosts,
-    /// The purpose of the setup.
     pub goal: Goal,
     /// The k3s binaries and image archives that hosts can request for upload, keyed by local path.
     files: BTreeMap<PathBuf, LocalFile>,
@@ -124,7 +123,6 @@ impl Deployment {
         })
     }
 
-    /// Returns true for [`Goal::Adoption`].
     pub fn adopts(&self) -> bool {
         matches!(self.goal, Goal::Adoption)
     }
@@ -134,12 +132,10 @@ impl Deployment {
         matches!(self.goal, Goal::Cluster { prune: true })
     }
 
-    /// Returns true for [`Goal::Cluster`].
     pub fn reconciles_cluster(&self) -> bool {
         matches!(self.goal, Goal::Cluster { .. })
     }
 
-    /// Returns the local paths of the files that hosts receive.
     pub fn file_paths(&self) -> impl Iterator<Item = PathBuf> {
         let url_file = self.cluster.notify_url_file.as_deref();
         let sources = self.payload_files.sources().chain(url_file);
@@ -224,7 +220,6 @@ impl Deployment {
         }
     }
 
-    /// Returns the image archives that a host receives.
     pub fn image_archives(&self, host: &HostSpec) -> Vec<ImageArchiveWire> {
         host.images
             .iter()

@@ -31,12 +31,10 @@ pub fn cluster(set: &dyn HostSet) -> String {
     }
 }
 
-/// Returns the target description for the cluster of this host.
 pub fn local_cluster() -> String {
     format!("the cluster of {}", this_host())
 }
 
-/// Returns the target description for this host.
 pub fn this_host() -> String {
     let system = rustix::system::uname();
     format!("this host ({})", system.nodename().to_string_lossy())

@@ -22,13 +22,10 @@ use crate::hosts::runner::{JobRunner, Origin};
 pub const UNREACHABLE_HINT: &str = "check that the servers are running and reachable over SSH, or run `smartup doctor -f \
      FILE` to test each host";
 
-/// The options for connecting to the hosts of a cluster config.
 pub struct ConnectOptions {
-    /// The transport that delivers jobs and files to the hosts.
     pub transport: Arc<dyn JobTransport>,
     /// The connector for direct connections from the workstation to the Kubernetes API.
     pub connector: Arc<dyn k3s::Connector>,
-    /// The machine on which the command runs.
     pub workstation: system::Machine,
     /// The maximum number of hosts that are processed concurrently.
     pub parallel: usize,
@@ -48,15 +45,12 @@ pub fn sent_k3s(file: &LocalFile) -> K3sSource {
 /// The hosts of a cluster config, with the runner for their jobs.
 #[derive(Clone)]
 pub struct RemoteHosts {
-    /// The parsed cluster config.
     pub cluster: ClusterSpec,
-    /// The path of the cluster config.
     pub file: PathBuf,
     /// The server token, for the server that initializes the cluster.
     pub token: Option<WireSecret>,
     /// The connector for direct connections from the workstation to the Kubernetes API.
     pub connector: Arc<dyn k3s::Connector>,
-    /// The machine on which the command runs.
     pub workstation: system::Machine,
     pub(super) auth_pass: Option<WireSecret>,
     runner: JobRunner,
@@ -181,7 +175,6 @@ impl RemoteHosts {
     }
 }
 
-/// Returns the description of a host for reports and for the orchestrator.
 pub fn listed_host(host: &HostSpec, selected: bool) -> ListedHost {
     ListedHost {
         name: host.host.to_string(),
@@ -191,7 +184,6 @@ pub fn listed_host(host: &HostSpec, selected: bool) -> ListedHost {
     }
 }
 
-/// Returns true if `name` is the name of the host in cluster.yaml.
 fn is_named(host: &HostSpec, name: &str) -> bool {
     host.host.as_str() == name
 }

@@ -16,14 +16,12 @@ pub const RESUME_HINT: &str = "run the same command again to resume";
 
 /// A host of cluster.yaml that is not known to belong to another cluster.
 pub struct SurveyedHost<'a> {
-    /// The entry of the surveyed host in cluster.yaml.
     pub spec: &'a HostSpec,
     /// The identity of the host, or the reason why the identity is unknown.
     pub info: Result<HostInfo>,
 }
 
 impl SurveyedHost<'_> {
-    /// Returns the identity of the host, or a copy of the survey's error.
     pub fn reached(&self) -> Result<&HostInfo> {
         self.info.as_ref().map_err(Error::clone)
     }
@@ -245,7 +243,6 @@ pub struct HostResult<T> {
 }
 
 impl<T> HostResult<T> {
-    /// Creates the printable result for `host` from its outcome in a rolling operation.
     pub fn new(host: &str, outcome: Outcome<T>) -> Self {
         let (value, error, hint) = match outcome {
             Outcome::Done(value) => (Some(value), None, None),
@@ -268,7 +265,6 @@ impl<T> HostResult<T> {
             .collect()
     }
 
-    /// Returns true if every host succeeded.
     pub fn all_succeeded(results: &[Self]) -> bool {
         results.iter().all(|result| result.value.is_some())
     }

@@ -23,7 +23,6 @@ use crate::console::{Console, ProgressOptions};
 /// The way in which the user selected the hosts of a command.
 #[derive(Clone)]
 pub(super) enum Origin {
-    /// The hosts are listed in the config of the cluster with this API address.
     Config(ApiHost),
     /// The command line names the hosts, so their cluster is unknown.
     Named,
@@ -34,7 +33,6 @@ pub(super) enum Origin {
 /// The runner for the jobs of a command, in local, remote and dry runs.
 #[derive(Clone)]
 pub struct JobRunner {
-    /// The transport that delivers jobs and files to the hosts.
     pub transport: Arc<dyn JobTransport>,
     /// The console that shows the notices, the progress and the prompts of operations on the hosts.
     pub console: Arc<dyn Console>,
@@ -126,7 +124,6 @@ impl JobRunner {
         resolve_path(&self.directory, path)
     }
 
-    /// Returns the SSH connection settings of a host.
     pub fn ssh_target(&self, host: &HostSpec) -> ssh::SshTarget {
         let files = host.ssh.identity_files.iter().flatten();
         let password_file = host.ssh.sudo_password_file.as_deref();

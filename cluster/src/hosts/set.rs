@@ -16,7 +16,6 @@ use crate::hosts::runner::JobRunner;
 pub trait HostSet {
     fn runner(&self) -> &JobRunner;
 
-    /// Returns all hosts, in the order of cluster.yaml.
     fn all(&self) -> &[HostSpec];
 
     /// Returns the cluster config, or `None` if the command has none.

@@ -9,10 +9,8 @@ use tokio::sync::Semaphore;
 
 use crate::hosts::remote::RemoteHosts;
 
-/// The result of a shell command on a host.
 #[derive(Debug, Serialize)]
 pub struct HostOutput {
-    /// The name of the host in the cluster config.
     pub host: String,
     /// The exit code of the command. `None` if the command did not start, a signal killed the
     /// command, or the connection was lost.

@@ -23,7 +23,6 @@ impl EntryName {
         Self(format!("smartup-{host}"))
     }
 
-    /// Returns the entry name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -53,7 +52,6 @@ impl FromStr for EntryName {
     }
 }
 
-/// Returns true if `c` is allowed in the name of a kubeconfig entry.
 fn is_name_character(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-_./+=:@".contains(c)
 }
@@ -66,13 +64,9 @@ fn is_name_character(c: char) -> bool {
 pub struct AdminAccess {
     /// The name of the cluster, user and context entries.
     pub name: EntryName,
-    /// The URL of the Kubernetes API.
     pub url: String,
-    /// The CA certificate of the cluster.
     pub(super) ca: Base64Data,
-    /// The client certificate of the admin user.
     pub(super) certificate: Base64Data,
-    /// The private key of the client certificate.
     pub(super) key: Base64Data,
 }
 
@@ -179,7 +173,6 @@ fn entry_body<'a, T: EntryBody>(entries: &'a [Entry<T>], name: &str) -> Result<&
         .ok_or_else(|| unusable_kubeconfig(format!("{} \"{name}\" not found", T::KIND)))
 }
 
-/// Returns the error for an invalid admin kubeconfig.
 fn unusable_kubeconfig(reason: impl fmt::Display) -> Error {
     Error::invalid(format!("invalid admin kubeconfig: {reason}"))
 }

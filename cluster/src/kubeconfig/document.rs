@@ -17,7 +17,6 @@ use super::syntax::{InvalidYaml, parse_yaml};
 /// The fields of a YAML mapping, sorted by key.
 type Fields = Map<String, Value>;
 
-/// The content of a kubeconfig file.
 #[derive(Clone, Default, PartialEq, Serialize)]
 pub struct Kubeconfig {
     #[serde(rename = "apiVersion", skip_serializing_if = "Option::is_none")]
@@ -84,7 +83,6 @@ impl EntryBody for Context {
     const KIND: &'static str = "context";
 }
 
-/// The credentials of a user entry in a kubeconfig.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct User {
@@ -101,7 +99,6 @@ impl EntryBody for User {
     const KIND: &'static str = "user";
 }
 
-/// The file format of a kubeconfig.
 #[derive(Clone, Copy)]
 pub enum Format {
     Yaml,
@@ -127,9 +124,12 @@ pub enum InvalidKubeconfig {
     /// The text is valid YAML, but is not a kubeconfig.
     OtherKind,
     /// The value of `key` is not a list of entries with unique names.
-    Entries { key: &'static str },
-    /// The value of `key`, or a field within that value, has the wrong type.
-    WrongType { key: &'static str },
+    Entries {
+        key: &'static str,
+    },
+    WrongType {
+        key: &'static str,
+    },
 }
 
 impl fmt::Display for InvalidKubeconfig {

@@ -8,10 +8,8 @@ use super::document::{
     Cluster, Context, Entry, EntryBody, Format, InvalidKubeconfig, Kubeconfig, User, find_entry,
 };
 
-/// The kind of change that a merge makes to a kubeconfig.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MergeChange {
-    /// The kubeconfig is unchanged.
     None,
     /// At least one of the cluster, context and user entries was added.
     Added,
@@ -23,7 +21,6 @@ pub enum MergeChange {
 pub struct MergeResult {
     /// The merged kubeconfig. The text contains private keys and must be kept secret.
     pub text: String,
-    /// The kind of change that the merge made.
     pub change: MergeChange,
     /// The current context after the merge, or `None` if no current context is set.
     pub current: Option<String>,

@@ -19,7 +19,6 @@ use crate::hosts::rollout::{HostResult, SurveyedHost};
 /// The result for a single host in a reset of the whole cluster.
 #[derive(Debug, Serialize)]
 pub struct ResetReport {
-    /// The changes by smartup that the reset has reverted or kept on the host.
     pub reverted: Vec<UndoneChange>,
 }
 

@@ -12,9 +12,7 @@ use crate::hosts::cluster_nodes::identify_host;
 use crate::hosts::remote::UNREACHABLE_HINT;
 use crate::hosts::set::HostSet;
 
-/// A host that will be removed from the cluster.
 pub struct DepartingHost {
-    /// The name of the departing host, as shown in messages.
     pub name: String,
     /// The names and addresses that identify the host's node.
     pub identifiers: Vec<String>,

@@ -177,7 +177,6 @@ fn list_node(node: &ClusterNode) -> ListedHost {
     }
 }
 
-/// Adds a node with its final outcome to the report.
 fn add_node(
     orchestrator: &mut Orchestrator,
     hosts: &mut dyn HostProgress,

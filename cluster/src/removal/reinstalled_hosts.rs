@@ -27,7 +27,6 @@ pub struct StaleNode {
     name: String,
     role: Role,
     address: String,
-    /// True if the joining host has the same IP address as the stale Node.
     has_same_address: bool,
     /// True if the joining host has the role of the stale Node, and can take over the Node.
     has_same_role: bool,

@@ -15,7 +15,6 @@ use crate::hosts::remote::UNREACHABLE_HINT;
 /// A host from cluster.yaml, with the state that the host reported.
 #[derive(Debug)]
 pub struct RestoreCandidate {
-    /// The name of the host in cluster.yaml.
     pub host: String,
     /// The role of the host in cluster.yaml: server or agent. A witness counts as a server.
     pub role: Role,
@@ -29,7 +28,6 @@ pub struct RestoreCandidate {
 /// list.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RestorePlan {
-    /// The server on which the snapshot is restored.
     pub first: usize,
     /// The servers on which k3s is stopped before the snapshot is restored.
     pub stop: Vec<usize>,
@@ -251,7 +249,6 @@ fn first_server(all: &[RestoreCandidate], snapshot: &str) -> Result<usize> {
         .map_err(|e| e.on_host(&candidate.host))
 }
 
-/// Returns true if an earlier run has started to restore this snapshot on the host.
 fn has_started_restore(state: &RestoreState, found: &FoundSnapshot) -> bool {
     match state.marker.as_ref().map(|m| &m.stage) {
         Some(RestoreStage::Restoring { snapshot } | RestoreStage::Restored { snapshot }) => {

@@ -29,7 +29,6 @@ use crate::restore::restore_plan::{
 };
 use crate::restore::stored_snapshots::fetch_stored;
 
-/// The options for restoring an etcd snapshot.
 #[derive(Debug)]
 pub struct SnapshotRestore {
     /// The name of a snapshot on a server or in a backup target, or the path of a file on a server.
@@ -38,7 +37,6 @@ pub struct SnapshotRestore {
     pub identity: Option<PathBuf>,
     /// The permanently lost hosts that the restore leaves out, by their names in cluster.yaml.
     pub without: Vec<String>,
-    /// If true, the snapshot can come from another cluster.
     pub allow_other_cluster: bool,
     /// If true, the restore starts without a confirmation prompt.
     pub confirmed: bool,
@@ -50,7 +48,6 @@ pub struct SnapshotRestore {
 
 /// A snapshot from a backup target, decrypted on the workstation.
 pub struct FetchedSnapshot {
-    /// The path of the snapshot on the workstation.
     pub path: PathBuf,
     /// The server token that was valid when the snapshot was taken.
     pub token: JoinToken,

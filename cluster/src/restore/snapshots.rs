@@ -27,10 +27,8 @@ pub struct SnapshotRow {
     pub listed: ListedSnapshot,
 }
 
-/// The snapshots that an operation has saved or found.
 #[derive(Debug)]
 pub struct SnapshotList {
-    /// One row for each copy of a snapshot.
     pub rows: Vec<SnapshotRow>,
     /// False if the snapshot list is incomplete because a server or a backup target failed. The
     /// console has shown each error.

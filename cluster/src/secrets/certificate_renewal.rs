@@ -69,7 +69,6 @@ fn check_majority(reachable: usize, servers: usize) -> Result<()> {
 /// The result of a certificate renewal on each host.
 #[derive(Debug, Serialize)]
 pub struct RenewalReport {
-    /// The outcome on each host.
     pub hosts: Vec<HostResult<Renewal>>,
 }
 
@@ -85,7 +84,6 @@ impl RenewalReport {
 struct RenewalPlan<'a> {
     /// The outcomes of the hosts that are not restarted.
     outcomes: Vec<(&'a SurveyedHost<'a>, Outcome<Renewal>)>,
-    /// The servers whose certificates have expired.
     expired: Vec<&'a SurveyedHost<'a>>,
     /// The hosts whose certificates need renewal, except the servers with expired certificates.
     due: Vec<&'a SurveyedHost<'a>>,
@@ -136,7 +134,6 @@ impl<'a> RenewalPlan<'a> {
         self.lines.push(describe_survey(survey));
     }
 
-    /// Describes the restarts for the confirmation prompt.
     fn describe(&self, hosts: &dyn HostSet) -> String {
         let mut lines = self.lines.clone();
 
@@ -238,7 +235,6 @@ pub async fn renew_certificates(
     })
 }
 
-/// Describes when the certificates of a host expire.
 fn describe_survey(survey: &CertificateSurvey) -> String {
     let verb = match survey.state {
         CertificateState::Expired => "expired",

@@ -27,7 +27,6 @@ pub struct ApiInstaller<'a> {
 }
 
 impl<'a> ApiInstaller<'a> {
-    /// Creates an installer that runs on `machine`.
     pub fn new(client: Client, machine: &Machine, console: &'a dyn Console, dry_run: bool) -> Self {
         let machine = if dry_run {
             machine.for_dry_run()

@@ -121,7 +121,6 @@ fn plan_unban(
     Ok((edits, released))
 }
 
-/// Returns the versions that are suspect, or that the operator has banned.
 fn withheld_versions(canary: &CanaryStatus) -> BTreeSet<Version> {
     let suspects = canary.suspects.iter().flat_map(|suspect| &suspect.versions);
     let bans = canary.bans.iter().flat_map(|ban| &ban.versions);
@@ -241,7 +240,6 @@ fn kind_of(version: &Version) -> &'static str {
     }
 }
 
-/// Formats the result of [`list_bans`] as a table, with the times in `zone`.
 pub fn describe_bans(bans: &[ListedBan], zone: &TimeZone) -> String {
     if bans.is_empty() {
         return "No bans found.".into();
@@ -250,7 +248,6 @@ pub fn describe_bans(bans: &[ListedBan], zone: &TimeZone) -> String {
     table_with_notes(&["item", "kind", "state", "since"], rows)
 }
 
-/// Returns the table row for a ban, and the evidence if the ban has a note.
 fn ban_row(ban: &ListedBan, zone: &TimeZone) -> (Vec<String>, Option<String>) {
     let note = ban.note.as_ref();
     let since = note.map_or("-".into(), |note| time_format::in_zone(note.at, zone));
@@ -298,7 +295,6 @@ fn parse_ban(text: &str, available: &[UpdateItem], banned: &[UpdateItem]) -> Res
     .hint(hint))
 }
 
-/// Returns true if `ban` prevents the installation of the update `known`.
 fn ban_covers(ban: &UpdateItem, known: &UpdateItem) -> bool {
     match (ban, known) {
         (UpdateItem::Package(ban), UpdateItem::Package(known)) => std::iter::once(ban)

@@ -32,7 +32,6 @@ use crate::hosts::api_tunnel::{ApiProxy, tunnelled_client};
 use crate::hosts::remote::RemoteHosts;
 use crate::kubeconfig::fetch_admin_access;
 
-/// The read timeout for a single API request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The read timeout for a watch. The value exceeds the default duration of a watch request in kube,
 /// which is 290s.
@@ -100,7 +99,6 @@ fn read_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Kubeconf
     Ok(merged)
 }
 
-/// Returns the `proxy-url` of the current context's cluster.
 fn proxy_url(kubeconfig: &Kubeconfig) -> Option<String> {
     let name = kubeconfig.current_context.as_ref()?;
     let context = kubeconfig.contexts.iter().find(|c| c.name == *name)?;
@@ -260,9 +258,7 @@ impl ApiRoute {
 pub struct UpdateObjects {
     /// The API for `UpdateManager` objects. The API is untyped, so that an invalid spec can be read.
     pub(super) managers: Api<DynamicObject>,
-    /// The API for `NodeUpdate` objects.
     pub(super) node_updates: Api<StoredUpdate>,
-    /// The API for the Node objects of the cluster.
     pub nodes: Api<Node>,
     /// The API for the Leases in the operator's namespace. A node holds a Lease during an update.
     pub leases: Api<Lease>,
@@ -270,7 +266,6 @@ pub struct UpdateObjects {
     pub dry_run: bool,
 }
 
-/// Returns the error for a cluster that has no `UpdateManager`.
 pub fn missing_manager() -> Error {
     Error::failed("smart updates are not enabled in this cluster: UpdateManager not found")
         .hint("run `smartup enable-updates`. With Helm, set `updateManager.create` instead")

@@ -42,7 +42,6 @@ pub fn groups_table(
     (!rows.is_empty()).then(|| format_table(&head, rows))
 }
 
-/// Returns the table row for a node group of this cluster.
 fn group_row(group: &NodeGroup, status: &UpdateManagerStatus, now: Timestamp) -> Vec<String> {
     let name = Some(&group.name);
     let nodes = status.nodes.iter().filter(|n| n.group.as_ref() == name);
@@ -58,7 +57,6 @@ fn group_row(group: &NodeGroup, status: &UpdateManagerStatus, now: Timestamp) ->
     ]
 }
 
-/// Returns the table row for an upstream cluster.
 fn cluster_row(status: &GroupStatus, now: Timestamp) -> Vec<String> {
     let name = status.name.as_ref().map_or("-", |name| name.as_str());
     vec![

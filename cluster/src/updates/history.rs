@@ -43,7 +43,6 @@ impl PastUpdate {
         })
     }
 
-    /// Returns the section with the output of the package manager, if the update has any.
     fn output_section(&self, zone: &TimeZone) -> Option<String> {
         // A compromised node must not send escape sequences to the terminal.
         let lines: Vec<_> = self

@@ -34,7 +34,6 @@ const MAX_STALLED_POLLS: u32 = 15;
 /// unavailable.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The result of a reboot or command request on a node.
 #[derive(Debug, Serialize)]
 pub struct RequestResult {
     /// The name of the node that the reboot or command was requested for.
@@ -282,7 +281,6 @@ async fn follow(
     Ok(progress.results)
 }
 
-/// Describes the current phase of `transaction` in plain words.
 pub(super) fn describe_phase(transaction: &UpdateTransaction) -> &'static str {
     let request = transaction.request.as_ref();
     match transaction.phase() {

@@ -240,7 +240,6 @@ struct WaitingNode {
 }
 
 impl WaitingNode {
-    /// Returns the cells of the node's row in the table of waiting nodes.
     fn table_cells(&self, now: &Zoned) -> Vec<String> {
         vec![
             self.node.clone(),
@@ -477,7 +476,6 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
     text.join("\n")
 }
 
-/// Returns the texts for the drain and for the reboot of an update.
 fn disruption_cells(planned: &PlannedUpdate) -> [&'static str; 2] {
     match (planned.drain_first, planned.reboot) {
         (_, PlannedReboot::Yes) => ["yes", "yes"],

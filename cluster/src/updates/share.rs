@@ -92,7 +92,6 @@ fn reader_role(metadata: ObjectMeta) -> Role {
     }
 }
 
-/// Returns the `RoleBinding` that grants the reader's `Role` to the reader's `ServiceAccount`.
 fn reader_binding(metadata: ObjectMeta) -> RoleBinding {
     let subject = Subject {
         kind: "ServiceAccount".into(),

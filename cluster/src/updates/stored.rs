@@ -19,7 +19,6 @@ pub struct StoredManager {
     /// The unmodified object, for `-o json` and for edits.
     pub json: Value,
     pub(super) metadata: ObjectMeta,
-    /// The valid and the invalid parts of the spec.
     pub spec: StoredSpec,
     status: Result<UpdateManagerStatus>,
 }

@@ -19,9 +19,7 @@ use super::windows::describe_window_state;
 /// The state from which `smartup updates status` prints its table.
 #[derive(Debug, Clone, Copy)]
 pub struct StatusView<'a> {
-    /// The `UpdateManager`.
     pub manager: &'a StoredManager,
-    /// The `NodeUpdate` of each node.
     pub reports: &'a Reports,
     /// False if no controller keeps the status of the `UpdateManager` up to date.
     pub has_controller: bool,

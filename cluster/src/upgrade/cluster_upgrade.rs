@@ -36,7 +36,6 @@ pub struct ClusterUpgrade {
     pub timeout: Option<Duration>,
     /// The maximum number of agent nodes that are drained concurrently.
     pub parallel_drains: usize,
-    /// The options for displaying the progress of the upgrade.
     pub progress: ProgressOptions,
 }
 
@@ -330,7 +329,6 @@ fn running_nodes(nodes: Option<&[NodeInfo]>) -> Option<Vec<RunningNode>> {
         .collect()
 }
 
-/// Returns the nodes that match no entry of `hosts`.
 fn unlisted_nodes(nodes: &[NodeInfo], hosts: &[SurveyedHost<'_>]) -> Vec<ClusterNode> {
     let is_listed = |node: &NodeInfo| {
         hosts.iter().any(|host| {
@@ -351,7 +349,6 @@ fn unlisted_nodes(nodes: &[NodeInfo], hosts: &[SurveyedHost<'_>]) -> Vec<Cluster
     unlisted.map(convert).collect()
 }
 
-/// Describes the releases of an upgrade path.
 fn describe_path(path: &[UpgradeLeg]) -> String {
     let describe = |leg: &UpgradeLeg| {
         let scope = if leg.agents { "" } else { " (servers only)" };

@@ -52,7 +52,6 @@ pub struct UpgradeGate {
     stop: CancellationToken,
 }
 
-/// A node that passes through the gate.
 pub struct GatedNode<'a> {
     pub name: &'a str,
     /// The time for the workloads to recover in a cluster without an `UpdateManager`.
@@ -316,7 +315,6 @@ impl UpgradeGate {
     }
 }
 
-/// The result of one observation.
 enum Round<T> {
     Done(T),
     Wait(String),

@@ -299,7 +299,6 @@ mod tests {
         }
     }
 
-    /// Writes a fake k3s binary that reports the given version.
     fn write_fake_k3s(directory: &Path, name: &str, version: &str) {
         let path = directory.join(name);
         let script = format!("#!/bin/sh\necho 'k3s version {version} (00000000)'\n");

@@ -12,7 +12,6 @@ use std::path::Path;
 /// other addresses.
 pub const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
-/// The settings of the control plane components.
 pub struct ControlPlane<'a> {
     /// The paths in the k3s data directory.
     pub layout: &'a Layout,

@@ -13,31 +13,24 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Creates the layout for the data directory `root`.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
-    /// Returns the path `data/<path>` in the data directory.
     pub fn data(&self, path: &str) -> PathBuf {
         self.root.join("data").join(path)
     }
-    /// Returns the path `server/<path>` in the data directory.
     pub fn server(&self, path: &str) -> PathBuf {
         self.root.join("server").join(path)
     }
-    /// Returns the path `server/tls/<path>` in the data directory.
     pub fn tls(&self, path: &str) -> PathBuf {
         self.root.join("server/tls").join(path)
     }
-    /// Returns the path `server/cred/<path>` in the data directory.
     pub fn cred(&self, path: &str) -> PathBuf {
         self.root.join("server/cred").join(path)
     }
-    /// Returns the path `agent/<path>` in the data directory.
     pub fn agent(&self, path: &str) -> PathBuf {
         self.root.join("agent").join(path)
     }
-    /// Returns the path `server/db/<path>` in the data directory.
     pub fn db(&self, path: &str) -> PathBuf {
         self.root.join("server/db").join(path)
     }

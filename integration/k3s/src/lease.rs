@@ -17,7 +17,6 @@ const RENEW_DEADLINE: Duration = Duration::from_secs(30);
 /// The interval between attempts to acquire or renew the lease.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// A server's candidacy in a leader election.
 pub struct Election {
     api: Api<Lease>,
     name: &'static str,

@@ -2,10 +2,8 @@
 
 use std::fmt::Write as _;
 
-/// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// The log level for normal operation.
     Info,
     /// The log level for a condition that may need attention.
     Warning,
@@ -59,13 +57,10 @@ pub fn fatal(message: &str) -> ! {
     std::process::exit(1)
 }
 
-/// Logs a formatted message with `level=info`.
 #[macro_export]
 macro_rules! info { ($($a:tt)*) => { $crate::log::line($crate::log::Level::Info, &format!($($a)*)) }; }
-/// Logs a formatted message with `level=warning`.
 #[macro_export]
 macro_rules! warning { ($($a:tt)*) => { $crate::log::line($crate::log::Level::Warning, &format!($($a)*)) }; }
-/// Logs a formatted message with `level=error`.
 #[macro_export]
 macro_rules! error { ($($a:tt)*) => { $crate::log::line($crate::log::Level::Error, &format!($($a)*)) }; }
 

@@ -19,10 +19,8 @@ use std::time::Duration;
 /// close fails. A burst of requests leaves such unused connections in the pool.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The body of an HTTP response.
 pub type Body = BoxBody<Bytes, hyper::Error>;
 
-/// Returns a response body that consists of `bytes`.
 pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into())
         .map_err(|never| match never {})

@@ -37,9 +37,7 @@ enum Datastore {
     /// etcd is already initialized on this host, so the server ignores the flags for creating or
     /// joining a cluster.
     Existing,
-    /// The server creates a new etcd cluster.
     New,
-    /// The server joins the etcd cluster of a remote server.
     Join(Box<Remote>),
     /// The server uses SQLite, because no etcd cluster was requested. Other servers cannot join.
     Sqlite,

@@ -9,18 +9,15 @@ use std::sync::{PoisonError, RwLock};
 pub struct ServerState {
     /// The paths in the k3s data directory.
     pub layout: Layout,
-    /// The passwords of the server token and the agent token.
     pub passwords: RwLock<Passwords>,
     /// The etcd member of this server, or `None` if the server uses SQLite.
     pub etcd: Option<Etcd>,
-    /// The node name of this server.
     pub node: String,
     /// The Kubernetes client for verifying node passwords and bootstrap tokens.
     pub kube: kube::Client,
 }
 
 impl ServerState {
-    /// Returns the current passwords of the server token and the agent token.
     pub fn passwords(&self) -> Passwords {
         self.passwords
             .read()

@@ -34,7 +34,6 @@ pub struct Supervisor {
     /// True once the local kube-apiserver has responded to a liveness probe. The supervisor
     /// forwards no API requests before then.
     pub ready: AtomicBool,
-    /// The verifier for client certificates.
     pub verifier: Arc<Verifier>,
 }
 

@@ -36,7 +36,6 @@ impl State {
         Err(self.unmodeled(format!("{binary} {}", args.join(" "))))
     }
 
-    /// Starts the main process of a unit.
     pub(crate) fn process_started(
         &mut self,
         host: HostId,
@@ -53,7 +52,6 @@ impl State {
         }
     }
 
-    /// Stops the main process of a unit.
     pub(crate) fn process_stopped(&mut self, host: HostId, unit: &str) {
         if self.hosts[host]
             .k3s

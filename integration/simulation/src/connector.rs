@@ -18,7 +18,6 @@ use crate::faults::Layer;
 use crate::k3s_model::AGENT_PROXY_PORT;
 use crate::{API_PORT, HostId, State, World};
 
-/// The network, as seen from one host.
 #[derive(Debug, Clone)]
 struct Network {
     world: World,
@@ -26,7 +25,6 @@ struct Network {
 }
 
 impl World {
-    /// Returns the connector for the requests that `host` sends.
     pub fn connector(&self, host: HostId) -> Arc<dyn Connector> {
         Arc::new(Network {
             world: self.clone(),

@@ -21,7 +21,6 @@ pub(crate) struct RecordingConsole {
 }
 
 impl World {
-    /// Returns the console for the operations in this world.
     pub fn console(&self) -> Arc<dyn Console> {
         Arc::new(self.console.clone())
     }

@@ -69,7 +69,6 @@ impl Disk {
     }
 }
 
-/// A copy of a directory tree in memory.
 pub(crate) enum Tree {
     Directory(Permissions, Vec<(PathBuf, Tree)>),
     File(Permissions, SystemTime, Vec<u8>),

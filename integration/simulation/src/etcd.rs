@@ -75,7 +75,6 @@ impl State {
 }
 
 impl World {
-    /// Returns the etcd member that the host `from` reaches at `url`.
     pub(crate) fn etcd(&self, from: HostId, url: &str, timeout: Duration) -> Box<dyn EtcdEndpoint> {
         Box::new(Endpoint {
             world: self.clone(),

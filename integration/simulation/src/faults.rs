@@ -14,19 +14,13 @@ const UNIX_TIME_DIGITS: usize = 10;
 pub enum Layer {
     /// The file system, including /proc and /sys.
     File,
-    /// An external command.
     Command,
     /// A system call that is not a file access.
     Os,
-    /// A call to systemd.
     Systemd,
-    /// An etcd RPC.
     Etcd,
-    /// A request to the Kubernetes API.
     Api,
-    /// Any other HTTP request.
     Http,
-    /// The connection from the workstation to a host.
     Transport,
 }
 

@@ -48,32 +48,24 @@ pub type HostId = usize;
 
 /// The server that creates the cluster.
 pub const S1: HostId = 0;
-/// The second server.
 pub const S2: HostId = 1;
-/// The third server.
 pub const S3: HostId = 2;
-/// The first agent node.
 pub const A1: HostId = 3;
-/// The second agent node.
 pub const A2: HostId = 4;
 /// A host that cluster.yaml does not list.
 pub const SPARE: HostId = 5;
 /// The sender of the requests from the workstation. [`State::hosts`] has no such entry.
 pub const WORKSTATION: HostId = 6;
-/// The servers in cluster.yaml.
 pub const SERVERS: [HostId; 3] = [S1, S2, S3];
-/// All hosts in cluster.yaml.
 pub const NODES: [HostId; 5] = [S1, S2, S3, A1, A2];
 /// The initial hostnames, by [`HostId`].
 pub const NAMES: [&str; 6] = ["s1", "s2", "s3", "a1", "a2", "s4"];
 
-/// The virtual IP of the cluster.
 pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 79, 0, 100));
 /// A second virtual IP, for a move of the API address. Its holder sends no ARP or VRRP packets.
 pub const OTHER_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 79, 0, 102));
 /// The address of a load balancer that forwards to the first server whose health endpoint passes.
 pub const LOAD_BALANCER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 79, 0, 101));
-/// The port of the Kubernetes API.
 pub const API_PORT: u16 = 9443;
 /// The k3s version that cluster.yaml installs.
 pub const K3S_VERSION: &str = "v1.36.3+k3s1";
@@ -96,7 +88,6 @@ pub struct State {
     has_fine_clock: bool,
     /// The number of readings of the clock in the current second.
     clock_readings: u64,
-    /// The hosts, by [`HostId`].
     pub hosts: Vec<SimHost>,
     /// Every cluster that was created or restored, oldest first.
     pub clusters: Vec<Cluster>,
@@ -108,7 +99,6 @@ pub struct State {
     pub hanging_version: Option<String>,
     /// A setting with which k3s reports readiness to systemd, and then does nothing.
     pub hanging_setting: Option<&'static str>,
-    /// The data of all saved snapshots.
     snapshots: Vec<Arc<Cluster>>,
     network: network::NetworkState,
     /// The servers that the current run has found healthy, and has not stopped since.
@@ -123,41 +113,30 @@ pub struct State {
     last_id: u64,
 }
 
-/// A simulated host.
 #[derive(Clone)]
 pub struct SimHost {
-    /// The hostname.
     pub name: String,
-    /// The address of eth0.
     pub address: IpAddr,
-    /// Whether the host is running.
     pub powered: bool,
     /// Whether the network drops all packets between this host and the other hosts.
     pub is_isolated: bool,
-    /// The files of the host.
     pub disk: Disk,
-    /// The state of systemd and of the operating system.
     pub machine: machine::MachineState,
-    /// The running k3s process.
     pub k3s: Option<K3sProcess>,
 }
 
-/// An etcd cluster and its data.
 #[derive(Clone, Default)]
 pub struct Cluster {
     /// The etcd members, including members that are down.
     pub members: Vec<Member>,
     /// The state of etcd apart from its members.
     pub etcd: etcd::EtcdState,
-    /// The Kubernetes objects.
     pub objects: k3s_fake_api::Objects,
     /// The certificate of the server CA, in PEM format.
     pub ca: String,
     /// The private key of the server CA, in PEM format.
     pub ca_key: String,
-    /// The password of the server token.
     pub server_token: String,
-    /// The password of the agent token.
     pub agent_token: String,
     /// Whether the datastore fails the write of a token rotation.
     pub fails_token_update: bool,
@@ -167,7 +146,6 @@ pub struct Cluster {
     pub has_encryption_key: bool,
 }
 
-/// A member of an etcd cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The member ID, which is unique in the world.

@@ -8,7 +8,6 @@ use crate::{HostId, Member, NAMES, State};
 const MEMBER_FILE: &str = "server/db/etcd/member/wal/0.wal";
 
 impl State {
-    /// Returns the cluster and the etcd member that run on a host.
     pub fn running_member(&self, host: HostId) -> Option<(usize, &Member)> {
         let process = self.hosts[host].k3s.as_ref()?;
         let (cluster, id) = process.cluster.zip(process.member)?;
@@ -19,7 +18,6 @@ impl State {
         Some((cluster, member))
     }
 
-    /// Returns true if a member of `cluster` is running and reachable.
     pub fn is_up(&self, cluster: usize, member: &Member) -> bool {
         let host = &self.hosts[member.host];
         !host.is_isolated

@@ -11,7 +11,6 @@ use system::{EventReporter, Result};
 
 use crate::{HostId, World};
 
-/// Runs `smartup remove NAME`, and returns its output.
 pub async fn remove(hosts: &dyn HostSet, name: &str) -> Result<String> {
     let host = find_departing_host(hosts, name).await?;
     let changes = remove_host(hosts, &host, REMOVAL_OPTIONS, &EventReporter::default()).await?;
@@ -19,7 +18,6 @@ pub async fn remove(hosts: &dyn HostSet, name: &str) -> Result<String> {
 }
 
 impl World {
-    /// Runs `smartup leave` on a host.
     pub async fn leave(&self, host: HostId) -> Result<()> {
         let local = self.local(host).await?;
         local
@@ -28,7 +26,6 @@ impl World {
             .map(drop)
     }
 
-    /// Runs `smartup reset --local` on a host.
     pub async fn reset(&self, host: HostId, mode: ResetMode) -> Result<()> {
         let job = ResetHost {
             packages: false,

@@ -28,12 +28,10 @@ pub const PROGRESS: ProgressOptions = ProgressOptions {
 };
 
 impl World {
-    /// Returns a host with its current k3s installation.
     pub async fn k3s(&self, host: HostId) -> Result<K3sHost> {
         K3sHost::discover(self.machine(host), self.connector(host)).await
     }
 
-    /// Returns the host set of a command that runs on `host`.
     pub async fn local(&self, host: HostId) -> Result<LocalHost> {
         LocalHost::new(
             self.k3s(host).await?,
@@ -43,7 +41,6 @@ impl World {
         )
     }
 
-    /// Returns the hosts of cluster.yaml.
     pub fn hosts(&self) -> Result<RemoteHosts> {
         self.hosts_in(RunMode::Apply)
     }
@@ -74,7 +71,6 @@ impl World {
         Deployment::new(self.hosts()?, goal)
     }
 
-    /// Runs `smartup apply`.
     pub async fn apply(&self) -> Result<()> {
         self.deploy(Goal::Cluster { prune: false }, RunMode::Apply)
             .await

@@ -159,7 +159,6 @@ impl World {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the files of a host.
     pub fn disk(&self, host: HostId) -> Disk {
         self.disk_named(NAMES.get(host).unwrap_or(&"workstation"))
     }
@@ -181,7 +180,6 @@ impl World {
         self.workstation().write("cluster.yaml", after);
     }
 
-    /// Cuts the power of a host.
     pub fn power_off(&self, host: HostId) {
         self.state().power_off(host);
     }

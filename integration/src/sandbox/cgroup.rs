@@ -80,17 +80,14 @@ impl Hierarchies {
             .collect()
     }
 
-    /// Returns the cgroup of a lab in the unified hierarchy.
     pub(crate) fn lab(&self, id: &str) -> PathBuf {
         self.unified.join(group(id))
     }
 
-    /// Returns the cgroup of a host in the unified hierarchy.
     pub(crate) fn host(&self, id: &str, host: &str) -> PathBuf {
         self.lab(id).join(host)
     }
 
-    /// Creates the cgroups of a lab.
     pub(crate) fn create_lab(&self, id: &str) -> Result<()> {
         create(&self.lab(id).join("probe"))?;
         self.delegate(&self.unified)?;
@@ -115,7 +112,6 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Creates the cgroups of a host.
     pub(crate) fn create_host(&self, id: &str, host: &str) -> Result<()> {
         for part in ["reboot", "boot", "exec", "look"] {
             create(&self.host(id, host).join(part))?;
@@ -299,7 +295,6 @@ pub(crate) fn processes(group: &Path) -> Vec<u32> {
         .collect()
 }
 
-/// Returns the PIDs in a cgroup and its descendants.
 pub(crate) fn processes_below(group: &Path) -> Result<Vec<u32>> {
     let mut found = processes(group);
     for child in groups_in(group)? {
@@ -308,7 +303,6 @@ pub(crate) fn processes_below(group: &Path) -> Result<Vec<u32>> {
     Ok(found)
 }
 
-/// Removes a cgroup and its descendants.
 pub(crate) fn remove(group: &Path) -> Result<()> {
     remove_below(group)?;
     // The removal can fail for a moment after the last process has exited.

@@ -139,7 +139,6 @@ fn copy_images(layout: &LabLayout, host: &HostPlan) -> Result<()> {
     Ok(())
 }
 
-/// Unmounts and removes the host's disk.
 pub(crate) fn wipe(layout: &LabLayout, host: &str) -> Result<()> {
     unmount(&layout.host(host))?;
     remove(&layout.host(host))

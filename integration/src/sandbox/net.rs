@@ -38,7 +38,6 @@ pub(crate) fn inside_switch(layout: &LabLayout) -> Command {
     inside(layout, SWITCH)
 }
 
-/// Adds a bridge port for a VM.
 pub(crate) fn add_tap(layout: &LabLayout, name: &str) -> Result<()> {
     let commands = format!("tuntap add {name} mode tap\nlink set {name} master br0 up");
     batch(&layout.namespace(SWITCH), &commands)
@@ -90,7 +89,6 @@ pub(crate) fn create(layout: &LabLayout, hosts: &[HostPlan]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the `ip` commands that create the bridge of a segment, with the gateway's addresses.
 fn bridge_commands(segment: Segment) -> String {
     let (bridge, Address { v4, v6 }) = (segment.bridge(), segment.gateway());
     // Without a fixed MAC address, a bridge uses the address of a port. A reboot of that port's
@@ -218,7 +216,6 @@ pub(crate) fn unlink(layout: &LabLayout, host: &str) -> Result<()> {
     deleted
 }
 
-/// Removes all network namespaces of the lab.
 pub(crate) fn remove(layout: &LabLayout) -> Result<()> {
     let prefix = layout.namespace("");
     let Ok(entries) = std::fs::read_dir("/run/netns") else {

@@ -16,7 +16,6 @@ const KERNEL: &str = "kernel-core-5.14.0-503.2.1.el9.x86_64";
 /// The number of package updates in addition to the kernel.
 const OTHER_PACKAGES: usize = 4;
 
-/// The update agent of one node.
 #[derive(Debug, Clone, Default)]
 pub struct Agent {
     /// The step that the agent has last reported, or `None` before the first report.

@@ -22,12 +22,10 @@ const CONCURRENCY: usize = 48;
 const MAX_ATTEMPTS: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns the API resource of `kind` in version v1 of `group`.
 pub fn kind(group: &str, kind: &str) -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind))
 }
 
-/// Returns the name of the simulated node `n`.
 pub fn name(n: usize) -> String {
     format!("node{n:05}.example.local")
 }
@@ -48,7 +46,6 @@ async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Result<T
     }
 }
 
-/// Returns the name of the simulated package update `n`.
 fn package(n: usize) -> String {
     format!(
         "library{n:03}-common-{}.{}.{}-{}.el9.x86_64",

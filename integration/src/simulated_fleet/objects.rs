@@ -28,7 +28,6 @@ const OWNER_UID: &str = "00000000-0000-4000-8000-000000000000";
 /// The creation of an object, a change of its status, or both.
 #[derive(Debug)]
 pub struct Write {
-    /// The URL path of the collection.
     path: String,
     name: String,
     object: Option<Value>,
@@ -200,7 +199,6 @@ fn ready_pod(namespace: &str, pod: &str, node: usize, metadata: &Value) -> Write
     }
 }
 
-/// Returns the status of a probe pod in which all probes have passed.
 pub fn passed_probe(pod: String) -> Write {
     let probes = [
         Probe::PodStart,

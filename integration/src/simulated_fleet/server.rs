@@ -77,7 +77,6 @@ impl<'a> Server<'a> {
         Ok(Client::try_from(self.config().await?)?)
     }
 
-    /// Returns the configuration of [`Self::client`].
     pub async fn config(&self) -> Result<Config> {
         let address = self.0.ipv4().to_string();
         let text = self.0.read(KUBECONFIG)?.replace("127.0.0.1", &address);
@@ -137,7 +136,6 @@ impl<'a> Server<'a> {
             .map(drop)
     }
 
-    /// Replaces the smartup binary of the host.
     pub fn install_binary(&self, content: &[u8]) -> Result<()> {
         self.0.write("/usr/local/bin/smartup", 0o755, content)
     }
@@ -203,7 +201,6 @@ impl<'a> Server<'a> {
         counts.with_context(|| format!("invalid request counts: {output}"))
     }
 
-    /// Returns the duration of `smartup updates status`.
     pub fn time_status(&self) -> Result<Duration> {
         let start = Instant::now();
         let command = ["smartup", "updates", "status", "--kubeconfig", KUBECONFIG];
@@ -211,7 +208,6 @@ impl<'a> Server<'a> {
         Ok(start.elapsed())
     }
 
-    /// Returns the end of the controller's log, for an error message.
     pub fn controller_log(&self) -> String {
         self.log("fleet-controller")
     }

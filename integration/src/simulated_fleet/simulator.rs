@@ -22,14 +22,12 @@ use super::agent::{Agent, PROGRESS_ANNOTATION};
 use super::objects::{self, APP_LABEL, NODE_LABEL, Write};
 use super::{CONCURRENCY, kind, name, with_retries};
 
-/// The interval between two progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The time without a change of any `NodeUpdate` after which the rollout counts as stuck.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 type PodMetadata = PartialObjectMeta<DynamicObject>;
 
-/// Creates the nodes with the given indexes, each with its pods.
 pub async fn add_nodes(client: &Client, nodes: Range<u16>, evicted_pods: u8) -> Result<()> {
     let start = Instant::now();
     let info = with_retries(async || client.apiserver_version().await).await?;
@@ -68,7 +66,6 @@ struct Node {
     is_updated: bool,
     /// The phase of the node's update, or `None` if the node is idle.
     phase: Option<String>,
-    /// The number of Deployment pods on the node.
     pods: usize,
 }
 

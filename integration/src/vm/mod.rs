@@ -47,9 +47,7 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// The host name of the VM.
     pub const NAME: &str = "vm1";
-    /// The IPv4 address of the VM.
     pub const ADDRESS: &str = "10.79.0.150";
 
     /// Returns the releases of the installed kernel and of the kernel that `publish-kernel` offers.
@@ -215,14 +213,12 @@ impl Vm {
         Ok(String::from_utf8_lossy(&log).into_owned())
     }
 
-    /// Waits until [`Vm::console`] contains `text`.
     pub fn wait_for_console(&self, text: &str) -> Result<()> {
         self.wait(&format!("the VM prints {text:?}"), || {
             Ok(self.console()?.contains(text))
         })
     }
 
-    /// Waits until the VM accepts commands.
     pub fn wait_ready(&self) -> Result<()> {
         self.wait("the VM accepts SSH logins", || {
             self.sh("true").map(|_| true)

@@ -11,7 +11,6 @@ use crate::layout::{NETWORK, PREFIX};
 use crate::recipe;
 use crate::util::run::run;
 
-/// The file name of the VM's disk.
 pub(super) const DISK: &str = "disk.raw";
 /// The file name of the disk that configures cloud-init.
 pub(super) const SEED: &str = "seed.iso";
@@ -29,7 +28,6 @@ const FULL_EMULATION: &str = "-accel tcg -cpu max -smp 1";
 /// The firmware that starts the boot loader of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Firmware {
-    /// A legacy BIOS.
     Bios,
     /// UEFI without Secure Boot. The EFI variables survive a power cut.
     Uefi,

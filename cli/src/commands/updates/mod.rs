@@ -325,7 +325,6 @@ fn parse_argument<T: FromStr<Err = InvalidInput>>(text: &str) -> Result<T, Strin
     text.parse().map_err(|e: InvalidInput| e.reason)
 }
 
-/// Prints the description of a change to stdout.
 fn print_line(line: &str) {
     anstream::println!("{line}");
 }

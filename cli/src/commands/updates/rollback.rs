@@ -126,7 +126,6 @@ impl RollbackCommand {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct OfflineResult {
-    /// The versions that the rollback removed.
     packages: Vec<PackageName>,
     /// The reason why the host requires a reboot, if any.
     reboot_reason: Option<String>,

@@ -32,7 +32,6 @@ pub struct FileRevision {
     pub subject: String,
 }
 
-/// The source of the changes to a watched file.
 #[derive(Display)]
 pub enum ChangeSource {
     /// The changes come from the upstream branch of the Git work tree that contains the watched

@@ -17,7 +17,6 @@ use crate::updates::fix::{describe_builds, find_not_running, request_lookup};
 /// The state of a vulnerability on a node, from the worst to the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Display)]
 pub enum CveState {
-    /// The node lacks the fix.
     #[display("affected")]
     Affected,
     /// The fix is installed, but the old version may still be running.
@@ -26,7 +25,6 @@ pub enum CveState {
     /// There is no evidence for or against the fix. The node may be vulnerable.
     #[display("unknown")]
     Unknown,
-    /// The node has the fix.
     #[display("fixed")]
     Fixed,
 }
@@ -36,7 +34,6 @@ pub enum CveState {
 pub struct CveAnswer {
     pub(super) cve: CveId,
     pub(super) node: String,
-    /// The state of the vulnerability.
     pub state: CveState,
     pub(super) message: String,
     /// The command that installs the fix on a host without the operator.

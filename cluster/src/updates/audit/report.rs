@@ -40,7 +40,6 @@ impl Report {
     }
 }
 
-/// The security fixes of one node.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct NodeReport {

@@ -18,7 +18,6 @@ use crate::updates::client::{ApiRoute, REQUEST_TIMEOUT, UpdateObjects, local_kub
 use crate::updates::edits::no_such_node;
 use crate::updates::stored::{StoredUpdate, parse_update};
 
-/// The update history of one node.
 #[derive(Debug, Default)]
 pub struct NodeRecords {
     /// Name of the node, or the name in cluster.yaml if the host is unreachable.

@@ -13,7 +13,6 @@ use updates_api::{Notice, PatchStatus, is_kernel_source};
 use super::report::{MissingEntry, NodeReport, Report};
 use crate::console::shorten_names;
 
-/// The maximum width of the table, in characters.
 const TABLE_WIDTH: usize = 100;
 /// The space that [`format_table`] leaves after each column.
 const COLUMN_GAP: usize = 3;
@@ -204,7 +203,6 @@ fn causes(nodes: &[NodeReport]) -> Vec<String> {
     lines
 }
 
-/// Lists each error once, with its nodes.
 fn errors(nodes: &[NodeReport]) -> Vec<String> {
     let mut errors: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for node in nodes {

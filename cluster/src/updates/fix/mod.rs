@@ -25,7 +25,6 @@ use super::client::{UpdateObjects, api_error};
 use super::node_requests::warn_about_outage;
 use crate::console::Console;
 
-/// The interval between polls of the rollout.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which a node that has found a fix waits for the lookups of the other nodes. Slower
 /// nodes join the rollout later.

@@ -17,7 +17,6 @@ use crate::updates::node_requests::describe_phase;
 /// check after 15 minutes.
 pub(super) const LOOKUP_TIMEOUT: SignedDuration = SignedDuration::from_mins(16);
 
-/// The state of a requested fix on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FixState {
     /// The node has not reported the builds yet.
@@ -60,7 +59,6 @@ pub struct FixOutcome {
 }
 
 impl FixOutcome {
-    /// Returns the outcome after the request is withdrawn.
     pub(super) fn withdrawn(mut self) -> Self {
         if self.state == FixState::Pending {
             self.state = FixState::Failed;
@@ -108,7 +106,6 @@ pub(super) struct NodeProgress<'a> {
     pub request: &'a FixRequest,
     pub update: Option<&'a NodeUpdate>,
     pub is_ready: bool,
-    /// The controller's reason why the node is waiting.
     pub wait: Option<Reason>,
     pub now: Timestamp,
 }
@@ -293,7 +290,6 @@ impl NodeProgress<'_> {
     }
 }
 
-/// Returns true if a node has an unfinished download.
 pub(super) fn is_downloading(update: &NodeUpdate) -> bool {
     let progress = update.status.as_ref().and_then(|s| s.download.as_ref());
     update.spec.download.as_ref().is_some_and(|request| {
@@ -327,7 +323,6 @@ fn describe_failure(failure: &UpdateFailure) -> String {
     format!("{}: {}", failure.reason, failure.message)
 }
 
-/// Lists the builds, and truncates a long list.
 pub fn describe_builds(builds: &[PackageName]) -> String {
     let names: Vec<_> = builds.iter().map(ToString::to_string).collect();
     shorten_names(&names.iter().map(String::as_str).collect::<Vec<_>>())

@@ -35,7 +35,6 @@ impl Disruption {
     }
 }
 
-/// An obstacle to an operation on a node.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Blocker {

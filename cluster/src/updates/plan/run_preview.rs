@@ -112,7 +112,6 @@ fn request_fix(update: &mut NodeUpdate, fix: &FixRequest) -> bool {
     is_missing
 }
 
-/// Returns true if `fix` names the package of `update`, its source, or a vulnerability that `update` lists.
 fn is_named(fix: &FixRequest, update: &AvailableUpdate<PackageName>) -> bool {
     fix.packages
         .iter()

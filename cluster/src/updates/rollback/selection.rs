@@ -6,7 +6,6 @@ use kube::ResourceExt as _;
 use updates_api::api::{ChangeOutcome, NodeUpdate, NodeUpdateStatus, RecordState, RollbackRecord};
 use updates_api::{BannedPackages, PackageName};
 
-/// The rollback of one update on one node.
 pub(super) struct NodeRollback {
     pub node: String,
     pub record: RollbackRecord,

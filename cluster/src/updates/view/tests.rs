@@ -22,7 +22,6 @@ fn merged(mut object: Value, patch: &Value) -> Value {
     object
 }
 
-/// Returns the fields of a `NodeUpdate` with an update in progress.
 fn updating(fields: &Value) -> Value {
     let at = now().timestamp();
     let required =

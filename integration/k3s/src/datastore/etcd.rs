@@ -41,7 +41,6 @@ pub struct Member {
     pub learner: bool,
 }
 
-/// The member list of an etcd cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
     /// The members, in the order that etcd returns.
@@ -226,7 +225,6 @@ impl Client {
     }
 }
 
-/// The etcd member of this server.
 #[derive(Clone)]
 pub struct Etcd {
     layout: Layout,
@@ -264,7 +262,6 @@ impl Etcd {
         self.layout.db("etcd")
     }
 
-    /// Returns a client for the local etcd member.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -278,7 +275,6 @@ impl Etcd {
         format!("https://{}:2379", bracketed(self.address))
     }
 
-    /// Returns the IP address of the local etcd member.
     pub fn address(&self) -> IpAddr {
         self.address
     }

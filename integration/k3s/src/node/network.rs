@@ -23,7 +23,6 @@ const DEVICE: &str = "flannel.1";
 /// A flannel peer: another host with its pod subnet and VXLAN endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Peer {
-    /// The IPv4 pod subnet of the flannel peer.
     subnet: ipnet::Ipv4Net,
     /// The MAC address of the host's VXLAN device.
     mac: String,

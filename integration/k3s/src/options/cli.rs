@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-/// The kind of value that a flag accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A boolean flag: `--x`, `--x=true` or `--x=false`.
@@ -16,7 +15,6 @@ pub enum Kind {
     Many,
 }
 
-/// The definition of a command-line flag.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
     /// The long name of the command-line flag, without leading dashes.
@@ -238,18 +236,13 @@ const TOKEN: &[Flag] = &[
 /// A k3s subcommand whose flags the stand-in parses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// The `k3s server` subcommand.
     Server,
-    /// The `k3s agent` subcommand.
     Agent,
-    /// The `k3s etcd-snapshot` subcommand.
     Snapshot,
-    /// The `k3s token` subcommand.
     Token,
 }
 
 impl Command {
-    /// Returns the name of the subcommand on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -414,7 +407,6 @@ impl Parsed {
         self.values.get(name)?.last().map(String::as_str)
     }
 
-    /// Returns whether a boolean flag is true.
     pub fn is(&self, name: &str) -> bool {
         self.one(name).is_some_and(|v| v == "true" || v == "1")
     }

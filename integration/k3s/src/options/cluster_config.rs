@@ -28,10 +28,8 @@ pub struct ClusterConfig {
     /// The flannel backend, from `--flannel-backend`. The value `none` disables flannel.
     #[serde(rename = "FlannelBackend")]
     pub flannel_backend: String,
-    /// True if `--disable-network-policy` disables the network policy controller of k3s.
     #[serde(rename = "DisableNPC")]
     pub disable_network_policy: bool,
-    /// True if `--disable-kube-proxy` disables kube-proxy on all nodes.
     #[serde(rename = "DisableKubeProxy")]
     pub disable_kube_proxy: bool,
     /// True if `--secrets-encryption` enables the encryption of Secrets at rest.
@@ -160,7 +158,6 @@ impl Families {
     }
 }
 
-/// Joins addresses or networks with `separator`.
 pub fn joined<T: ToString>(items: &[T], separator: &str) -> String {
     let texts: Vec<String> = items.iter().map(ToString::to_string).collect();
     texts.join(separator)

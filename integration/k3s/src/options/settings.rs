@@ -31,7 +31,6 @@ pub struct Node {
     pub kube_proxy_args: Vec<String>,
     /// The containerd snapshotter. Defaults to `overlayfs`.
     pub snapshotter: String,
-    /// Whether SELinux support is enabled in containerd.
     pub selinux: bool,
 }
 

@@ -11,7 +11,6 @@ pub enum Value {
     Null,
     /// A YAML scalar as Go prints it, for example `420` for an unquoted `0644`.
     Scalar(String),
-    /// A YAML sequence.
     List(Vec<Value>),
     /// The entries of a YAML mapping in file order, including duplicate keys and without merge
     /// keys.

@@ -79,7 +79,6 @@ fn decrypt(secret: &str, text: &str) -> Result<Vec<u8>> {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SharedFile {
-    /// The modification time of the shared bootstrap file.
     timestamp: Timestamp,
     /// The base64-encoded content of the shared bootstrap file.
     content: String,

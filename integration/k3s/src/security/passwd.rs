@@ -75,7 +75,6 @@ pub fn ensure(
     Ok(passwords)
 }
 
-/// Returns the password of `user` from the content of the password file.
 fn password_of(text: &str, user: &str) -> Option<String> {
     text.lines().find_map(|line| {
         let mut fields = line.split(',');

@@ -78,7 +78,6 @@ impl Sans {
 
 /// The subject and the key usages of a certificate to sign.
 pub struct Request<'a> {
-    /// The common name of the subject of the requested certificate.
     pub name: &'a str,
     /// The organization of the subject, which Kubernetes uses as a group. Omitted if empty.
     pub organisation: &'a str,

@@ -6,7 +6,6 @@ use anyhow::{Result, bail};
 use sha2::{Digest, Sha256};
 use std::fmt::Write as _;
 
-/// The credentials with which a node authenticates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credentials {
     /// The password of the user `server` or `node`.
@@ -16,7 +15,6 @@ pub enum Credentials {
     Bootstrap(String),
 }
 
-/// A parsed join token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     /// The hash of the CA bundle in lowercase hexadecimal, or `None` for a token in the short form.

@@ -20,7 +20,6 @@ const COMPONENT_FLAGS: [(&str, &str); 2] = [
     ("kube-apiserver", "event-ttl v"),
 ];
 
-/// Checks the flags of `k3s ROLE`.
 pub(super) fn check_flags<'a>(
     role: &str,
     args: impl Iterator<Item = &'a str>,

@@ -16,7 +16,6 @@ use k3s::EffectiveSettings;
 
 use crate::{HostId, State};
 
-/// The data directory of k3s.
 pub const DATA: &str = k3s::paths::DEFAULT_DATA;
 
 /// The port of the load balancer through which an agent node reaches the servers.
@@ -30,12 +29,9 @@ pub fn k3s_binary(version: &str) -> String {
     format!("{BINARY_PREFIX}{version}")
 }
 
-/// A running `k3s server` or `k3s agent`.
 #[derive(Clone)]
 pub struct K3sProcess {
-    /// The systemd unit of the process.
     pub unit: String,
-    /// The subcommand.
     pub role: Role,
     /// The version of the binary when the process started.
     pub version: String,
@@ -43,18 +39,14 @@ pub struct K3sProcess {
     pub settings: Arc<EffectiveSettings>,
     /// The name under which the kubelet registers.
     pub node_name: String,
-    /// The start time of the process.
     pub started: Timestamp,
     /// The index in [`State::clusters`], after the process has opened its data or has joined.
     pub cluster: Option<usize>,
-    /// The ID of the etcd member of a server.
     pub member: Option<u64>,
-    /// Whether the startup is complete.
     pub ready: bool,
 }
 
 impl State {
-    /// Returns true if the Kubernetes API on `host` is ready.
     pub fn serves_api(&self, host: HostId) -> bool {
         self.hosts[host].k3s.as_ref().is_some_and(|k3s| k3s.ready)
             && self.running_member(host).is_some_and(|(cluster, member)| {
@@ -62,7 +54,6 @@ impl State {
             })
     }
 
-    /// Returns a server of `cluster` whose API is ready.
     pub(crate) fn api_server(&self, cluster: usize) -> Option<HostId> {
         self.clusters[cluster]
             .members

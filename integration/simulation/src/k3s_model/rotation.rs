@@ -68,7 +68,6 @@ impl State {
         (200, String::new())
     }
 
-    /// Returns the paths of the certificates that k3s has issued on `host`.
     pub fn certificates(&self, host: HostId) -> Vec<String> {
         SERVER_CERTIFICATES
             .iter()

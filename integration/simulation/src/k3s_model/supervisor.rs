@@ -19,7 +19,6 @@ impl Cluster {
     }
 }
 
-/// Returns the password or the bearer token of a request.
 fn credential(request: &Request<Vec<u8>>) -> Option<String> {
     let (scheme, value) = request
         .headers()

@@ -8,7 +8,6 @@ use crate::{HostId, State};
 const TARGETS: [&str; 2] = ["sysinit.target", "multi-user.target"];
 
 impl State {
-    /// Starts the units that the targets of a boot want.
     pub(super) fn start_wanted_units(&mut self, host: HostId) {
         let disk = self.hosts[host].disk.clone();
         let links = TARGETS.map(|target| disk.list(format!("/etc/systemd/system/{target}.wants")));

@@ -9,7 +9,6 @@ const CUSTOM: &str = "/boot/grub/custom.cfg";
 const ENVIRONMENT: &str = "/boot/grub/grubenv";
 const CMDLINE: &str = "/proc/cmdline";
 
-/// The kernel that a menu entry starts.
 pub(crate) struct BootEntry {
     pub release: String,
     pub parameters: String,

@@ -22,7 +22,6 @@ use crate::{HostId, Layer, State, VIP, World};
 pub(crate) use grub::update_grub;
 pub(crate) use units::tick;
 
-/// The path of the running smartup binary.
 const SMARTUP: &str = "/usr/bin/smartup";
 /// The paths of the kernel's table of IPv4 addresses, which is generated for each read.
 const FIB_TRIES: [&str; 2] = ["/proc/net/fib_trie", "/proc/1/net/fib_trie"];
@@ -51,7 +50,6 @@ const BASE_FILES: [(&str, &str); 7] = [
     ),
 ];
 
-/// The state of systemd and of the sockets on a host.
 #[derive(Clone, Default)]
 pub struct MachineState {
     units: BTreeMap<String, units::Unit>,
@@ -60,7 +58,6 @@ pub struct MachineState {
     pub(crate) suspended: Duration,
     /// The release of the running kernel, or `None` on a host without a boot loader.
     kernel: Option<String>,
-    /// The reboot that was requested.
     pub(crate) shutdown: Option<Shutdown>,
     /// The password of each temporary listener, until the listener is dropped.
     listeners: BTreeMap<(PortProtocol, u16), Weak<str>>,
@@ -78,7 +75,6 @@ pub(crate) enum Shutdown {
 }
 
 impl State {
-    /// Returns the time of a host's monotonic clock.
     fn uptime(&self, host: HostId) -> Duration {
         let machine = &self.hosts[host].machine;
         let since_boot = self.now.duration_since(machine.booted_at).unsigned_abs();
@@ -126,7 +122,6 @@ fn next_pid(state: &mut State) -> u32 {
     1000 + u32::try_from(state.next_id()).unwrap()
 }
 
-/// Returns the addresses of eth0.
 fn addresses(state: &State, host: HostId) -> Vec<IpAddr> {
     let mut addresses = vec![state.hosts[host].address];
     addresses.extend((state.vip_holder() == Some(host)).then_some(VIP));
@@ -142,7 +137,6 @@ fn write_fib_trie(state: &State, host: HostId, path: &Path) {
     state.hosts[host].disk.write(path, table);
 }
 
-/// Installs and boots the operating system.
 pub(crate) fn install(state: &mut State, host: HostId) {
     let disk = &state.hosts[host].disk;
     for directory in BASE_DIRECTORIES {

@@ -24,7 +24,6 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    /// Returns the active state and the sub state.
     pub fn states(self) -> (ActiveState, &'static str) {
         match self {
             Self::Inactive => (ActiveState::Inactive, "dead"),
@@ -118,7 +117,6 @@ impl State {
         }
     }
 
-    /// Returns true if the active state of a unit is `active`.
     pub fn is_unit_active(&self, host: HostId, name: &str) -> bool {
         let unit = self.hosts[host].machine.units.get(name);
         unit.is_some_and(|unit| matches!(unit.phase, Phase::Running | Phase::Exited))
@@ -228,7 +226,6 @@ impl State {
         }
     }
 
-    /// Appends a line to the log of a unit.
     pub fn log_line(&mut self, host: HostId, name: &str, line: &str) {
         let entry = (self.now, line.to_owned());
         self.unit(host, name).log.push(entry);

@@ -24,7 +24,6 @@ pub(crate) struct NetworkState {
     with_other_vip: BTreeSet<HostId>,
     /// True if the only backend of the load balancer is the VIP.
     balances_to_vip: bool,
-    /// The hosts that have loaded the table of the node filter.
     filtered: BTreeSet<HostId>,
     /// The hosts whose daemon has started with the health endpoint.
     with_endpoint: BTreeSet<HostId>,
@@ -91,7 +90,6 @@ impl State {
         self.network.balances_to_vip = to_vip;
     }
 
-    /// Returns the server to which the load balancer forwards.
     pub(crate) fn load_balancer_backend(&self) -> Option<HostId> {
         if self.network.balances_to_vip {
             return self.vip_holder();

@@ -82,7 +82,6 @@ fn mac(host: HostId) -> [u8; 6] {
     [2, 0, 0, 0, 0, host.try_into().unwrap()]
 }
 
-/// Returns an ARP reply for the VIP (RFC 826).
 fn arp_reply(holder: HostId) -> Vec<u8> {
     [
         &[0, 1, 8, 0, 6, 4, 0, 2][..],

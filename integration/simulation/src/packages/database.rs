@@ -15,7 +15,6 @@ use crate::Disk;
 const STATUS: &str = "/var/lib/dpkg/status";
 const UNCONFIGURED: &str = " unconfigured";
 
-/// The packages that have files on a host.
 #[derive(Debug, Default)]
 pub(super) struct Database {
     /// The build of each package, by name.

@@ -152,7 +152,6 @@ impl ModelManager {
         )))
     }
 
-    /// Describes a dependency that is missing from `database`, if any.
     pub(super) fn unmet_dependency(&self, database: &Database) -> Option<String> {
         database.builds.values().find_map(|id| {
             let build = self.repository.build(id);

@@ -7,19 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use jiff::Timestamp;
 use updates_api::PackageName;
 
-/// The behavior of the installation script of a build.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Script {
-    /// The script always succeeds.
     #[default]
     Succeeds,
     /// The script fails in its first run on each host.
     FailsOnce,
-    /// The script always fails.
     Fails,
 }
 
-/// One version of a package.
 #[derive(Debug, Clone)]
 pub struct Build {
     /// The name and the version, in Debian's syntax.
@@ -28,17 +24,14 @@ pub struct Build {
     pub source: String,
     /// The lowest accepted version of each dependency.
     pub depends: Vec<PackageName>,
-    /// True if the repository marks the build as a security fix.
     pub is_security_fix: bool,
     /// The earlier builds whose entry in the changelog of this build names a CVE.
     pub changelog_fixes: Vec<PackageName>,
     /// The publication time that the repository reports. apt reports no time.
     pub published: Option<Timestamp>,
-    /// The installation script.
     pub script: Script,
     /// True if the script creates `/run/reboot-required`.
     pub requests_reboot: bool,
-    /// The release of the kernel that the build contains.
     pub kernel: Option<String>,
 }
 
@@ -96,13 +89,11 @@ impl Repository {
         self.0.lock().unwrap()
     }
 
-    /// Returns an independent copy of the repository.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self(Arc::new(Mutex::new(self.history().clone())))
     }
 
-    /// Offers a build from now on.
     pub fn publish(&self, build: Build) {
         let mut history = self.history();
         history.revision += 1;

@@ -16,7 +16,6 @@ use super::model::{Model, Shared};
 use super::upstream;
 use crate::{HostId, Layer, State};
 
-/// The connections of one process.
 #[derive(Clone)]
 struct Connection {
     shared: Shared,
@@ -93,7 +92,6 @@ impl Connection {
         respond(code, serde_json::to_vec(&body)?)
     }
 
-    /// Returns the server that accepts the connection.
     fn route(&self, state: &State) -> io::Result<HostId> {
         let address = match self.server {
             Some(address) => Some(address),

@@ -8,14 +8,12 @@ use updates_api::api::Reason;
 
 use crate::{HostId, NAMES};
 
-/// The subject of an alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Concern {
     Host,
     Workload,
     Version,
     OverdueFix,
-    /// The end of the support for a release.
     Support,
     Other,
 }
@@ -38,7 +36,6 @@ pub(super) enum Forecast {
     Completes(Timestamp, usize),
 }
 
-/// The statements of a verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Claim {
     pub has_every_fix: bool,
@@ -49,7 +46,6 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Parses a verdict that a user reads at `now`.
     pub fn parse(verdict: &str, now: Timestamp) -> Self {
         let (fixes, advice) = if let Some((fixes, alarm)) = verdict.split_once(" Action is needed")
         {

@@ -47,14 +47,11 @@ impl fmt::Display for Invariant {
     }
 }
 
-/// An event that violates an invariant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Violation {
-    /// The violated invariant.
     pub invariant: Invariant,
     /// The kind of the event, without names and times. A shrunk script keeps the class.
     pub class: &'static str,
-    /// The description of the event.
     pub text: String,
 }
 
@@ -72,7 +69,6 @@ pub(super) struct Debt {
     pub ready: usize,
 }
 
-/// The disruption that a run has caused.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Cost {
     pub reboots: usize,
@@ -157,7 +153,6 @@ pub(super) struct Claims {
     pub is_alarm_for_workload: bool,
 }
 
-/// The memory of the checks.
 #[derive(Debug, Default)]
 pub(super) struct Judge {
     pub violations: BTreeSet<Violation>,

@@ -22,7 +22,6 @@ pub(super) fn manager_path() -> String {
     format!("{RESOURCES}/updatemanagers/default")
 }
 
-/// Returns the `UpdateManager`.
 pub(super) fn manager(state: &State) -> &Value {
     state.cluster().objects.get(&manager_path()).unwrap()
 }
@@ -33,7 +32,6 @@ pub(super) fn node_update(state: &State, host: HostId) -> &Value {
     state.cluster().objects.get(&path).unwrap_or(&Value::Null)
 }
 
-/// The handles that the tasks of a run share.
 #[derive(Clone)]
 pub(super) struct Shared {
     pub world: World,
@@ -50,7 +48,6 @@ impl Shared {
     }
 }
 
-/// The power state of a host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Power {
     #[default]
@@ -63,7 +60,6 @@ pub(super) enum Power {
     Hung,
 }
 
-/// The origin of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     /// The build with this index.
@@ -71,7 +67,6 @@ pub(super) enum Source {
     Host,
 }
 
-/// The truth about a host.
 #[derive(Debug, Default)]
 pub(super) struct Host {
     pub power: Power,
@@ -84,7 +79,6 @@ pub(super) struct Host {
     pub onsets: BTreeMap<Source, Timestamp>,
     /// The indexes of the bad builds that are installed, but have no effect on this host.
     pub immune_to: BTreeSet<usize>,
-    /// True if the administrator has suspended the updates of the node.
     pub is_suspended: bool,
     pub installed: Versions,
     /// The versions at the last boot, with the kernel that the boot loader started.
@@ -101,7 +95,6 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Returns a running host that has booted with `versions`.
     pub fn with_versions(versions: Versions) -> Self {
         Self {
             booted: versions.clone(),
@@ -292,7 +285,6 @@ impl Model {
         self.judge_notification(state, text.lines().next().unwrap_or_default());
     }
 
-    /// Records the packages that the package database of a host lists.
     pub fn observe_packages(&mut self, now: Timestamp, id: HostId, installed: &Versions) {
         let before = std::mem::replace(
             &mut self.hosts.get_mut(&id).unwrap().installed,

@@ -18,7 +18,6 @@ pub(super) struct Packages {
 }
 
 impl Packages {
-    /// Returns a repository with the first version of each package.
     pub fn new(first: &Versions) -> Self {
         let repository = Repository::default();
         for build in first_builds(first) {
@@ -89,7 +88,6 @@ fn first_builds(first: &Versions) -> Vec<packages::Build> {
     builds.flat_map(|build| packages_of(&build)).collect()
 }
 
-/// Returns the packages of a build. A kernel has an image and a metapackage.
 fn packages_of(build: &Build) -> Vec<packages::Build> {
     let mut found = if build.is_kernel() {
         packages::Build::kernel(&kernel_release(build.version), &build.version.to_string()).into()

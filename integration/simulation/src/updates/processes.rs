@@ -25,7 +25,6 @@ use crate::{HostId, NAMES, State};
 /// The kubelet's first backoff after a container has exited.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
-/// The identity of a process.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Id {
     /// The pod with this name, after this number of restarts.
@@ -129,7 +128,6 @@ impl Processes {
         self.running.keys().ne(&before)
     }
 
-    /// Kills all processes, or only the controllers.
     pub fn kill(&mut self, only_controllers: bool) {
         let (mut model, mut state) = self.shared.lock();
         self.running.retain(|key, process| {

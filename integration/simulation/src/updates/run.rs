@@ -47,12 +47,10 @@ const PHASE_TIMEOUT: Duration = WEEK.saturating_mul(2);
 /// The time within which a cluster must come to rest: twice a window. Otherwise, the run ends early.
 const REST_TIMEOUT: Duration = HOUR.saturating_mul(8);
 
-/// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
     /// The commands and the events in their order, followed by the final state of each host.
     pub timeline: String,
-    /// The violations of the invariants.
     pub violations: BTreeSet<Violation>,
     /// The number of bad builds whose harm a node check or an application has shown.
     pub harmful_builds: usize,
@@ -131,7 +129,6 @@ struct Run {
 }
 
 impl Run {
-    /// Installs the packages and the operator.
     fn start(world: &World, script: &Script) -> Self {
         let first: Versions = script
             .packages

@@ -29,7 +29,6 @@ impl Timeline {
         self.phases_of = None;
     }
 
-    /// Adds a line for a change of a host.
     pub fn change(&mut self, now: Timestamp, host: HostId, text: impl fmt::Display) {
         self.note(now, NAMES[host], text);
         self.last_change = now;

@@ -108,7 +108,6 @@ impl Fault {
     }
 }
 
-/// A version of a package.
 #[derive(Debug, Clone, Default)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -133,7 +132,6 @@ pub(super) struct Build {
     pub harmless_installation: Option<usize>,
     /// True if a host can neither download nor rebuild the previous version.
     pub lacks_predecessor: bool,
-    /// The number of installations so far.
     pub installations: usize,
     /// The time that a host needs for a boot while this build is installed.
     pub boot_time: Option<Duration>,
@@ -156,7 +154,6 @@ impl Build {
         self.fault.is_some()
     }
 
-    /// Returns the fault of a bad build. Panics for a good build.
     pub fn bad(&self) -> &Fault {
         self.fault.as_ref().expect("the build is bad")
     }

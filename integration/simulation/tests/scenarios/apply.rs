@@ -235,7 +235,6 @@ fn five_servers_restart_with_one_server_down_but_not_with_two() {
     world.assert_safe();
 }
 
-/// Returns the values of a setting of the k3s process on `host`.
 fn running_values(world: &World, host: HostId, key: &str) -> Vec<String> {
     let process = world.state().hosts[host].k3s.clone();
     process.unwrap().settings.values(key)

@@ -14,7 +14,6 @@ use crate::restore::{assert_restored, damaged_cluster, restore};
 
 const OTHER_UNIT: &str = "[Service]\nExecStart=/bin/true\n[Install]\nWantedBy=multi-user.target\n";
 
-/// Returns the part of `report` between `start` and the next `end`.
 #[track_caller]
 fn between<'a>(report: &'a str, start: &str, end: &str) -> &'a str {
     assert_contains(report, start);

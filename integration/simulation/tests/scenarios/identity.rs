@@ -197,7 +197,6 @@ fn unmounted_servers_prevent_a_new_cluster() {
     assert_eq!(world.state().clusters.len(), 1);
 }
 
-/// Returns a running server that another tool has installed.
 pub(crate) fn installed_server() -> World {
     server_installed_on(9443)
 }

@@ -17,7 +17,6 @@ use updates_api::names::{GROUP, JOB_PREFIX, NAMESPACE};
 
 use crate::diagnosis::assert_contains;
 
-/// Returns the confirmation prompt of `enable-updates`.
 fn question(world: &World, request: &EnableRequest) -> String {
     let prepare = async |w: &World| {
         let hosts = w.hosts()?;

@@ -61,7 +61,6 @@ impl ModelHost {
         &self.model
     }
 
-    /// Downloads all available upgrades.
     async fn download_all(&self) -> Result<PackageTransaction> {
         let selection = PackageSelection::default();
         let found = self.model.available(&self.machine, &selection, &[]).await?;

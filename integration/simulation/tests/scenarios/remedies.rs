@@ -20,7 +20,6 @@ use crate::restore::{SNAPSHOT, assert_restored, damaged_cluster, restore, restor
 use crate::secrets::rotate;
 use crate::upgrade::{NEXT_MINOR, check_version, cluster_with, upgrade};
 
-/// The hosts after the spare host has replaced the third server.
 const REPLACED: [HostId; 5] = [S1, S2, SPARE, A1, A2];
 
 /// Returns the line of `report` that contains `start`, beginning at that text.

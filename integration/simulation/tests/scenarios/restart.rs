@@ -79,7 +79,6 @@ fn set_flag(world: &World, flag: &str) {
     world.edit_config(|yaml| format!("{yaml}k3sArgs: [{flag}]\n"));
 }
 
-/// Returns the commands in the hint of `error`.
 fn commands(error: &Error) -> impl Iterator<Item = &str> {
     error.hint.as_ref().unwrap().split('`').skip(1).step_by(2)
 }

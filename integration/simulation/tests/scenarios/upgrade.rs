@@ -16,7 +16,6 @@ use system::{ErrorKind, ErrorReason, Result, RunMode};
 
 pub(crate) const NEXT_MINOR: &str = "v1.37.1+k3s1";
 
-/// Returns a cluster whose config specifies `version`.
 pub(crate) fn cluster_with(version: &str) -> World {
     let world = World::cluster();
     world

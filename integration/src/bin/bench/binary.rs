@@ -22,7 +22,6 @@ fn target_directory() -> Result<PathBuf> {
 #[derive(Debug)]
 pub struct Binary {
     path: PathBuf,
-    /// The content of the binary file.
     pub content: Vec<u8>,
 }
 
@@ -37,7 +36,6 @@ impl Binary {
             .context("the binary is missing; hint: run `make`")
     }
 
-    /// Reads the binary at `path`.
     pub fn read(path: &Path) -> Result<Self> {
         let content =
             std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;

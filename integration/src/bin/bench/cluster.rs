@@ -19,7 +19,6 @@ pub fn vip() -> Ipv4Addr {
     Ipv4Addr::new(a, b, c, 200)
 }
 
-/// Returns the address of the Kubernetes API on the VIP.
 pub fn api() -> SocketAddr {
     SocketAddr::new(IpAddr::V4(vip()), PORT)
 }
@@ -144,7 +143,6 @@ pub fn unit_start(host: &Host, role: &str) -> Result<Range<Duration>> {
     Ok(timestamp("InactiveExitTimestampMonotonic")?..timestamp("ActiveEnterTimestampMonotonic")?)
 }
 
-/// Calls `measure` `count` times, and returns the median result.
 pub fn median_of(count: usize, mut measure: impl FnMut() -> Result<Duration>) -> Result<Duration> {
     let mut all = (0..count).map(|_| measure()).collect::<Result<Vec<_>>>()?;
     all.sort();

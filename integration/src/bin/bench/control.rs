@@ -52,7 +52,6 @@ impl<'a> Control<'a> {
         Ok(control)
     }
 
-    /// Returns the path of the control host's home directory.
     pub fn home(&self) -> &Path {
         self.home.path()
     }

@@ -37,7 +37,6 @@ const HOST_STATE: &str = "sha256sum /var/lib/smartup/journal.jsonl
 /// The measurements of one smartup binary on a cluster of 100 hosts.
 #[derive(Debug, Clone, Copy)]
 pub struct Crowd {
-    /// The median duration of an `apply` that changes nothing.
     unchanged_apply: Duration,
     /// The median time to log in to all hosts over SSH and run `true`.
     logins: Duration,

@@ -19,7 +19,6 @@ pub fn create(binary: &Binary, hosts: u8) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Runs a smartup command with the cluster config of [`create`].
 pub fn run_with_config(lab: &Lab, binary: &Binary, arguments: &[&str]) -> Result<()> {
     let control = Control::new(lab)?;
     let file = control.cluster_file(&ClusterHosts::of(lab), &etcd_timing(ELECTION_TIMEOUT_MS))?;

@@ -47,7 +47,6 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    /// Returns the label of the fault for the report.
     pub fn title(self) -> &'static str {
         match self {
             Self::Power => "power cut",
@@ -130,7 +129,6 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// Injects the fault.
     pub fn inject(&self) -> Result<()> {
         let kill = |unit: &str| {
             self.host

@@ -130,7 +130,6 @@ impl Site {
         Ok(site)
     }
 
-    /// Returns the hosts of the cluster.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }

@@ -22,7 +22,6 @@ pub(crate) enum Kind {
     DaemonSet,
 }
 
-/// The software in the pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Software {
     Application,
@@ -105,7 +104,6 @@ impl App {
         }
     }
 
-    /// Returns the workloads that every cluster has.
     pub fn of_system() -> [Self; 3] {
         let system = |name, namespace: &str, kind, software| Self {
             namespace: namespace.into(),
@@ -187,7 +185,6 @@ impl App {
         }
     }
 
-    /// Returns the object from which the controller creates a pod.
     pub fn pod_template(&self) -> Value {
         let mut labels = self.labels();
         let (kind, owner) = if self.kind == Kind::Deployment {
@@ -232,7 +229,6 @@ impl App {
         json!({ "metadata": metadata, "spec": spec })
     }
 
-    /// Returns the path and the object of the workload, in a cluster with `nodes` nodes.
     pub fn object(&self, nodes: usize) -> (String, Value) {
         let kind = format!("{:?}", self.kind);
         let spec = json!({ "selector": { "matchLabels": self.labels() }, "template": {} });

@@ -10,7 +10,6 @@ use crate::{HostId, NAMES, State};
 
 /// The default `tolerationSeconds` for an unreachable node.
 const TOLERATION_TIMEOUT: Duration = Duration::from_secs(300);
-/// The `tolerationSeconds` in the operator's manifest.
 const CONTROLLER_TOLERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a new pod with a `nodeName` stays on an unreachable node. Kubernetes replaces such a
 /// pod every five minutes, which would keep the time from jumping for the whole outage.

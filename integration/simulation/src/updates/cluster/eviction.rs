@@ -2,7 +2,6 @@
 
 use super::{Container, Workloads};
 
-/// The result of an eviction request.
 pub(crate) enum Eviction {
     NotFound,
     /// The PDB refuses the eviction, for this reason.

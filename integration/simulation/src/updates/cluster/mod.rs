@@ -16,7 +16,6 @@ pub(crate) use self::pod::{Container, Owner, Pod};
 use super::truth::Effect;
 use crate::{HostId, State};
 
-/// The state of a node in one tick.
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
 pub(crate) struct Node {
@@ -32,7 +31,6 @@ pub(crate) struct Node {
     pub effects: BTreeSet<Effect>,
 }
 
-/// The workloads of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Workloads {
     pub nodes: BTreeMap<HostId, Node>,
@@ -67,7 +65,6 @@ impl Workloads {
         self.observe_taints(state);
     }
 
-    /// Reads the cordons and the taints of the nodes.
     pub fn observe_taints(&mut self, state: &State) {
         for (host, node) in &mut self.nodes {
             let object = state
@@ -149,7 +146,6 @@ impl Workloads {
             .filter_map(|pod| Some((&self.apps[pod.app()?], pod)))
     }
 
-    /// Returns the pods that run `software`.
     pub fn pods_with(&self, software: Software) -> impl Iterator<Item = &Pod> {
         let runs = move |app: usize| self.apps[app].software == software;
         self.pods

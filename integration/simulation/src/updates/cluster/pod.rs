@@ -14,7 +14,6 @@ use crate::{HostId, NAMES};
 /// which would keep the time from jumping.
 pub(super) const CRASH_LOOP: &str = "CrashLoopBackOff";
 
-/// The creator of a pod.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Owner {
     /// The workload with this index.
@@ -23,7 +22,6 @@ pub(crate) enum Owner {
     Probe(ProbeRequest),
 }
 
-/// The state of the only container of a pod.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Container {
     /// The kubelet tries to start the container at this time, and reports this reason until then.
@@ -71,12 +69,10 @@ pub(crate) struct Pod {
     object: Value,
 }
 
-/// Returns the address of all pods on a host.
 fn address_on(host: HostId) -> IpAddr {
     [10, 42, u8::try_from(host).unwrap(), 2].into()
 }
 
-/// Returns the host of the pods with this address.
 pub(crate) fn host_of(address: IpAddr) -> HostId {
     (0..NAMES.len())
         .find(|host| address_on(*host) == address)

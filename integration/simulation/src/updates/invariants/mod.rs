@@ -41,7 +41,6 @@ impl Model {
         }
     }
 
-    /// Checks the state after each tick.
     pub(super) fn judge_tick(&mut self, state: &State) {
         let now = state.now;
         let workloads = &self.workloads;
@@ -146,7 +145,6 @@ impl Model {
         }
     }
 
-    /// Checks an installation on a host that had the versions `before`.
     pub(super) fn judge_installation(&mut self, now: Timestamp, id: HostId, before: &Versions) {
         let builds = self.added_builds(before, &self.hosts[&id].installed);
         self.limit_installation(now, id, &builds);
@@ -167,7 +165,6 @@ impl Model {
             .insert(id, ready.filter_map(|(_, pod)| pod.app()).collect());
     }
 
-    /// Records the `removed` builds of a rollback, and its cause.
     fn record_rollback(&mut self, id: HostId, removed: &[usize]) {
         let is_ordered = self.hosts[&id].phase.as_deref() == Some("RollingBack");
         let has_failing_daemon = self
@@ -201,7 +198,6 @@ impl Model {
         }
     }
 
-    /// Checks a rollback on a host that had the versions `before`.
     pub(super) fn judge_rollback(&mut self, now: Timestamp, id: HostId, before: &Versions) {
         self.limit_rollback(now, id);
         let removed = self.added_builds(&self.hosts[&id].installed, before);

@@ -16,7 +16,6 @@ use super::judge::{Cost, Invariant};
 use super::truth::{Build, Effect, Fault, KERNEL, Versions};
 use crate::{A1, HostId};
 
-/// The first word of a line.
 #[derive(Debug, Clone, Copy, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 enum Keyword {
@@ -66,7 +65,6 @@ pub(super) enum Command {
     RejectPods(usize),
     BreakApp(usize, Effect),
     Repair(usize),
-    /// Suspends the updates of a node.
     Suspend(HostId),
     Cordon(HostId),
     PowerOff(HostId),
@@ -89,17 +87,13 @@ pub(super) enum Command {
     MeasureState,
 }
 
-/// A parsed scenario.
 #[derive(Debug, Clone)]
 pub struct Script {
     pub(super) hosts: Vec<HostId>,
-    /// Each command with its text.
     pub(super) commands: Vec<(String, Command)>,
-    /// The newest version of each package.
     pub(super) packages: Versions,
     /// The invariants that smartup is known to violate, each with the name of its finding.
     pub known_failures: BTreeMap<Invariant, String>,
-    /// The part of the language that the script uses.
     pub vocabulary: Vocabulary,
     /// The kind of violation that ends the run. The default is to run all commands.
     pub stop_at: Option<String>,

@@ -18,7 +18,6 @@ pub struct Vocabulary {
     pub used: BTreeSet<String>,
 }
 
-/// The words that have not been used yet.
 pub(super) struct Words<'a> {
     rest: Vec<&'a str>,
     prefix: String,
@@ -124,7 +123,6 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Returns the host with this name among `hosts`.
 pub(super) fn host(name: &str, hosts: &[HostId]) -> Result<HostId, String> {
     let host = hosts.iter().copied().find(|host| NAMES[*host] == name);
     host.ok_or(format!("the cluster has no host {name}"))

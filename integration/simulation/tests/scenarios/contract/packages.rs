@@ -9,7 +9,6 @@ use updates_api::api::{PackageSelection, RecordState, RollbackTrigger};
 use updates_api::{BannedPackages, PackageName, TransactionId};
 use updates_packages::{Downgrader, PackageManager, PackageTransaction, PackageUpgrade, rollback};
 
-/// A version of a test package.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Package {
     pub name: &'static str,

@@ -119,7 +119,6 @@ struct Episode {
     releases: Vec<Vec<&'static str>>,
     incident: Option<Incident>,
     apps: Vec<Option<(Placed, Option<Incident>)>>,
-    /// The bad part of the first release.
     bad: Option<Placed>,
     repository: Vec<&'static str>,
     is_nightly: bool,

@@ -42,7 +42,6 @@ impl Api {
         })
     }
 
-    /// Returns a client that connects directly to `server`.
     pub fn on(&self, server: &Host) -> Self {
         Self {
             address: SocketAddr::new(server.ipv4().into(), self.address.port()),

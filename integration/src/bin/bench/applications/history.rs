@@ -15,7 +15,6 @@ pub struct Event {
     pub at: Duration,
     /// Whether the object no longer exists.
     pub is_deleted: bool,
-    /// The object in this version.
     pub object: Arc<Value>,
 }
 
@@ -43,7 +42,6 @@ pub fn application(pod: &Value) -> &str {
     text(labels.get("app").unwrap_or(&labels["k8s-app"]))
 }
 
-/// Returns the name of the Service that an `EndpointSlice` belongs to.
 pub fn service(slice: &Value) -> &str {
     text(&slice["metadata"]["labels"]["kubernetes.io/service-name"])
 }

@@ -11,7 +11,6 @@ use super::scene::{DNS, SINGLE, Side, WEB};
 /// The Services whose requests count during a rollout, in the order of the table columns.
 pub const ROLLOUT_SERVICES: [&str; 3] = [DNS, SINGLE, WEB];
 
-/// An outage that has a performance target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Measurement {
     Dns,
@@ -42,7 +41,6 @@ impl Measurement {
     }
 }
 
-/// The duration of one outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Outage {
     /// The time from the first to the last failed request, or the longest scheduling delay.
@@ -61,7 +59,6 @@ impl fmt::Display for Outage {
 /// The effects of one rolling reboot.
 #[derive(Debug)]
 pub struct Rollout {
-    /// The duration of `smartup reboot`.
     pub duration: Duration,
     /// The numbers of failed requests and of all requests, for each of [`ROLLOUT_SERVICES`].
     pub counts: [(usize, usize); 3],
@@ -92,7 +89,6 @@ impl ApplicationResults {
         self.rollouts.push((side, rollout));
     }
 
-    /// Returns the table of the outages and the table of the rolling reboots.
     pub fn tables(&self) -> Vec<Table> {
         let outages = Measurement::ALL.map(|measurement| self.outage_row(measurement));
         let rollouts = self.rollouts.iter().map(|(side, rollout)| {

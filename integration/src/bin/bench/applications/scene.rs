@@ -16,17 +16,11 @@ use crate::cluster::{ClusterHosts, etcd_timing};
 use crate::control::Control;
 use crate::provision::ELECTION_TIMEOUT_MS;
 
-/// The Service of the cluster DNS.
 pub const DNS: &str = "kube-dns";
-/// The Service with three replicas.
 pub const WEB: &str = "web";
-/// The Service with one replica.
 pub const SINGLE: &str = "single";
-/// The Service of the Kubernetes API.
 pub const KUBERNETES: &str = "kubernetes";
-/// The API path of all nodes.
 pub const NODES: &str = "/api/v1/nodes";
-/// The API path of all pods.
 pub const PODS: &str = "/api/v1/pods";
 /// The API path of all `EndpointSlice` objects.
 const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
@@ -53,9 +47,7 @@ pub enum Side {
 /// A running cluster of three servers.
 #[derive(Debug)]
 pub struct Scene {
-    /// The hosts of the cluster.
     pub lab: Lab,
-    /// A client that uses the VIP.
     pub api: Api,
 }
 
@@ -68,7 +60,6 @@ impl Scene {
         Ok(scene)
     }
 
-    /// Creates the cluster on the three hosts of `lab`.
     pub fn without_applications(lab: Lab, binary: &Binary) -> Result<Self> {
         if integration::uses_stand_in()? {
             eprintln!("warning: the lab runs the k3s stand-in; hint: set SMARTUP_LAB_K3S");
@@ -81,7 +72,6 @@ impl Scene {
         Ok(Self { lab, api })
     }
 
-    /// Returns the hosts that run as servers.
     pub fn servers(&self) -> &[Host] {
         self.lab.hosts()
     }

@@ -111,7 +111,6 @@ fn running_pods(scene: &Scene) -> Result<Vec<Value>> {
     Ok(pods)
 }
 
-/// Counts the pods of the application `name` on `node`.
 fn count(pods: &[Value], name: &str, node: &str) -> usize {
     let matches = |pod: &&Value| application(pod) == name && node_of(pod) == node;
     pods.iter().filter(matches).count()

@@ -44,7 +44,6 @@ pub struct FleetArgs {
     updated_nodes: Option<u16>,
 }
 
-/// The measurements of one rollout.
 #[derive(Debug)]
 pub struct Rollout {
     nodes: u16,
@@ -53,7 +52,6 @@ pub struct Rollout {
     memory: Memory,
     /// The number of the controller's API requests, by verb and resource.
     requests: BTreeMap<String, u32>,
-    /// The median duration of `smartup updates status`.
     status: Duration,
 }
 

@@ -28,7 +28,6 @@ pub enum Incident {
 }
 
 impl Incident {
-    /// Returns the name of the incident in the report.
     pub fn title(self) -> &'static str {
         match self {
             Self::Immediate => "Immediate failure",

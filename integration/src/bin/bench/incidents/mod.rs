@@ -108,7 +108,6 @@ fn measure_side(
     })
 }
 
-/// Returns the table of the results, and a table of the settings that shorten the benchmark.
 pub fn tables(results: &[Measurement]) -> Vec<Table> {
     if results.is_empty() {
         return Vec::new();

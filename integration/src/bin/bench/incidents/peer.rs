@@ -17,10 +17,8 @@ const KURED_PERIOD: Duration = Duration::from_secs(10);
 const DAEMON_SET: &str = "/apis/apps/v1/namespaces/kube-system/daemonsets/kured";
 const LOCK_ANNOTATION: &str = "weave.works/kured-node-lock";
 
-/// unattended-upgrades with kured.
 #[derive(Debug)]
 pub struct Peer<'a> {
-    /// A static kured binary.
     pub kured: &'a Binary,
 }
 

@@ -90,7 +90,6 @@ pub struct Measurement {
     pub outcome: Outcome,
     /// Whether the tool requested action by a person at any time.
     pub requested_action: bool,
-    /// The state of the hosts at the end.
     pub hosts: Vec<HostState>,
     pub failures: Failures,
     /// The time from the start of the rollout until the outcome.

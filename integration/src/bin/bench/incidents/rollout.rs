@@ -25,7 +25,6 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
 /// The time that a tool gets to finish the last operation of the previous incident.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The end of a rollout.
 #[derive(Debug)]
 struct Ending {
     outcome: Outcome,

@@ -19,10 +19,8 @@ const WATCH_TIME: &str = "1m";
 const LATE_WATCH_TIME: &str = "10m";
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(40 * 60);
 
-/// The smartup operator, with its default timeouts.
 #[derive(Debug)]
 pub struct Smartup<'a> {
-    /// The smartup binary to measure.
     pub binary: &'a Binary,
 }
 

@@ -19,7 +19,6 @@ pub enum Side {
 }
 
 impl Side {
-    /// Returns the name of the tool in the report.
     pub fn title(self) -> &'static str {
         match self {
             Self::Smartup => "smartup",
@@ -37,7 +36,6 @@ pub struct Status {
     pub watched: Vec<String>,
     /// The versions that are withheld until a trial or a person decides.
     pub suspects: Vec<String>,
-    /// The versions that the tool has banned.
     pub bans: Vec<String>,
     /// The reason and start time of each request for action by a person.
     pub requests: BTreeSet<String>,
@@ -45,7 +43,6 @@ pub struct Status {
 
 /// A tool that installs updates and reboots nodes.
 pub trait Updater {
-    /// Identifies the tool in the results.
     fn side(&self) -> Side;
 
     /// Installs the tool, and gives every host an empty apt repository.
@@ -57,7 +54,6 @@ pub trait Updater {
     /// Lets the tool find the published update, and discards the results of earlier incidents.
     fn prepare(&self, scene: &Scene, incident: Incident) -> Result<()>;
 
-    /// Starts the rollout.
     fn start(&self, scene: &Scene) -> Result<()>;
 
     /// Reads the status without retries.

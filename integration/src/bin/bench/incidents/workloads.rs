@@ -7,7 +7,6 @@ use serde_json::json;
 use crate::applications::scene::{NODES, Scene, Side, WAIT_TIMEOUT};
 use crate::cluster::ClusterHosts;
 
-/// The API path of the pods of the applications and the clients.
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
 
 const WEB: &str = include_str!("../../../../fixtures/web.yaml");

@@ -11,7 +11,6 @@ pub fn busy_threads() -> usize {
     2 * thread::available_parallelism().map_or(1, NonZero::get)
 }
 
-/// Runs `threads` threads in a busy loop for `duration`.
 pub fn keep_busy(threads: usize, duration: Duration) {
     let end = now() + duration;
     thread::scope(|scope| {

@@ -15,7 +15,6 @@ use integration::clock::now;
 use integration::outage::{Request, all_succeeded_for};
 use integration::{Host, Lab};
 
-/// The interval between two API requests.
 pub const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Probe the Kubernetes API (internal)
@@ -69,7 +68,6 @@ pub struct ReadClient {
 }
 
 impl ReadClient {
-    /// Starts the client process with the administrator credentials of `server`.
     pub fn start(lab: &Lab, server: &Host, api: SocketAddr) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         save_credentials(server, directory.path())?;

@@ -26,7 +26,6 @@ pub struct Timeline {
     /// The time from the start of the cluster creation until every node is Ready. Kubernetes rounds
     /// the time of the Ready condition down to whole seconds.
     pub nodes: Duration,
-    /// The total duration of the command that creates the cluster.
     pub end: Duration,
     /// The duration of the cluster creation, excluding the time in which any k3s unit was starting.
     pub excluding_units: Duration,

@@ -36,7 +36,6 @@ const FILES: [(&str, &str); 6] = [
     ),
 ];
 
-/// An installed `ansible-playbook` binary.
 #[derive(Debug)]
 pub struct Playbook {
     binary: PathBuf,
@@ -76,7 +75,6 @@ impl Playbook {
     }
 }
 
-/// Writes the playbook and the inventory to the home directory of the control host.
 pub fn write_playbook(control: &Control<'_>, hosts: &ClusterHosts<'_>) -> Result<()> {
     for (path, content) in FILES {
         control.write(path, content)?;

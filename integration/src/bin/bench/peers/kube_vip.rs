@@ -6,7 +6,6 @@ use integration::Host;
 use crate::binary::Binary;
 use crate::cluster::{api, vip};
 
-/// The name of the systemd unit.
 pub const UNIT: &str = "kube-vip";
 
 /// Installs and starts kube-vip on a server. keepalived must be disabled on all servers.

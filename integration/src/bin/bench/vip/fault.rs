@@ -26,7 +26,6 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// All faults, in the order of the table rows.
     pub const ALL: [Self; 8] = [
         Self::Stopped,
         Self::Power,
@@ -38,7 +37,6 @@ impl Fault {
         Self::ServerHung,
     ];
 
-    /// Returns the table label for the fault.
     pub fn name(self) -> &'static str {
         match self {
             Self::Stopped => "VIP service stopped",
@@ -52,7 +50,6 @@ impl Fault {
         }
     }
 
-    /// Returns the table label for the recovery from the fault.
     pub fn recovery_name(self) -> &'static str {
         match self {
             Self::Stopped => "VIP service started",

@@ -42,7 +42,6 @@ impl Side {
         }
     }
 
-    /// Returns the systemd unit that manages the VIP.
     pub fn unit(self) -> &'static str {
         match self {
             Self::Stock | Self::Smartup => "keepalived",
