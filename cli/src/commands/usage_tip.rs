@@ -193,7 +193,10 @@ mod tests {
             assert_eq!(before.unwrap(), after.unwrap());
         }
         for (line, kind) in [
-            ("smartup -f a.yaml version", ErrorKind::UnknownArgument),
+            (
+                "smartup -f a.yaml completion bash",
+                ErrorKind::UnknownArgument,
+            ),
             ("smartup -f a status --local", ErrorKind::ArgumentConflict),
             ("smartup -f a.yaml stat", ErrorKind::InvalidSubcommand),
             ("smartup -f a.yaml --help", ErrorKind::DisplayHelp),

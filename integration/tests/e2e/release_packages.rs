@@ -62,7 +62,7 @@ fn check_package(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<
     );
     follow(lab, host, section, &[])?;
     let version = env!("CARGO_PKG_VERSION");
-    ensure!(smartup_ok(host, &["--version"])?.trim() == format!("smartup {version}"));
+    ensure!(smartup_ok(host, &["-V"])?.trim() == format!("smartup {version}"));
     ensure!(
         host.run(["kubectl-smartup", "--version"])?
             .contains(version)

@@ -20,7 +20,7 @@ const ENABLE: &[&str] = &["enable-updates", "--yes", "--any-time", "--timeout=5m
 
 /// Returns the version that the installed binary reports on `host`.
 fn service_version(host: &Host) -> Result<String> {
-    host.run(["/usr/local/sbin/smartup-node", "version"])
+    host.run(["/usr/local/sbin/smartup-node", "--version"])
 }
 
 /// Returns the operator version that each update agent reports.
@@ -49,8 +49,8 @@ fn a_newer_release_upgrades_and_an_older_release_is_refused() -> Result<()> {
         control.host.exec(command)
     };
     let version = copy_as_newer_release(control.host, NEWER)?;
-    let older = control.host.run([OLDER, "version"])?;
-    let newer = control.host.run([NEWER, "version"])?;
+    let older = control.host.run([OLDER, "--version"])?;
+    let newer = control.host.run([NEWER, "--version"])?;
     ensure!(
         newer.starts_with(&format!("smartup {version}\ncommit: ")),
         "{newer}"
