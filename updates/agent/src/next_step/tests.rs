@@ -6,7 +6,7 @@ use updates_api::api::{Change, Period, RebootNeed, Reboots};
 use updates_api::{HostCommand, PackageName};
 
 use super::*;
-use crate::task::BootTarget;
+use crate::task::{BootTarget, InstallItems, TaskLog, TaskOutput, TaskResult};
 
 const TIMEOUT: SignedDuration = SignedDuration::from_mins(30);
 

@@ -1,0 +1,257 @@
+//! Starts the checks for updates, and records their results.
+
+use jiff::Timestamp;
+use k3s::K3sHost;
+use system::{Context as _, Machine, Result};
+use updates_api::BootId;
+use updates_api::api::{NodeUpdate, UpdateListing, UpdateTransaction};
+use updates_packages::rollback::boot_id;
+
+use super::NodeAgent;
+use super::reading::HostReading;
+use crate::connection::discover_k3s;
+use crate::next_step::{TaskState, TaskUnitSnapshot, listing_outdated_at};
+use crate::report::FoundListings;
+use crate::state_dir::StateDir;
+use crate::task::{
+    CheckResult, FixTask, HostTask, TaskKind, TaskOutput, TaskResult, TaskUnit, host_uptime,
+    shorten_text,
+};
+use crate::update_check::{CheckRequest, HostFingerprint, StartedCheck, failed_listing, with_k3s};
+use crate::{host, update_check};
+
+impl NodeAgent {
+    /// Records the result of the last update check after the check has finished.
+    pub(super) fn record_check_result(
+        &mut self,
+        host: &Machine,
+        object: &NodeUpdate,
+        check_unit: &TaskUnitSnapshot<'_>,
+        boot: &BootId,
+        now: Timestamp,
+    ) -> Result<()> {
+        let Some(started) = self
+            .checks
+            .last
+            .as_mut()
+            .filter(|started| !started.result_read)
+        else {
+            return Ok(());
+        };
+        let Some((task, state)) = check_unit.state().filter(|(task, _)| task.at == started.at)
+        else {
+            return Ok(());
+        };
+
+        let mut result = match state {
+            TaskState::Running => return Ok(()),
+            TaskState::Ended(TaskResult::Done(TaskOutput::Checked(result))) => {
+                self.reboot = Some((boot.clone(), task.uptime, result.reboot.clone()));
+                result.as_ref().clone()
+            }
+            TaskState::Ended(TaskResult::Failed { reason, .. }) => {
+                CheckResult::from_failure(reason)
+            }
+            TaskState::Ended(_) | TaskState::Died => {
+                CheckResult::from_failure("the update check was interrupted")
+            }
+            TaskState::NotStarted => CheckResult::from_failure(&format!(
+                "cannot start the update check (see `journalctl -u {}` on the node)",
+                TaskUnit::Check.unit_name()
+            )),
+        };
+        if let (TaskKind::Check { fix: Some(fix), .. }, None) = (&task.action, &result.fix) {
+            result.fix = Some(fix.failed("the check for updates failed"));
+        }
+
+        started.result_read = true;
+        if !started.listing {
+            return Ok(());
+        }
+        let check = started.check.clone();
+        self.report_check(host, object, check, result, now)
+    }
+
+    /// Merges the result of an update check into the listings for the next status report.
+    fn report_check(
+        &mut self,
+        host: &Machine,
+        object: &NodeUpdate,
+        check: String,
+        result: CheckResult,
+        now: Timestamp,
+    ) -> Result<()> {
+        let packages = result.refusal.map(Err).or(result.packages);
+        self.checks.failed = matches!(packages, Some(Err(_)))
+            || matches!(result.patches, Some(Err(_)))
+            || !result.unreachable.is_empty();
+
+        // With whole seconds, the listing equals its copy in the API.
+        let now = Timestamp::from_second(now.as_second()).context("invalid time")?;
+        let before = object.status.as_ref();
+        let mut seen = StateDir::of(host).first_seen()?;
+        let seen_before = seen.clone();
+        let packages = with_k3s(packages, result.certificates, object.spec.k3s.as_ref());
+
+        let packages = packages.map(|found| match found {
+            Ok(found) => UpdateListing {
+                unreachable: result.unreachable,
+                replaced_updater: result.replaced_updater,
+                unclassified: result.unclassified,
+                ..seen.list_packages(found, now)
+            },
+            Err(reason) => failed_listing(before.and_then(|b| b.packages.as_ref()), reason),
+        });
+
+        let patches = result.patches.map(|found| match found {
+            Ok(found) => seen.list_patches(found, now),
+            Err(reason) => failed_listing(before.and_then(|b| b.patches.as_ref()), reason),
+        });
+
+        if !self.checks.failed {
+            seen.forget_old(now);
+        }
+        self.found = Some(FoundListings {
+            check,
+            fix: result.fix,
+            recovery: result.recovery,
+            packages,
+            patches,
+        });
+
+        if seen == seen_before {
+            Ok(())
+        } else {
+            StateDir::of(host).record_first_seen(&seen)
+        }
+    }
+
+    /// Records the reboot requirement from the last update task, unless a newer result is known.
+    pub(super) fn record_reboot_need(&mut self, update: &TaskUnitSnapshot<'_>, boot: &BootId) {
+        let Some((
+            task,
+            TaskState::Ended(TaskResult::Done(
+                TaskOutput::RebootChecked { reboot }
+                | TaskOutput::Downloaded {
+                    reboot: Some(reboot),
+                    ..
+                },
+            )),
+        )) = update.state()
+        else {
+            return;
+        };
+
+        let newer = self
+            .reboot
+            .as_ref()
+            .is_none_or(|(checked_boot, uptime, _)| checked_boot != boot || *uptime < task.uptime);
+        if task.boot == *boot && newer {
+            self.reboot = Some((boot.clone(), task.uptime, reboot.clone()));
+        }
+    }
+
+    /// Starts an update check if one is due, and stops a check that hangs. Returns true if a check
+    /// was started.
+    pub(super) async fn start_check(
+        &mut self,
+        host: &mut K3sHost,
+        object: &NodeUpdate,
+        reading: &HostReading,
+    ) -> Result<bool> {
+        let [update, check] = &reading.tasks();
+        let spec = &object.spec;
+        let now = host.now();
+
+        if let Some((task, TaskState::Running)) = check.state() {
+            if host_uptime(host).saturating_sub(task.uptime) > update_check::CHECK_TIMEOUT {
+                tracing::warn!("the update check timed out, stopping it");
+                host::stop_task(host, TaskUnit::Check).await?;
+            }
+            return Ok(false);
+        }
+
+        // A check would replace the repository metadata that the download uses.
+        // The result of a check also depends on the default kernel.
+        let settles = update.is_running()
+            && update.task.is_some_and(|task| {
+                matches!(task.action, TaskKind::SettleBoot | TaskKind::RestoreBoot)
+            });
+        if settles || update.running_download().is_some() {
+            return Ok(false);
+        }
+        if let Some(transaction) = &spec.transaction
+            && update_check::delays_uncordon(transaction, host_uptime(host))
+        {
+            return Ok(false);
+        }
+
+        let installed = listing_outdated_at(update);
+        let fingerprint = HostFingerprint::of_host(host, &spec.host);
+        let phase = spec.transaction.as_ref().map(UpdateTransaction::phase);
+        let request = CheckRequest {
+            phase,
+            check: &spec.check,
+            rules: &spec.host,
+            fingerprint: &fingerprint,
+            installed,
+            now,
+        };
+
+        let found = self.found.as_ref().and_then(|found| found.fix.as_ref());
+        let fix = FixTask::next(spec, found.or_else(|| object.status.as_ref()?.fix.as_ref()));
+        let due = match fix {
+            Some(FixTask::LookUp(_)) => Some(true),
+            _ => update_check::check_due(&self.checks, request),
+        };
+        let withheld = phase.is_none().then(|| spec.withheld_kernels.clone());
+        let lacks_verdict = withheld.as_ref().is_some_and(|kernels| {
+            self.checks
+                .lacks_verdict(kernels, reading.recovery.holds_kernel)
+        });
+        let Some(listing) = due.or(lacks_verdict.then_some(false)) else {
+            return Ok(false);
+        };
+
+        discover_k3s(host).await;
+        let started = StartedCheck {
+            at: now,
+            check: spec.check.clone(),
+            rules: spec.host.clone(),
+            fingerprint,
+            listing,
+            result_read: false,
+        };
+        let action = TaskKind::Check {
+            listing,
+            fix: if listing { fix } else { None },
+            withheld: withheld.clone(),
+        };
+
+        tracing::info!(listing, "checking for updates");
+        let task = HostTask {
+            at: now,
+            boot: boot_id(host)?,
+            uptime: host_uptime(host),
+            transaction: None,
+            phase,
+            phase_since: None,
+            rules: spec.host.clone(),
+            progress_timeout: None,
+            action,
+        };
+        if let Err(e) = host::start_task(host, TaskUnit::Check, task).await {
+            // The next reconciliation retries the check. Keep the known listing, and report why the
+            // listing could not be refreshed.
+            if listing {
+                let result = CheckResult::from_failure(&shorten_text(&e.chain()));
+                self.report_check(host, object, spec.check.clone(), result, now)?;
+            }
+            return Err(e);
+        }
+
+        self.checks.withheld = withheld;
+        self.checks.record(started, installed);
+        Ok(true)
+    }
+}

@@ -1,0 +1,188 @@
+//! The tasks that check for updates, and for the need to reboot.
+
+use std::time::Duration;
+
+use jiff::tz::TimeZone;
+use k3s::K3sHost;
+use system::{Context as _, Result};
+use updates_api::api::{HostRules, RebootNeed, WithheldKernels};
+use updates_api::{FoundUpdate, K3sUpdate, PackageName};
+use updates_packages::{ReadyKernel, RebootSentinel, RebootStatus, needs_reboot, reboot_blocker};
+
+use super::{K3sTask, TaskRunner};
+use crate::host_command::find_host_command;
+use crate::outdated_services::{OutdatedServices, with_outdated_services};
+use crate::recovery::{kernel, rollback};
+use crate::task::{CheckResult, RecoveryOutlook, reboot_need, shorten_text};
+use crate::update_check::{find_packages, query_upgrades};
+
+/// The timeout for checking whether a reboot is needed or blocked. An installation does not finish
+/// until these checks return.
+const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which a check waits for the lock that an exiting host guard holds briefly.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
+    /// Applies the controller's verdicts on an idle host. An administrator may also have booted or
+    /// removed the kernel that caused a protection.
+    pub(super) async fn settle_kernels(
+        &self,
+        rules: &HostRules,
+        withheld: &WithheldKernels,
+    ) -> Result<()> {
+        let lock = tokio::time::timeout(LOCK_TIMEOUT, rollback::wait_for_lock(&self.host));
+        let _lock = lock
+            .await
+            .context("an update task or a rollback is in progress")??;
+
+        let manager = self.manager().ok();
+        kernel::withhold(&self.host, manager.as_deref(), rules, withheld).await?;
+        rollback::release_kernels(&self.host, self.find_manager).await
+    }
+
+    /// Returns the reason why the host must not reboot, or `None` if a reboot is safe. A failed
+    /// check also blocks the reboot.
+    pub(super) async fn find_reboot_blocker(&self, rules: &HostRules) -> Option<String> {
+        let manager = self.manager().ok();
+        let check = reboot_blocker(&self.host, manager.as_deref(), &rules.skip_boot_checks);
+        match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
+            Ok(Ok(blocker)) => blocker,
+            Ok(Err(e)) => Some(format!(
+                "cannot check whether a reboot is safe: {}",
+                e.chain()
+            )),
+            Err(_) => Some(format!(
+                "the check of the package database timed out after {}s",
+                REBOOT_CHECK_TIMEOUT.as_secs()
+            )),
+        }
+    }
+
+    pub(super) async fn check_updates(&self, listing: bool, rules: &HostRules) -> CheckResult {
+        let mut unreachable = Vec::new();
+        let mut forecast = None;
+        let mut unclassified = false;
+        let mut refusal = None;
+        let manager = self.manager().ok();
+
+        let (packages, patches) = if listing {
+            let packages = match manager.as_deref() {
+                Some(manager) => match query_upgrades(&self.host, manager, &rules.packages).await {
+                    Ok(available) => {
+                        forecast = Some(
+                            updates_packages::rollback::forecast(&self.host, manager, &available)
+                                .await,
+                        );
+                        unclassified = available.unclassified;
+                        refusal.clone_from(&available.refusal);
+                        let found =
+                            find_packages(&self.host, manager, available, &mut unreachable).await;
+                        Some(found.map_err(|e| shorten_text(&e.chain())))
+                    }
+                    Err(e) => Some(Err(shorten_text(&e.chain()))),
+                },
+                None => None,
+            };
+            let patches = match ReadyKernel::detect(&self.host) {
+                Some(live) => Some(
+                    live.available(&self.host)
+                        .await
+                        .map_err(|e| shorten_text(&e.chain())),
+                ),
+                None => None,
+            };
+            (packages, patches)
+        } else {
+            (None, None)
+        };
+
+        let replaced_updater = if listing && let Some(manager) = manager.as_deref() {
+            crate::auto_updates::describe_takeover(&self.host, manager, rules).await
+        } else {
+            None
+        };
+        let recovery = if listing {
+            Some(RecoveryOutlook {
+                no_fallback: kernel::no_fallback(&self.host, rules).await,
+                forecast,
+            })
+        } else {
+            None
+        };
+
+        CheckResult {
+            recovery,
+            replaced_updater: replaced_updater.as_deref().map(shorten_text),
+            unclassified,
+            refusal,
+            packages,
+            unreachable,
+            patches,
+            fix: None,
+            certificates: if listing {
+                certificate_renewal(&self.host)
+            } else {
+                None
+            },
+            reboot: self.reboot_need(rules).await,
+        }
+    }
+
+    pub(super) async fn reboot_need(&self, rules: &HostRules) -> RebootNeed {
+        let command = rules
+            .sentinel_command
+            .as_ref()
+            .map(|command| find_host_command(&self.host, command));
+        let (sentinel, missing) = match (command, &rules.sentinel_file) {
+            (Some(Err(e)), _) => (None, Some(e.chain())),
+            (Some(Ok(path)), _) => {
+                let argv = vec![path.to_string_lossy().into_owned()];
+                (Some(RebootSentinel::Command(argv)), None)
+            }
+            (None, Some(file)) => (Some(RebootSentinel::File(file.as_str().into())), None),
+            (None, None) => (None, None),
+        };
+
+        let manager = self.manager().ok();
+        let check = needs_reboot(&self.host, manager.as_deref(), sentinel.as_ref());
+        let reboot = match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
+            Ok(Ok(reboot)) => reboot,
+            Ok(Err(e)) => RebootStatus::Unknown(e.chain()),
+            Err(_) => RebootStatus::Unknown(format!(
+                "the reboot check timed out after {}s",
+                REBOOT_CHECK_TIMEOUT.as_secs()
+            )),
+        };
+        let reboot = match (reboot, missing) {
+            (RebootStatus::No | RebootStatus::Unknown(_), Some(reason)) => {
+                RebootStatus::Unknown(reason)
+            }
+            (reboot, _) => reboot,
+        };
+
+        let outdated = OutdatedServices::find(&self.host, rules).await;
+        let reboot = with_outdated_services(reboot, &outdated);
+
+        let blocker = self.find_reboot_blocker(rules).await;
+        let (kernel, blocker) =
+            match updates_packages::intended_kernel(&self.host, manager.as_deref()) {
+                Ok(kernel) => (kernel, blocker),
+                Err(e) => (None, blocker.or(Some(e.chain()))),
+            };
+        reboot_need(reboot, &outdated.unwrap_or_default(), blocker, kernel)
+    }
+}
+
+fn certificate_renewal(k3s: &K3sHost) -> Option<FoundUpdate<PackageName>> {
+    let certificates = k3s::RenewableCertificates::read(k3s)
+        .inspect_err(|e| tracing::warn!("cannot check the k3s certificates: {}", e.chain()))
+        .ok()?;
+    let first = certificates.due().next()?;
+    let expiry = first.not_after.to_zoned(TimeZone::UTC).date();
+    Some(FoundUpdate {
+        // The renewal date has been known since the certificate was issued, so no stage delay
+        // applies.
+        published: Some(first.issued),
+        ..FoundUpdate::from(K3sUpdate::renewal_package(expiry).ok()?)
+    })
+}
