@@ -21,6 +21,9 @@ macro_rules! words {
         }
 
         impl $t {
+            /// The values that this version knows.
+            pub const ALL: &'static [Self] = &[$(Self::$word,)+];
+
             /// CRD description that lists every value with its meaning.
             pub(super) const DESCRIPTION: &'static str = concat!(
                 "One of the following values.",
