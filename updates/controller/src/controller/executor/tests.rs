@@ -1,15 +1,22 @@
 use std::cell::Cell;
 
+use jiff::SignedDuration;
 use k3s_fake_api::{FakeApi, status};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
-use updates_api::api::{Change, Step};
+use updates_api::api::{
+    Change, Period, Reason, RolloutStatuses, Step, UpdateBackoff, UpdateFailure,
+};
 use updates_api::{NodeCordon, names};
 use updates_planner::{EtcdVoter, JobState};
 use updates_runtime::slot_leases::{self, LABEL};
 
 use super::super::observed::NodeView;
+use super::notifier::WebhookStatus;
+use super::planning::{CACHE_TTL, UNHEALTHY_ETCD_TTL, etcd_expiry};
 use super::*;
 use crate::controller::http_client;
+use crate::controller::maintenance_conditions::MaintenanceConditions;
 
 const OPERATOR_API: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/vz-maintenance-operator/leases";

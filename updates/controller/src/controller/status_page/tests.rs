@@ -8,8 +8,9 @@ use templates::status_page::Severity;
 use updates_planner::EtcdVoter;
 
 use super::super::executor::NodeDecisions;
+use super::super::metrics::ControllerMetrics;
 use super::super::observed::{ManagerView, NodeView};
-use super::super::{ControllerMetrics, plan_writes};
+use super::super::reconcile::plan_writes;
 use super::*;
 
 const NOW: &str = "2026-10-23T10:00:00Z";
