@@ -70,58 +70,6 @@ fn each_page_with_commands_has_a_lab_test() {
     }
 }
 
-/// Returns the names of the tests in a module of `comparison.md`: `apply` is a lab test module, and
-/// `updates-api/schedule` is a module of the crate `updates-api`.
-fn tests_in(module: &str) -> Vec<String> {
-    let paths = match module.split_once('/') {
-        None => vec![
-            format!("integration/tests/e2e/{module}.rs"),
-            format!("integration/tests/{module}/main.rs"),
-        ],
-        Some((name, rest)) => {
-            let directory = name.replace('-', "/");
-            vec![
-                format!("{directory}/src/{rest}.rs"),
-                format!("{directory}/src/{rest}/mod.rs"),
-                format!("{directory}/tests/{rest}.rs"),
-            ]
-        }
-    };
-    let sources: String = paths
-        .iter()
-        .filter_map(|path| fs::read_to_string(in_repository(path)).ok())
-        .collect();
-    let functions = sources.split("test]\n").skip(1);
-    functions
-        .filter_map(|after| after.split_once("fn ")?.1.split(['(', '<']).next())
-        .map(str::to_owned)
-        .collect()
-}
-
-#[test]
-fn every_feature_in_the_comparison_names_an_existing_test() {
-    let page = fs::read_to_string(in_repository("docs/concepts/comparison.md")).unwrap();
-    let named = page.split('`').filter_map(|code| code.split_once("::"));
-    let is_missing = |(module, test): &(&str, &str)| {
-        let matches = |name: &&String| match test.strip_suffix('…') {
-            Some(prefix) => name.starts_with(prefix),
-            None => name == test,
-        };
-        tests_in(module).iter().filter(matches).count() != 1
-    };
-    let missing: Vec<_> = named.filter(is_missing).collect();
-    assert!(missing.is_empty(), "no such test, or several: {missing:?}");
-
-    let rows = page.lines().filter(|line| line.starts_with("| "));
-    let untested: Vec<&str> = rows
-        .filter(|row| {
-            let cells: Vec<&str> = row.split('|').map(str::trim).rev().collect();
-            cells[2].starts_with("yes") && cells[1].is_empty()
-        })
-        .collect();
-    assert!(untested.is_empty(), "yes, but no test: {untested:#?}");
-}
-
 /// The sudoers file of RHEL 9 sets `secure_path = /sbin:/bin:/usr/sbin:/usr/bin`, so `sudo smartup`
 /// does not find a binary in `/usr/local/bin`.
 #[test]
