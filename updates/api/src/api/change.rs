@@ -5,8 +5,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::listing::SecurityFix;
-use super::schema;
 use crate::PackageName;
+use crate::schema;
 use crate::values::string_enum::choice;
 
 choice! {

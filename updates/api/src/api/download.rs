@@ -5,8 +5,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::schema;
 use super::transaction::Outcome;
+use crate::schema;
 use crate::{PackageName, TransactionId};
 
 /// Settings for downloading packages before an update starts.

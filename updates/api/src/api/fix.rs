@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::listing::AvailableUpdate;
-use super::schema;
+use crate::schema;
 use crate::{CveId, NamePattern, PackageName};
 
 /// Value of [`crate::names::FIX_ANNOTATION`]. A single object holds the request, so that all nodes

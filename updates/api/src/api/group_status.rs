@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::canary::CanaryStatus;
-use super::schema;
+use crate::schema;
 use crate::{GroupName, PackageName, PatchName};
 
 /// Rollout status of versions, node groups and clusters.

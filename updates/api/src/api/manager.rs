@@ -1,5 +1,7 @@
 //! The `UpdateManager`: settings and status of all updates.
 
+pub(crate) mod node_group;
+
 use std::collections::BTreeMap;
 
 use config::K3sVersion;
@@ -15,12 +17,12 @@ use super::group_status::RolloutStatuses;
 use super::overview::{Notified, Overview};
 use super::reason::{Reason, State};
 use super::resource_check::ResourceCheck;
-use super::schema;
 use super::settings::{
     AlertSilences, Approval, BlockingAlerts, DrainSettings, HostRules, NodeMetadata,
     NotifySettings, PhaseTimeouts, Reboots, SecurityDelays, StageDelays,
 };
 use super::version::Version;
+use crate::schema;
 use crate::values::k3s_release;
 use crate::{
     BannedPackages, Blackout, BootId, CaBundle, CheckPattern, CronJobName, GroupName, IntOrPercent,

@@ -4,18 +4,19 @@ mod baseline;
 mod canary;
 mod change;
 mod condition;
+pub(crate) mod disrupted;
 mod download;
 mod fix;
 mod group_status;
 mod listing;
-mod manager;
+pub(crate) mod manager;
 mod node_update;
 mod overview;
+mod plan_run;
 mod reason;
 mod recovery;
 mod resource_check;
 mod rollout_status;
-pub(crate) mod schema;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -47,6 +48,7 @@ pub use node_update::{
     PlanBackoff, StoredSnapshots,
 };
 pub use overview::{Finding, Notified, Overview};
+pub use plan_run::PlanRun;
 pub use reason::{Reason, State};
 pub use recovery::{
     BootStatus, HostLimits, RecordState, Rollback, RollbackForecast, RollbackOutcome,
@@ -75,6 +77,8 @@ pub use version::{RequestKind, Version};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::CustomResourceExt as _;
+
+use crate::schema;
 
 /// Returns the CRDs that the operator manifest includes.
 ///

@@ -14,12 +14,12 @@ use super::download::{DownloadProgress, DownloadRequest};
 use super::fix::{FixLookup, FixRequest};
 use super::listing::UpdateListing;
 use super::recovery::{BootStatus, RollbackForecast, RollbackRecord, WithheldKernels};
-use super::schema;
 use super::settings::HostRules;
 use super::transaction::period::{self, InstalledUpdate, Period};
 use super::transaction::{
     AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
 };
+use crate::schema;
 use crate::values::k3s_release;
 use crate::{
     BootId, Disrupted, Distribution, NodePolicy, PackageName, PatchName, ServiceName,

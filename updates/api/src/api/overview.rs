@@ -6,8 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::reason::Reason;
-use super::schema;
 use crate::names::NAMESPACE;
+use crate::schema;
 
 /// Verdict on the patch status of the cluster, and the findings behind the verdict.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

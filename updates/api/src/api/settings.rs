@@ -389,7 +389,7 @@ pub struct PhaseTimeouts {
     /// progress deadline of a Deployment.
     pub workloads: WindowDuration,
     /// Initial backoff before a failed update is retried. The backoff doubles with each failure, up
-    /// to 7 days. Values below `4h` are treated as `4h`. Defaults to `4h`. Does not apply to failed
+    /// to 6 days. Values below `4h` are treated as `4h`. Defaults to `4h`. Does not apply to failed
     /// downloads, or to packages that `smartup updates unban` releases.
     pub retry: WindowDuration,
 }

@@ -6,7 +6,7 @@ use config::InvalidInput;
 use derive_more::Display;
 use jiff::Timestamp;
 
-use crate::upgrade_plan::PlanRun;
+use crate::api::PlanRun;
 use crate::values::string_type::text_type;
 use crate::{HostCommand, NodeRequest, PackageName, PatchName, UpdateItem};
 

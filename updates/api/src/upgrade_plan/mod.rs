@@ -10,13 +10,13 @@ mod api;
 mod digest;
 mod due;
 mod job;
-mod run;
 mod status;
 mod window;
 
 use kube::CustomResourceExt as _;
 use serde_json::{Value, json};
 
+pub use crate::api::PlanRun;
 pub use api::{
     PlanCondition, PlanContainer, PlanDrain, PlanSecret, PlanVolume, PlanWindow, UpgradePlan,
     UpgradePlanSpec, UpgradePlanStatus,
@@ -24,7 +24,6 @@ pub use api::{
 pub use digest::secret_digest;
 pub use due::{DuePlan, ObservedPlan, PlanProblem, PlanRelease, due_plan};
 pub use job::{PlanStage, plan_job};
-pub use run::PlanRun;
 pub use status::{PlanProgress, plan_status};
 
 /// The default namespace of upgrade Plans and their Secrets and Jobs, from
@@ -48,7 +47,7 @@ pub fn plan_crd() -> Value {
             _ => {}
         }
     }
-    let crd = crate::api::schema::without_unsigned_formats(UpgradePlan::crd());
+    let crd = crate::schema::without_unsigned_formats(UpgradePlan::crd());
     let mut definition = json!(crd);
     drop_defaults(&mut definition);
     definition

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::TransactionId;
 use crate::api::reason::Reason;
-use crate::api::schema;
 use crate::api::transaction::UpdateFailure;
 use crate::api::version::Version;
+use crate::schema;
 use crate::values::string_enum::choice;
 
 const MAX_LISTED_VERSIONS: usize = 5;

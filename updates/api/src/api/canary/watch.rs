@@ -10,7 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Baseline, Version, schema};
+use crate::api::{Baseline, Version};
+use crate::schema;
 use crate::values::string_enum::choice;
 use crate::values::string_type::text_type;
 use crate::{BootId, TransactionId, WindowDuration};

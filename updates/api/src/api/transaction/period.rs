@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::UpdateFailure;
 use crate::api::baseline::Probe;
-use crate::api::schema;
 use crate::api::version::Version;
+use crate::schema;
 use crate::values::string_enum::choice;
 use crate::{BootId, PackageName, TransactionId};
 

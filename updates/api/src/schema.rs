@@ -53,7 +53,7 @@ pub(crate) fn int_or_string(_: &mut SchemaGenerator) -> Schema {
 }
 
 /// Returns the schema of a list of Kubernetes conditions (`meta/v1`).
-pub(super) fn conditions_schema(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn conditions_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
         "x-kubernetes-list-type": "map",

@@ -17,9 +17,9 @@ use super::Reason;
 use super::baseline::Baseline;
 use super::change::VersionChange;
 use super::recovery::{HostLimits, Rollback, RollbackOutcome};
-use super::schema;
 use super::settings::Reboots;
-use crate::upgrade_plan::PlanRun;
+use crate::api::PlanRun;
+use crate::schema;
 use crate::values::string_enum::choice;
 use crate::{BootId, MetadataKey, NodeRequest, PackageName, PatchName, ServiceName, TransactionId};
 

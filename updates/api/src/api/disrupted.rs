@@ -8,7 +8,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::TransactionId;
-use crate::api::{WorkloadName, schema};
+use crate::api::WorkloadName;
+use crate::schema;
 
 /// Workloads and resources that a drain of a node has disrupted. The controller stores an entry
 /// before the first eviction, and removes the entry after the recovery.
