@@ -18,7 +18,6 @@ use crate::common::{
 };
 use crate::operator::{check_image_on_all_nodes, check_running, get};
 
-const FROM_SALT: &str = include_str!("../../../docs/guides/migration/from-salt.md");
 const VENDOR_MANIFEST: &str = "/usr/share/smart-updates/maintenance-operator.yaml";
 const OLD_JOB: &str = "vz-maintenance-deployment-job-v0.0.1";
 
@@ -220,7 +219,7 @@ fn enables_and_disables_operators_cleanly() -> Result<()> {
     updater.ensure_restored()?;
 
     check_third_party_operator(h1, &before).context("third-party operator")?;
-    check_salt_guide(&lab, &control, h1).context("migration from Salt")?;
+    check_upstream_cluster(&lab, &control, h1).context("upstream cluster")?;
     check_manual_installation(h1, &updater).context("installation with kubectl")?;
     check_objects_unchanged(h1, &before)?;
     lab.down()
@@ -344,15 +343,41 @@ fn check_disable(control: &Control<'_>, h1: &Host, before: &BTreeSet<String>) ->
     Ok(())
 }
 
-/// Follows the guide with one cluster, which is its own upstream cluster.
-fn check_salt_guide(lab: &Lab, control: &Control<'_>, h1: &Host) -> Result<()> {
-    let (_, page) = FROM_SALT
-        .split_once("## Update the groups in order")
-        .context("the page has no section about groups")?;
+/// The commands that define node groups and an upstream cluster, in the format of [`follow`].
+const GROUPS_AND_UPSTREAM: &str = r#"
+```yaml
+# updates.yaml
+apiVersion: maintenance.virtuozzo.io/v1
+kind: UpdateManager
+metadata: {name: default, namespace: vz-maintenance-operator}
+spec:
+  maxUnavailable: 2
+  stageDelays: {fast: 0, slow: 0, stable: 0}
+  groups:
+  - {name: "1", nodeSelector: {orch_seq: "1"}}
+  - {name: "4", nodeSelector: {orch_seq: "4"}, parallelWith: "1"}
+  - {name: "2", nodeSelector: {orch_seq: "2"}}
+```
+```
+$ smartup enable-updates --yes -f cluster.yaml --update-manager updates.yaml
+$ smartup updates status -f cluster.yaml
+…
+NODE … GROUP
+…
+$ smartup enable-updates --yes -f cluster.yaml --update-manager updates.yaml
+$ (umask 077; smartup updates share -f cluster.yaml > dev.kubeconfig)
+$ smartup kubeconfig -f cluster.yaml --merge --use
+$ kubectl -n vz-maintenance-operator create secret generic smartup-upstream-clusters --from-file=dev=dev.kubeconfig
+$ kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge \
+    -p '{"spec": {"rollout": {"upstreamClusters": [{"name": "dev", "soakTime": "1m"}]}}}'
+```
+"#;
+
+/// Checks node groups and `updates share` with one cluster, which is its own upstream cluster.
+fn check_upstream_cluster(lab: &Lab, control: &Control<'_>, h1: &Host) -> Result<()> {
     kubectl(h1, "label node h2 orch_seq=1")?;
     control.install_kubectl()?;
-    let replacements = [("dev.yaml", "cluster.yaml")];
-    follow(lab, control.host, page, &replacements)?;
+    follow(lab, control.host, GROUPS_AND_UPSTREAM, &[])?;
 
     until("the upstream cluster is healthy", WAIT_TIMEOUT, || {
         let upstream = &get(h1, "updatemanager default")?["status"]["upstreamClusters"][0];
