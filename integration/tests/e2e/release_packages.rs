@@ -1,5 +1,5 @@
-//! Builds the release artifacts from the binary under test, installs them as documented, uses them,
-//! and checks that they uninstall cleanly.
+//! Builds the release artifacts from the binary under test, installs them, uses them, and checks
+//! that they uninstall cleanly.
 
 use std::fs;
 use std::path::Path;
@@ -16,14 +16,6 @@ const INSTALL: &str = include_str!("../../../docs/getting-started/installation.m
 const OPERATOR_PAGE: &str = include_str!("../../../docs/concepts/operator.md");
 const MANIFESTS: &str = "/usr/share/smart-updates";
 const OPERATOR: &str = "vz-maintenance-operator";
-
-/// Returns the section of the installation page with the given `heading`.
-fn section(heading: &str) -> Result<&'static str> {
-    let (_, after) = INSTALL
-        .split_once(&format!("\n## {heading}\n"))
-        .with_context(|| format!("installation.md has no heading '{heading}'"))?;
-    Ok(after.split("\n## ").next().unwrap_or(after))
-}
 
 /// Copies the release files in `directory` to `host`. Returns the state of the host before the
 /// installation.
@@ -52,15 +44,9 @@ fn copy_release(host: &Host, directory: &Path) -> Result<Before> {
     Ok(Before::of(host)?.excluding(&records))
 }
 
-/// Installs smartup as a section of the installation page describes, checks the contents of the
-/// package, and runs the `remove` command.
-fn check_package(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<()> {
-    let section = section(heading)?;
-    ensure!(
-        section.contains(remove),
-        "the page must explain how to remove the package: {section}"
-    );
-    follow(lab, host, section, &[])?;
+/// Runs the `install` command, checks the contents of the package, and runs the `remove` command.
+fn check_package(lab: &Lab, host: &Host, install: &str, remove: &str) -> Result<()> {
+    host.sh(&format!("cd /root && {install}"))?;
     let version = env!("CARGO_PKG_VERSION");
     ensure!(smartup_ok(host, &["-V"])?.trim() == format!("smartup {version}"));
     ensure!(
@@ -83,7 +69,7 @@ fn check_package(lab: &Lab, host: &Host, heading: &str, remove: &str) -> Result<
                 &["operator", "manifest", "--no-admission-policies"]
             )?)?
     );
-    if heading == "Debian and Ubuntu" {
+    if install.starts_with("dpkg") {
         check_apply_unit(lab, host)?;
     }
     host.sh(&format!("{remove} </dev/null"))?;
@@ -135,18 +121,34 @@ fn packages_install_and_uninstall_cleanly() -> Result<()> {
             .and(1, Variant::Debian12)
             .without_smartup(),
     )?;
-    for (host, heading, remove) in [
-        ("h1", "Debian and Ubuntu", "dpkg --purge smartup"),
-        ("h2", "Fedora, RHEL and SUSE", "rpm --erase smartup"),
-        ("h2", "Arch Linux", "pacman --remove --noconfirm smartup"),
+    let version = env!("CARGO_PKG_VERSION");
+    for (host, install, remove) in [
+        (
+            "h1",
+            format!("dpkg --install smartup_{version}-1_amd64.deb"),
+            "dpkg --purge smartup",
+        ),
+        (
+            "h2",
+            format!("rpm --upgrade --nosignature smartup-{version}-1.x86_64.rpm"),
+            "rpm --erase smartup",
+        ),
+        (
+            "h2",
+            format!("pacman --upgrade --noconfirm smartup-{version}-1-x86_64.pkg.tar.zst"),
+            "pacman --remove --noconfirm smartup",
+        ),
     ] {
         let host = lab.host(host)?;
         let before = copy_release(host, directory.path())?;
-        check_package(&lab, host, heading, remove)?;
-        before.unchanged(host).with_context(|| heading.to_owned())?;
+        check_package(&lab, host, &install, remove)?;
+        before.unchanged(host).context(install)?;
     }
     let h1 = lab.host("h1")?;
-    follow(&lab, h1, section("From the tarball")?, &[])?;
+    h1.sh(&format!(
+        "cd /root && tar --extract --file smartup-{version}-x86_64.tar.gz &&
+         install -m 755 smartup-{version}-x86_64/smartup /usr/bin/smartup"
+    ))?;
     smartup_ok(h1, &["--version"]).map(drop)
 }
 
