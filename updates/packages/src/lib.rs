@@ -26,9 +26,11 @@ mod binaries;
 mod detect;
 mod distribution;
 mod dnf;
+mod downgrader;
 mod download_space;
 mod fix_lookup;
 mod fix_sources;
+mod kernel_names;
 mod manager;
 mod operations;
 mod output;
@@ -36,6 +38,7 @@ mod pacman;
 mod prepare;
 mod ready_kernel;
 mod reboot;
+mod reboot_status;
 mod resolve;
 pub mod rollback;
 mod rpm;
@@ -47,6 +50,7 @@ mod zypper;
 
 pub use detect::{FindManager, database_paths, detect, supported_managers};
 pub use distribution::distribution;
+pub use downgrader::{ConfigFiles, Downgrade, Downgrader, HostConfig};
 pub use manager::{CacheDirectory, DownloadRetry, PackageManager};
 pub use prepare::failure_cause::failure_cause;
 pub use ready_kernel::ReadyKernel;
@@ -54,10 +58,9 @@ pub use reboot::blocker::reboot_blocker;
 pub use reboot::kernel::{intended_kernel, withheld_releases};
 pub use reboot::loaded_files::request_reboot_after_recovery;
 pub use reboot::not_running::{ReplacedFiles, packaged_paths, updates_not_running};
-pub use reboot::status::RebootStatus;
 pub use reboot::{REBOOT_SENTINELS, RebootSentinel, needs_reboot, request_reboot};
+pub use reboot_status::RebootStatus;
 pub use resolve::{DryRun, ExcludedPackage, ResolvedUpdate};
-pub use rollback::downgrader::{ConfigFiles, Downgrade, Downgrader, HostConfig};
 pub use transaction::{
     AvailableUpgrades, BlockedUpgrade, PackageChange, PackageTransaction, PackageUpgrade,
     UnreachableRepository,

@@ -15,7 +15,7 @@ use super::requirements::Requirements;
 use super::versions::{INSTALLED_PRIORITY, VersionTable};
 use crate::UnreachableRepository;
 use crate::fix_sources::KernelPackages;
-use crate::rollback::rules::has_release_in_name;
+use crate::kernel_names::has_release_in_name;
 
 /// Returns the IDs of the installed packages that contain `kernel`, and of their metapackages.
 pub(super) fn kernel_ids(kernel: &KernelPackages, installed: &[Build]) -> BTreeSet<String> {

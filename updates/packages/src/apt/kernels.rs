@@ -9,9 +9,9 @@ use updates_api::UpdateImpact;
 use updates_boot::flavor;
 
 use crate::apt::removal_command;
+use crate::kernel_names::has_release_in_name;
 use crate::output::check_output;
 use crate::reboot::kernel::{MODULES, installed_kernels};
-use crate::rollback::rules::has_release_in_name;
 
 /// The old kernels that apt can remove without affecting a package that is still needed.
 #[derive(Debug, Default)]

@@ -11,8 +11,8 @@ use crate::dnf::config::read_repositories;
 use crate::dnf::version_locks::VersionLocks;
 use crate::dnf::{Dnf, SKIP_UNREACHABLE, binary_name, full_upgrade, run_query, run_wrapped_query};
 use crate::output::check_output;
+use crate::rpm::catalog::{Builds, Catalog, Fixes, WITHOUT_SYMBOLS, parse_builds};
 use crate::rpm::frontend::Policy;
-use crate::rpm::listing::catalog::{Builds, Catalog, Fixes, WITHOUT_SYMBOLS, parse_builds};
 
 /// Adds the updates, blocks and fixes to a catalog of installed builds. Returns the transaction of
 /// a full upgrade, or `None` if dnf refuses a full upgrade.

@@ -9,8 +9,8 @@ use updates_api::{CveId, FoundUpdate, PackageName};
 
 use super::automatic::AutomaticPolicy;
 use super::{Dnf, listing, reboot};
+use crate::rpm::catalog::{Builds, Catalog};
 use crate::rpm::frontend::{Frontend, Policy};
-use crate::rpm::listing::catalog::{Builds, Catalog};
 use crate::{
     AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
     RebootStatus, UnreachableRepository, UpdaterPolicy, rpm,

@@ -14,7 +14,7 @@ use updates_api::{BannedPackages, PackageName};
 use updates_boot::{Kernels, flavor, supersedes};
 
 use crate::PackageManager;
-use crate::rollback::rules::is_part_of_kernel;
+use crate::kernel_names::is_part_of_kernel;
 
 /// The directories that contain one subdirectory per installed kernel, named after the kernel
 /// release.

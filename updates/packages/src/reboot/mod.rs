@@ -5,7 +5,6 @@ pub(crate) mod boot_checks;
 pub(crate) mod kernel;
 pub(crate) mod loaded_files;
 pub(crate) mod not_running;
-pub(crate) mod status;
 
 use std::fs;
 use std::io::Write as _;

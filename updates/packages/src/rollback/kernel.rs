@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use system::{Machine, Result};
 use updates_api::PackageName;
 
-use super::rules::{is_part_of_kernel, is_rpm_kernel, names, outgoing_builds};
+use super::rules::{is_rpm_kernel, names, outgoing_builds};
+use crate::kernel_names::is_part_of_kernel;
 use crate::reboot::kernel::installed_kernels;
 use crate::{PackageTransaction, PackageUpgrade};
 

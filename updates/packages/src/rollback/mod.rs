@@ -4,7 +4,6 @@
 //! before the installation. [`plan`] and [`execute`] need no network. A rollback covers a whole
 //! update, except for the packages that have been changed again since, or that cannot be rolled back.
 
-pub(crate) mod downgrader;
 mod download;
 mod kernel;
 mod partial;
@@ -32,7 +31,8 @@ use crate::{
     AvailableUpgrades, Downgrade, Downgrader, PackageManager, PackageTransaction, request_reboot,
 };
 
-pub use self::rules::{is_part_of_kernel, only_adds_kernel};
+pub use self::rules::only_adds_kernel;
+pub use crate::kernel_names::is_part_of_kernel;
 pub use crate::prepare::store::path as stored_path;
 
 /// The directories on the host that contain the records and the package files.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use updates_api::{PackageName, UpdateImpact, matches_wildcard};
 
+use crate::kernel_names::is_part_of_kernel;
 use crate::{PackageChange, PackageTransaction};
 
 /// Names of servers that can convert their data to a format that older versions cannot read, in
@@ -132,31 +133,4 @@ pub fn only_adds_kernel(update: &PackageTransaction, release: &str) -> bool {
         && update.changes.iter().any(adds_kernel)
         && replaced.all(|old| !old.is_kernel() || names_release(old))
         && !touches_running
-}
-
-/// Returns true if `NAME[:ARCH]` contains the whole `uname -r`. Debian's names are in lowercase.
-pub(crate) fn has_release_in_name(package: &str, release: &str) -> bool {
-    let name = package.split_once(':').map_or(package, |(name, _)| name);
-    format!("{name}-").contains(&format!("-{}-", release.to_ascii_lowercase()))
-}
-
-/// Returns true if `package` has the image or the modules of the kernel with the given `uname -r`.
-pub fn is_part_of_kernel(package: &PackageName, release: &str) -> bool {
-    let name = package.name();
-    if name.starts_with("linux-headers-") || name.starts_with("linux-tools-") {
-        return false;
-    }
-    if !name.starts_with("kernel") {
-        return has_release_in_name(name, release);
-    }
-
-    // RHEL appends the architecture to the version. SUSE replaces the last number with the flavor.
-    let version = package.version();
-    let version = version
-        .split_once(':')
-        .map_or(version.as_str(), |(_, rest)| rest);
-    release.starts_with(&format!("{version}."))
-        || version
-            .rsplit_once('.')
-            .is_some_and(|(stem, _)| release.starts_with(&format!("{stem}-")))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use system::{Machine, Result};
 use updates_api::{CveId, PackageName};
 
-use super::listing::catalog::{Builds, Catalog};
+use super::catalog::{Builds, Catalog};
 use crate::{PackageManager, PackageTransaction};
 
 /// The restrictions of the host's automatic updater. The default has no restrictions.

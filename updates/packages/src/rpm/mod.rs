@@ -2,6 +2,8 @@
 //! package names.
 
 pub(crate) mod advisories;
+mod capability;
+pub(crate) mod catalog;
 pub(crate) mod frontend;
 pub(crate) mod listing;
 mod rollback;

@@ -8,7 +8,7 @@ use updates_api::{CveId, PackageName};
 
 use crate::PackageTransaction;
 use crate::output::{check_output, command_error};
-use crate::rpm::listing::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
+use crate::rpm::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use crate::rpm::{arch_of, package_name};
 use crate::zypper::{
     find_successors, full_upgrade, is_success, list_security_fixes, parse_xml, solvable_build,

@@ -8,8 +8,8 @@ use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageName};
 
 use super::{Zypper, listing};
+use crate::rpm::catalog::{Builds, Catalog};
 use crate::rpm::frontend::{Frontend, Policy};
-use crate::rpm::listing::catalog::{Builds, Catalog};
 use crate::{
     AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
     RebootStatus, UnreachableRepository, rpm,

@@ -12,7 +12,7 @@ use updates_api::api::Severity;
 
 use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
 use crate::resolve::DryRun;
-use crate::rpm::listing::catalog::{Advisories, Fixes};
+use crate::rpm::catalog::{Advisories, Fixes};
 use crate::rpm::{package_name, remove_recovery_files, save_recovery_files};
 use crate::{PackageChange, PackageTransaction, RebootStatus, UnreachableRepository};
 

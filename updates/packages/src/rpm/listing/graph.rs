@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use updates_api::PackageName;
 
-use super::capability::{Dependency, name_of};
-use super::catalog::{Builds, Catalog, Metadata};
 use crate::rpm::arch_of;
+use crate::rpm::capability::{Dependency, name_of};
+use crate::rpm::catalog::{Builds, Catalog, Metadata};
 
 /// A package change without which a build cannot be installed.
 pub(super) struct Need<'a> {

@@ -1,8 +1,6 @@
 //! Lists the updates that a host with dnf, yum or zypper lacks. This module queries the tools
 //! through [`Frontend`]. The other modules are pure.
 
-mod capability;
-pub(crate) mod catalog;
 mod graph;
 mod release;
 mod selection;
@@ -15,8 +13,8 @@ use system::{Machine, Result};
 use updates_api::api::{BlockCause, PackageSelection, SecurityFix};
 use updates_api::{BannedPackages, PackageName};
 
-use self::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use self::graph::Graph;
+use super::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use super::frontend::{Frontend, Policy};
 use crate::distribution::Release;
 use crate::fix_sources::{KernelPackages, has_declared_mirror, missing_security_source};

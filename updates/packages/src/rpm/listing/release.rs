@@ -2,8 +2,8 @@
 
 use updates_api::PackageName;
 
-use super::catalog::{Catalog, Metadata};
 use crate::distribution::Release;
+use crate::rpm::catalog::{Catalog, Metadata};
 
 /// Returns a candidate that replaces a package of the host's release with one of a later release.
 pub(super) fn candidate_of_later_release<'a>(

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use updates_api::api::{BlockCause, SecurityFix};
 use updates_api::{NamePattern, PackageName, UpdateImpact};
 
-use super::catalog::{Block, Catalog, Metadata};
 use super::graph::{Graph, Need};
+use crate::rpm::catalog::{Block, Catalog, Metadata};
 use crate::rpm::{arch_of, package_name};
 use crate::{AvailableUpgrades, BlockedUpgrade, PackageUpgrade};
 

@@ -2,9 +2,9 @@
 
 use updates_api::api::BlockCause;
 
-use super::catalog::{Advisories, Catalog, Metadata};
 use super::selection::{newest_allowed, select_updates};
 use crate::AvailableUpgrades;
+use crate::rpm::catalog::{Advisories, Catalog, Metadata};
 use crate::rpm::package_name;
 
 /// Builds a catalog. A row is `NAME VERSION FLAG...; RELATION; ...`. A relation is a dependency,

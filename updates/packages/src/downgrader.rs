@@ -38,7 +38,7 @@ pub struct Downgrade<'a> {
 
 /// Obtains the files of installed builds, and installs such files without a repository.
 ///
-/// The file of a build is at [`stored_path`](super::stored_path). Every method fails if the tool
+/// The file of a build is at [`stored_path`](crate::rollback::stored_path). Every method fails if the tool
 /// fails.
 #[async_trait(?Send)]
 pub trait Downgrader {

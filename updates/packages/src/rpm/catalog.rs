@@ -10,8 +10,8 @@ use updates_api::PackageName;
 use updates_api::api::{BlockCause, Severity};
 
 use super::capability::{Dependency, name_of, satisfies};
+use super::package_name;
 use crate::output::unexpected_output;
-use crate::rpm::package_name;
 
 /// The command line prefix that removes kernel symbols and rpm features from the output of a query.
 /// Each kernel has tens of thousands of symbols, and a repository can have dozens of kernels.
