@@ -183,7 +183,7 @@ impl HostFirewalls {
 
 #[cfg(test)]
 mod tests {
-    use system::{CheckVerdict, ErrorKind};
+    use system::{ErrorKind, PreflightOutcome};
 
     use super::*;
     use crate::requirements::tests::{allowing, rules};
@@ -212,8 +212,12 @@ mod tests {
     }
 
     #[test]
-    fn each_mode_has_a_verdict_for_each_host() {
-        let (ok, warn, fail) = (CheckVerdict::Ok, CheckVerdict::Warn, CheckVerdict::Fail);
+    fn each_mode_has_an_outcome_for_each_host() {
+        let (ok, warn, fail) = (
+            PreflightOutcome::Ok,
+            PreflightOutcome::Warn,
+            PreflightOutcome::Fail,
+        );
         for (firewalld, ufw, other, expected) in [
             (FirewalldStatus::Running, false, false, [ok, ok, warn]),
             (FirewalldStatus::Running, true, false, [warn, fail, warn]),
@@ -225,12 +229,12 @@ mod tests {
             (FirewalldStatus::Masked, false, false, [ok, fail, ok]),
         ] {
             let findings = findings(firewalld, ufw, other);
-            let verdicts: Vec<_> = findings.iter().map(|finding| finding.verdict).collect();
-            assert_eq!(verdicts, expected, "{findings:#?}");
+            let outcomes: Vec<_> = findings.iter().map(|finding| finding.outcome).collect();
+            assert_eq!(outcomes, expected, "{findings:#?}");
             for finding in findings {
-                if finding.verdict == fail {
+                if finding.outcome == fail {
                     assert_eq!(finding.kind, ErrorKind::Refused);
-                } else if finding.verdict == warn {
+                } else if finding.outcome == warn {
                     let hint = finding.hint.unwrap();
                     assert!(hint.contains("10250/tcp, 8472/udp"), "{hint}");
                     assert!(hint.contains("10.42.0.0/16"), "{hint}");

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use config::{PreflightCheck, VrrpSettings};
-use system::{CheckVerdict, Error, Host, ImageTool, PreflightFinding, Result};
+use system::{Error, Host, ImageTool, PreflightFinding, PreflightOutcome, Result};
 
 use crate::existing::{ExistingConfig, examine_config, parse_vrrp_settings};
 use crate::version::{self, KeepalivedRelease};
@@ -130,7 +130,7 @@ pub async fn move_preflight(
 fn has_vip_failure(found: &[PreflightFinding]) -> bool {
     found
         .iter()
-        .any(|f| f.check == PreflightCheck::Vip && f.verdict == CheckVerdict::Fail)
+        .any(|f| f.check == PreflightCheck::Vip && f.outcome == PreflightOutcome::Fail)
 }
 
 async fn is_running_for_cluster(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {

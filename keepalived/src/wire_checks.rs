@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use config::{PreflightCheck, VrrpVersion};
-use system::{CheckVerdict, Error, HostOption, PreflightFinding};
+use system::{Error, HostOption, PreflightFinding, PreflightOutcome};
 
 use crate::KeepalivedSettings;
 use crate::wire::{AddressClaim, ClaimKind, MacAddress, ObservedRouter, VrrpAdvertisement};
@@ -57,9 +57,9 @@ pub(crate) const MIGRATION_HINT: &str = "first migrate the existing VIP setup (f
 /// Adapts the findings of [`check_wire`] to a server that smartup is about to take over. The cluster
 /// of such a server has no join token, and normally no server that advertises the VIP.
 pub(crate) fn for_existing_server(mut found: Vec<PreflightFinding>) -> Vec<PreflightFinding> {
-    found.retain(|f| f.check != PreflightCheck::VrrpMatch || f.verdict != CheckVerdict::Warn);
+    found.retain(|f| f.check != PreflightCheck::VrrpMatch || f.outcome != PreflightOutcome::Warn);
     for finding in &mut found {
-        if finding.verdict == CheckVerdict::Fail && finding.check != PreflightCheck::RouterId {
+        if finding.outcome == PreflightOutcome::Fail && finding.check != PreflightCheck::RouterId {
             finding.hint = Some(format!(
                 "choose an unused address as the VIP, or {MIGRATION_HINT}. If smartup already \
                  manages the VIP on another server, check that VRRP traffic from that server \

@@ -75,7 +75,7 @@ pub use os::kernel::{ModulesStep, SysctlStep, is_built_in, read_sysctl, swap_sys
 pub use os::package_step::PackageStep;
 pub use os::packages::{OS_RELEASE_PATHS, PackageInstaller, os_release_field};
 pub use output_tail::OutputTail;
-pub use preflight::{CheckVerdict, PreflightFinding, PreflightReport};
+pub use preflight::{PreflightFinding, PreflightOutcome, PreflightReport};
 pub use redactor::Redactor;
 pub use retry::{RetryPolicy, exponential_delay};
 pub use step::{RunMode, RunSummary, Step, StepPlan, StepRun, StepState, run_plans};

@@ -4,10 +4,10 @@ use config::PreflightCheck;
 
 use crate::{Error, ErrorKind, HostOption, OptionSyntax};
 
-/// The verdict of a preflight check: passed, warning or failed.
+/// The outcome of a preflight check: passed, warning or failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum CheckVerdict {
+pub enum PreflightOutcome {
     Ok,
     /// The preflight check found a problem that does not stop the run.
     Warn,
@@ -20,9 +20,9 @@ pub enum CheckVerdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreflightFinding {
     pub check: PreflightCheck,
-    pub verdict: CheckVerdict,
+    pub outcome: PreflightOutcome,
     /// The error kind of a failed preflight check, which determines the exit code. Meaningful only
-    /// if the verdict is [`CheckVerdict::Fail`].
+    /// if the outcome is [`PreflightOutcome::Fail`].
     pub kind: ErrorKind,
     pub message: String,
     /// Advice on how to resolve the problem that the preflight check found, if any.
@@ -33,7 +33,7 @@ impl PreflightFinding {
     pub fn ok(check: PreflightCheck, message: impl Into<String>) -> Self {
         Self {
             check,
-            verdict: CheckVerdict::Ok,
+            outcome: PreflightOutcome::Ok,
             kind: ErrorKind::Failed,
             message: message.into(),
             hint: None,
@@ -48,7 +48,7 @@ impl PreflightFinding {
     ) -> Self {
         Self {
             check,
-            verdict: CheckVerdict::Warn,
+            outcome: PreflightOutcome::Warn,
             kind: ErrorKind::Failed,
             message: message.into(),
             hint: Some(hint.into()),
@@ -58,7 +58,7 @@ impl PreflightFinding {
     pub fn fail(check: PreflightCheck, error: &Error) -> Self {
         Self {
             check,
-            verdict: CheckVerdict::Fail,
+            outcome: PreflightOutcome::Fail,
             kind: error.kind,
             message: error.chain(),
             hint: error.hint.clone(),
@@ -84,7 +84,7 @@ impl PreflightReport {
         let failed: Vec<&PreflightFinding> = self
             .0
             .iter()
-            .filter(|f| f.verdict == CheckVerdict::Fail && !ignore.contains(&f.check))
+            .filter(|f| f.outcome == PreflightOutcome::Fail && !ignore.contains(&f.check))
             .collect();
         if failed.is_empty() {
             return Ok(());

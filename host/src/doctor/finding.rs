@@ -483,10 +483,10 @@ impl DoctorFinding {
 
 impl From<system::PreflightFinding> for DoctorFinding {
     fn from(f: system::PreflightFinding) -> Self {
-        let verdict = match f.verdict {
-            system::CheckVerdict::Ok => DoctorVerdict::Ok,
-            system::CheckVerdict::Warn => DoctorVerdict::Warn,
-            system::CheckVerdict::Fail => DoctorVerdict::Fail,
+        let verdict = match f.outcome {
+            system::PreflightOutcome::Ok => DoctorVerdict::Ok,
+            system::PreflightOutcome::Warn => DoctorVerdict::Warn,
+            system::PreflightOutcome::Fail => DoctorVerdict::Fail,
         };
         Self::new(f.check.name(), verdict, f.message, f.hint)
     }

@@ -25,8 +25,8 @@ use firewall::{FirewallRules, NodeFilter};
 use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, K3sFlags, K3sHost};
 use remote::snapshot::ScheduleWire;
 use system::{
-    CheckVerdict, Error, ErrorReason, Host, PackageStep, PreflightFinding, PreflightReport, Result,
-    Step, StepPlan, check_network_overlap, host_checks,
+    Error, ErrorReason, Host, PackageStep, PreflightFinding, PreflightOutcome, PreflightReport,
+    Result, Step, StepPlan, check_network_overlap, host_checks,
 };
 use updates_installer::image::ImageStep;
 
@@ -218,7 +218,7 @@ impl HostSetup {
     /// Records the network of the cluster, and the CNI plugin if the network has no flannel.
     fn set_network(&mut self, network: ClusterNetwork) {
         self.membership.set_network(network);
-        self.membership.cni = self.cni.filter(|_| self.membership.has_external_cni());
+        self.membership.cni = if self.membership.has_external_cni() { self.cni } else { None };
     }
 
     /// Validates the user's settings with the k3s that will run, and drops the settings of the
@@ -492,7 +492,8 @@ impl HostSetup {
             },
             k3s::cluster_preflight(&self.planned, host, &self.k3s),
             async {
-                let cluster = self.cluster_k3s.as_ref().filter(|_| !self.k3s.registered)?;
+                if self.k3s.registered { return None; }
+let cluster = self.cluster_k3s.as_ref()?;
                 k3s::check_join_version(&self.planned, self.membership.role, &self.source, cluster)
                     .await
             }
@@ -873,15 +874,17 @@ pub fn enforce_preflight(
     ignore: &[PreflightCheck],
 ) -> Result<()> {
     for finding in &checks.0 {
-        tracing::info!(check = %finding.check, verdict = ?finding.verdict, "{}", finding.message);
+        tracing::info!(check = %finding.check, outcome = ?finding.outcome, "{}", finding.message);
         let ignored = ignore.contains(&finding.check);
-        match (finding.verdict, ignored) {
-            (CheckVerdict::Ok, _) | (CheckVerdict::Warn, true) | (CheckVerdict::Fail, false) => {}
-            (CheckVerdict::Warn, false) => host.reporter.warn(
+        match (finding.outcome, ignored) {
+            (PreflightOutcome::Ok, _)
+            | (PreflightOutcome::Warn, true)
+            | (PreflightOutcome::Fail, false) => {}
+            (PreflightOutcome::Warn, false) => host.reporter.warn(
                 format!("{}: {}", finding.check, finding.message),
                 finding.hint.clone(),
             ),
-            (CheckVerdict::Fail, true) => host.reporter.warn(
+            (PreflightOutcome::Fail, true) => host.reporter.warn(
                 format!("{} (ignored): {}", finding.check, finding.message),
                 None,
             ),

@@ -136,7 +136,7 @@ fn blocked_finding(
 
 #[cfg(test)]
 mod tests {
-    use system::{CheckVerdict, ErrorKind};
+    use system::{ErrorKind, PreflightOutcome};
 
     use super::*;
 
@@ -185,8 +185,8 @@ mod tests {
     #[test]
     fn a_blocked_source_stops_only_the_run_that_adds_the_filter() {
         let finding = |adds| blocked_finding(ip("10.0.0.1"), ip("10.0.0.2"), ip("10.0.0.3"), adds);
-        assert_eq!(finding(true).verdict, CheckVerdict::Fail);
+        assert_eq!(finding(true).outcome, PreflightOutcome::Fail);
         assert_eq!(finding(true).kind, ErrorKind::Invalid);
-        assert_eq!(finding(false).verdict, CheckVerdict::Warn);
+        assert_eq!(finding(false).outcome, PreflightOutcome::Warn);
     }
 }

@@ -750,10 +750,10 @@ mod tests {
 
     #[test]
     fn warns_about_a_clock_offset_above_five_seconds() {
-        use system::CheckVerdict;
-        assert_eq!(clock_offset(Some(-5)).verdict, CheckVerdict::Ok);
+        use system::PreflightOutcome;
+        assert_eq!(clock_offset(Some(-5)).outcome, PreflightOutcome::Ok);
         let f = clock_offset(Some(6));
-        assert!(f.verdict == CheckVerdict::Warn && f.message.contains("6s behind"));
+        assert!(f.outcome == PreflightOutcome::Warn && f.message.contains("6s behind"));
         assert!(clock_offset(Some(-60)).message.contains("60s ahead"));
     }
 }

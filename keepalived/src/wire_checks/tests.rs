@@ -47,8 +47,8 @@ fn finding_of<'a>(found: &'a [PreflightFinding], name: &str) -> &'a PreflightFin
 fn assert_refused(found: &[PreflightFinding], name: &str, message: &str) {
     let f = finding_of(found, name);
     assert_eq!(
-        (f.verdict, f.kind),
-        (CheckVerdict::Fail, ErrorKind::Refused),
+        (f.outcome, f.kind),
+        (PreflightOutcome::Fail, ErrorKind::Refused),
         "{}",
         f.message
     );
@@ -57,7 +57,7 @@ fn assert_refused(found: &[PreflightFinding], name: &str, message: &str) {
 
 fn assert_all_ok(found: &[PreflightFinding]) {
     assert!(
-        found.iter().all(|f| f.verdict == CheckVerdict::Ok),
+        found.iter().all(|f| f.outcome == PreflightOutcome::Ok),
         "{found:#?}"
     );
 }
@@ -194,8 +194,11 @@ fn a_joining_server_reports_missing_advertisements() {
         true,
         &WireObservation::default(),
     );
-    assert_eq!(finding_of(&found, "vrrp-match").verdict, CheckVerdict::Warn);
-    assert_eq!(finding_of(&found, "vip").verdict, CheckVerdict::Ok);
+    assert_eq!(
+        finding_of(&found, "vrrp-match").outcome,
+        PreflightOutcome::Warn
+    );
+    assert_eq!(finding_of(&found, "vip").outcome, PreflightOutcome::Ok);
     let found = check_wire(
         &settings(false, None, &[]),
         true,
@@ -233,8 +236,8 @@ fn a_joining_server_must_already_be_a_unicast_peer() {
             &check_wire(&s, true, &WireObservation::default()),
             "vrrp-match"
         )
-        .verdict,
-        CheckVerdict::Warn,
+        .outcome,
+        PreflightOutcome::Warn,
         "no server holds the VIP"
     );
     assert_refused(
@@ -274,8 +277,8 @@ fn warns_if_two_servers_advertise_the_vip() {
         ..WireObservation::default()
     };
     assert_eq!(
-        finding_of(&check_wire(&settings(false, None, &[]), true, &both), "vip").verdict,
-        CheckVerdict::Warn
+        finding_of(&check_wire(&settings(false, None, &[]), true, &both), "vip").outcome,
+        PreflightOutcome::Warn
     );
     let resigned = ObservedRouter {
         advertisement: VrrpAdvertisement {
@@ -432,7 +435,7 @@ proptest! {
         let found = check_wire(&settings(false, None, &[]), false, &observation);
         let vip: IpAddr = "10.0.0.10".parse().unwrap();
         let in_use = observation.has_unmanaged_vip || !observation.claims.is_empty() || observation.routers.iter().any(|h| h.advertisement.addresses.contains(&vip) || h.advertisement.router_id == 10);
-        prop_assert_eq!(found.iter().any(|f| f.verdict == CheckVerdict::Fail), in_use);
+        prop_assert_eq!(found.iter().any(|f| f.outcome == PreflightOutcome::Fail), in_use);
     }
 
     #[test]
@@ -440,6 +443,6 @@ proptest! {
         let found = check_wire(&settings(false, None, &[]), true, &observation);
         let vip: IpAddr = "10.0.0.10".parse().unwrap();
         let mismatch = observation.routers.iter().any(|h| h.advertisement.addresses.contains(&vip) && (h.advertisement.version, h.advertisement.router_id, h.advertisement.interval) != (3, 10, 10));
-        prop_assert_eq!(finding_of(&found, "vrrp-match").verdict == CheckVerdict::Fail, mismatch);
+        prop_assert_eq!(finding_of(&found, "vrrp-match").outcome == PreflightOutcome::Fail, mismatch);
     }
 }

@@ -114,7 +114,7 @@ fn is_pod_interface(name: &InterfaceName) -> bool {
 mod tests {
     use super::*;
     use crate::os::facts::tests::host_with;
-    use crate::{CheckVerdict, ErrorKind};
+    use crate::{ErrorKind, PreflightOutcome};
 
     fn check(host: &HostFacts, has_joined: bool) -> PreflightFinding {
         let networks: [Subnet; 3] =
@@ -134,10 +134,10 @@ mod tests {
         ] {
             let host = host_with(&[(interface, address)], "[]");
             let found = check(&host, false);
-            assert_eq!(found.verdict, CheckVerdict::Fail, "{address}");
+            assert_eq!(found.outcome, PreflightOutcome::Fail, "{address}");
             assert_eq!(found.kind, ErrorKind::Refused);
             assert!(found.message.contains(interface) && found.message.contains(address));
-            assert_eq!(check(&host, true).verdict, CheckVerdict::Warn);
+            assert_eq!(check(&host, true).outcome, PreflightOutcome::Warn);
         }
     }
 
@@ -146,9 +146,9 @@ mod tests {
         let routes = r#"[{"dst":"10.42.1.0/24","dev":"eth0"}]"#;
         let host = host_with(&[("eth0", "10.0.0.11/24")], routes);
         let found = check(&host, false);
-        assert_eq!(found.verdict, CheckVerdict::Fail);
+        assert_eq!(found.outcome, PreflightOutcome::Fail);
         assert!(found.message.contains("10.42.1.0/24"));
-        assert_eq!(check(&host, true).verdict, CheckVerdict::Ok);
+        assert_eq!(check(&host, true).outcome, PreflightOutcome::Ok);
     }
 
     #[test]
@@ -164,6 +164,6 @@ mod tests {
             r#"[{"dst":"default","dev":"eth0"},{"dst":"0.0.0.0/1","dev":"tun0"},
                 {"dst":"10.42.1.0/24","dev":"flannel.1"},{"dst":"10.42.0.9","dev":"cali12ab"}]"#,
         );
-        assert_eq!(check(&host, false).verdict, CheckVerdict::Ok);
+        assert_eq!(check(&host, false).outcome, PreflightOutcome::Ok);
     }
 }

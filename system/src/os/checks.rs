@@ -195,24 +195,24 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::CheckVerdict;
+    use crate::PreflightOutcome;
 
     #[test]
     fn the_memory_cgroup_is_found_in_both_cgroup_versions() {
-        let verdict = |root: &Path| {
-            check_memory_cgroup(has_memory_cgroup(&FileSystem::local(), root).unwrap()).verdict
+        let outcome = |root: &Path| {
+            check_memory_cgroup(has_memory_cgroup(&FileSystem::local(), root).unwrap()).outcome
         };
         let v1 = tempfile::tempdir().unwrap();
-        assert_eq!(verdict(v1.path()), CheckVerdict::Fail);
+        assert_eq!(outcome(v1.path()), PreflightOutcome::Fail);
         fs::create_dir(v1.path().join("memory")).unwrap();
-        assert_eq!(verdict(v1.path()), CheckVerdict::Ok);
+        assert_eq!(outcome(v1.path()), PreflightOutcome::Ok);
 
         let v2 = tempfile::tempdir().unwrap();
         let controllers = v2.path().join("cgroup.controllers");
         fs::write(&controllers, "cpuset cpu io pids\n").unwrap();
-        assert_eq!(verdict(v2.path()), CheckVerdict::Fail);
+        assert_eq!(outcome(v2.path()), PreflightOutcome::Fail);
         fs::write(&controllers, "cpuset cpu io memory pids\n").unwrap();
-        assert_eq!(verdict(v2.path()), CheckVerdict::Ok);
+        assert_eq!(outcome(v2.path()), PreflightOutcome::Ok);
     }
 
     /// On RHEL with the DISA STIG, k3s does not start until fapolicyd has additional rules (k3s issue
@@ -223,10 +223,13 @@ mod tests {
         let process = root.path().join("proc/812");
         fs::create_dir_all(&process).unwrap();
 
-        for (name, expected) in [("sshd\n", None), ("fapolicyd\n", Some(CheckVerdict::Warn))] {
+        for (name, expected) in [
+            ("sshd\n", None),
+            ("fapolicyd\n", Some(PreflightOutcome::Warn)),
+        ] {
             fs::write(process.join("comm"), name).unwrap();
             let found = check_fapolicyd(&FileSystem::at(root.path()));
-            assert_eq!(found.map(|finding| finding.verdict), expected);
+            assert_eq!(found.map(|finding| finding.outcome), expected);
         }
     }
 }

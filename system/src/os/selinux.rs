@@ -76,7 +76,7 @@ pub(crate) async fn restore_context(host: &Host, path: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::CheckVerdict;
+    use crate::PreflightOutcome;
 
     #[test]
     fn the_policy_is_required_if_selinux_enforces_now_or_after_a_reboot() {
@@ -84,28 +84,33 @@ mod tests {
         let permissive = "# SELINUX=enforcing\nSELINUX=permissive\n";
         for (state, config, has_policy, expected) in [
             (SeLinux::Disabled, enforcing, false, None),
-            (SeLinux::Enforcing, enforcing, true, Some(CheckVerdict::Ok)),
+            (
+                SeLinux::Enforcing,
+                enforcing,
+                true,
+                Some(PreflightOutcome::Ok),
+            ),
             (
                 SeLinux::Enforcing,
                 permissive,
                 false,
-                Some(CheckVerdict::Fail),
+                Some(PreflightOutcome::Fail),
             ),
             (
                 SeLinux::Permissive,
                 enforcing,
                 false,
-                Some(CheckVerdict::Fail),
+                Some(PreflightOutcome::Fail),
             ),
             (
                 SeLinux::Permissive,
                 permissive,
                 false,
-                Some(CheckVerdict::Warn),
+                Some(PreflightOutcome::Warn),
             ),
         ] {
-            let verdict = policy_finding(state, config, has_policy).map(|found| found.verdict);
-            assert_eq!(verdict, expected, "{state:?} {config}");
+            let outcome = policy_finding(state, config, has_policy).map(|found| found.outcome);
+            assert_eq!(outcome, expected, "{state:?} {config}");
         }
     }
 }

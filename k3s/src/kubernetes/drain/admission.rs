@@ -29,7 +29,7 @@ pub struct Admission {
     pub is_unchecked: bool,
 }
 
-enum Verdict {
+enum DryRunOutcome {
     Admitted,
     /// The HTTP status and the message.
     Rejected(u16, String),
@@ -51,14 +51,14 @@ pub async fn check_replacements(client: &Client, pods: &[&Pod]) -> kube::Result<
         .into_values()
         .map(|(pod, owner)| check_replacement(client, pod, owner))
         .collect();
-    let verdicts = futures::stream::iter(checks).buffered(MAX_CONCURRENT_DRY_RUNS);
+    let outcomes = futures::stream::iter(checks).buffered(MAX_CONCURRENT_DRY_RUNS);
 
     let mut admission = Admission::default();
-    for verdict in verdicts.try_collect::<Vec<_>>().await? {
-        match verdict {
-            Verdict::Admitted => {}
-            Verdict::Rejected(_, message) => admission.rejected.push(message),
-            Verdict::Unchecked => admission.is_unchecked = true,
+    for outcome in outcomes.try_collect::<Vec<_>>().await? {
+        match outcome {
+            DryRunOutcome::Admitted => {}
+            DryRunOutcome::Rejected(_, message) => admission.rejected.push(message),
+            DryRunOutcome::Unchecked => admission.is_unchecked = true,
         }
     }
     admission.rejected.sort();
@@ -74,7 +74,9 @@ pub async fn denied_replacements(client: &Client, pods: &[Pod]) -> BTreeMap<PodN
     for pod in pods {
         checks.push(async move {
             match check_replacement(client, pod, controller_of(pod)?).await {
-                Ok(Verdict::Rejected(..500, message)) => Some((PodName::of_pod(pod), message)),
+                Ok(DryRunOutcome::Rejected(..500, message)) => {
+                    Some((PodName::of_pod(pod), message))
+                }
                 Ok(_) => None,
                 Err(error) => {
                     let (name, error) = (PodName::of_pod(pod), describe_api_error(&error));
@@ -96,7 +98,7 @@ async fn check_replacement(
     client: &Client,
     pod: &Pod,
     owner: &OwnerReference,
-) -> kube::Result<Verdict> {
+) -> kube::Result<DryRunOutcome> {
     let name = PodName::of_pod(pod);
     let template = template_of(client, &name.namespace, owner).await?;
     let dry_run = PostParams {
@@ -109,22 +111,22 @@ async fn check_replacement(
         .create(&dry_run, &replacement(pod, owner, template))
         .await
     {
-        Ok(_) => return Ok(Verdict::Admitted),
+        Ok(_) => return Ok(DryRunOutcome::Admitted),
         // An unreachable webhook gives the status 500.
         Err(kube::Error::Api(status)) if !matches!(status.code, 401 | 429 | 501..) => status,
         Err(error) => return Err(error),
     };
 
     Ok(if is_harmless(&status) {
-        Verdict::Admitted
+        DryRunOutcome::Admitted
     } else if status.code == 403 && !may_check(client, &name.namespace).await? {
-        Verdict::Unchecked
+        DryRunOutcome::Unchecked
     } else {
         let message = format!(
             "the API would reject the replacement of {name}: {}. Change the workload or the policy",
             status.message
         );
-        Verdict::Rejected(status.code, message)
+        DryRunOutcome::Rejected(status.code, message)
     })
 }
 
