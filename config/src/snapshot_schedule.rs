@@ -116,14 +116,15 @@ impl FromStr for BackupUrl {
             "ssh" => {
                 let login: crate::SshDestination = authority.parse()?;
                 let path = path.trim_end_matches('/');
-                let user = login.user.filter(|_| !path.is_empty());
-                Ok(Self::Ssh {
-                    user: user
-                        .ok_or_else(|| bad("must have the form ssh://USER@HOST/DIRECTORY"))?,
-                    host: login.host,
-                    port: login.port,
-                    directory: format!("/{path}"),
-                })
+                match login.user {
+                    Some(user) if !path.is_empty() => Ok(Self::Ssh {
+                        user,
+                        host: login.host,
+                        port: login.port,
+                        directory: format!("/{path}"),
+                    }),
+                    _ => Err(bad("must have the form ssh://USER@HOST/DIRECTORY")),
+                }
             }
             _ => Err(bad(
                 "must have the form ssh://USER@HOST/DIRECTORY or s3://ENDPOINT/BUCKET/PREFIX",

@@ -157,7 +157,11 @@ fn decide(files: &[(PathBuf, String)], own_drop_in: &Path) -> Decision {
         .filter_map(|(path, text)| Some((path.as_path(), keep_configuration(text)?)))
         .collect();
     let set_by_administrator = settings.iter().any(|(path, _)| *path != own_drop_in);
-    match settings.last().filter(|_| set_by_administrator) {
+    if !set_by_administrator {
+        return Decision::WriteDropIn;
+    }
+
+    match settings.last() {
         None => Decision::WriteDropIn,
         Some((_, value)) if KEEPING_VALUES.contains(&value.to_ascii_lowercase().as_str()) => {
             Decision::AlreadyKept

@@ -71,9 +71,10 @@ impl ClusterIdentity {
     /// refuses if the API addresses differ.
     pub fn check(&self, actual: &Self) -> Result<()> {
         if let (Some(actual), Some(expected)) = (&actual.ca, &self.ca) {
-            return (actual == expected)
-                .then_some(())
-                .ok_or_else(other_ca_error);
+            if actual != expected {
+                return Err(other_ca_error());
+            }
+            return Ok(());
         }
 
         match (&actual.api, &self.api) {

@@ -1044,11 +1044,10 @@ impl Orchestrator {
             && new.cluster_ca().is_none()
             && new.outcome.is_none()
             && !new.is_released();
-        let address = new
-            .state
-            .as_ref()
-            .filter(|_| waits && self.placing == PlacementStage::Done)?
-            .address?;
+        if !waits || self.placing != PlacementStage::Done {
+            return None;
+        }
+        let address = new.state.as_ref()?.address?;
 
         if !self.vrrp.as_ref()?.is_unicast() {
             return None;
@@ -1170,10 +1169,9 @@ impl Orchestrator {
             return Vec::new();
         }
 
-        let addresses: Vec<Option<IpAddr>> = self
-            .progress
-            .iter()
-            .map(|s| s.state.as_ref().filter(|_| s.is_server())?.address)
+        let addresses: Vec<(HostId, IpAddr)> = self
+            .listed_servers()
+            .filter_map(|(host, s)| Some((host, s.state.as_ref()?.address?)))
             .collect();
 
         let mut orders = Vec::new();
@@ -1186,9 +1184,8 @@ impl Orchestrator {
             host_progress.timing_report = TimingReport::Requested;
             let others = addresses
                 .iter()
-                .enumerate()
-                .filter(|(n, _)| *n != host)
-                .filter_map(|(_, address)| *address);
+                .filter(|(other, _)| *other != host)
+                .map(|(_, address)| *address);
             orders.push(HostOrder {
                 host,
                 message: ToNode::Measure {
@@ -1212,7 +1209,10 @@ impl Orchestrator {
                 && host_progress.stage == HostStage::Job
                 && host_progress.outcome.is_none()
                 && (self.placing == PlacementStage::Done || !host_progress.is_server());
-            let Some(state) = host_progress.state.as_ref().filter(|_| waits) else {
+            if !waits {
+                continue;
+            }
+            let Some(state) = &host_progress.state else {
                 continue;
             };
 
@@ -1222,11 +1222,14 @@ impl Orchestrator {
                 .is_some_and(|m| m.first && m.ca.is_some());
             let first = host_progress.is_server()
                 && (Some(host) == self.first_server || initialized_cluster);
-            let vrrp = self.vrrp.clone().filter(|_| {
-                host_progress.listed.runs_api()
-                    && (host_progress.cluster_ca().is_none() || host_progress.moves())
-            });
-            let etcd = self.etcd.filter(|_| host_progress.is_server());
+            let needs_vrrp = host_progress.listed.runs_api()
+                && (host_progress.cluster_ca().is_none() || host_progress.moves());
+            let vrrp = if needs_vrrp { self.vrrp.clone() } else { None };
+            let etcd = if host_progress.is_server() {
+                self.etcd
+            } else {
+                None
+            };
 
             host_progress.stage = HostStage::Place;
             orders.push(HostOrder {
@@ -1235,7 +1238,7 @@ impl Orchestrator {
                     first,
                     vrrp,
                     etcd,
-                    token: self.token.clone().filter(|_| first),
+                    token: if first { self.token.clone() } else { None },
                     adds_vip_san: Some(host) == self.vip_san_server,
                     // Only servers issue join tokens.
                     servers: if host_progress.is_server() {

@@ -301,9 +301,10 @@ fn read_cluster(
     problems.sort_by_key(|p| (p.line, p.column));
     // An invalid anchor value is reported once for each alias, so remove the duplicates.
     problems.dedup();
-    cluster
-        .filter(|_| problems.is_empty())
-        .ok_or(FileProblems(problems))
+    match cluster {
+        Some(cluster) if problems.is_empty() => Ok(cluster),
+        _ => Err(FileProblems(problems)),
+    }
 }
 
 fn read_root(

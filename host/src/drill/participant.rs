@@ -75,10 +75,14 @@ pub async fn participate_in_drill(
         us: monotonic_us(),
     }));
 
-    let _watch = member
-        .vip()
-        .filter(|_| member.role == Role::Server)
-        .map(|vip| VipWatch::start(k3s.machine().clone(), vip.addr(), report.clone()));
+    let _watch = match member.vip() {
+        Some(vip) if member.role == Role::Server => Some(VipWatch::start(
+            k3s.machine().clone(),
+            vip.addr(),
+            report.clone(),
+        )),
+        _ => None,
+    };
     let mut participant = DrillParticipant {
         k3s: k3s.clone(),
         host,

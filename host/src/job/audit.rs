@@ -77,7 +77,11 @@ impl Job for CheckPackages {
         let (listing, cves) = Box::pin(check).await?;
 
         let has_agent = k3s.fs.exists(Path::new(Host::STATE).join(Host::UPDATES))?;
-        let command = manager.manual_command().filter(|_| !has_agent);
+        let command = if has_agent {
+            None
+        } else {
+            manager.manual_command()
+        };
         Ok(PackageCheck {
             listing,
             cves,

@@ -77,11 +77,15 @@ async fn describe_examined(
     let saved = examined.membership.as_ref();
     let ipv6 = examined.own_address().is_ipv6();
     let external_cni = doctor::uses_external_cni(examined);
-    let pod_network = facts
-        .links
-        .iter()
-        .filter(|_| !external_cni)
-        .find(|l| l.name.as_str() == if ipv6 { "flannel-v6.1" } else { "flannel.1" });
+    let pod_network = if external_cni {
+        None
+    } else {
+        let interface = if ipv6 { "flannel-v6.1" } else { "flannel.1" };
+        facts
+            .links
+            .iter()
+            .find(|link| link.name.as_str() == interface)
+    };
 
     Ok(HostExamination {
         findings,

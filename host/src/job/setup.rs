@@ -586,7 +586,10 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
             None => None,
         },
         vrrp,
-        etcd: begin.etcd.filter(|_| job.options.role == Role::Server),
+        etcd: match job.options.role {
+            Role::Server => begin.etcd,
+            Role::Agent => None,
+        },
         snapshot_schedule: job.snapshot_schedule,
         cluster_k3s: None,
         agent_token: None,

@@ -81,25 +81,8 @@ pub async fn disable_updates(
 
         // Custom resources are deleted first, because the controller must still be running to
         // remove its finalizers.
-        for crd in manifest.crds().filter(|_| !dry_run) {
-            let api = objects.await_served(crd).await?;
-            let found = objects
-                .retry_request(&format!("reading {crd}"), async || {
-                    api.get_opt(&crd.name).await
-                })
-                .await?;
-            let Some(gvk) = found.as_ref().map_or(Ok(None), defined_kind)? else {
-                continue;
-            };
-            // These are deleted with their CRD, after the update agents have exited. An update agent
-            // whose transaction disappears accepts the kernel that is on trial.
-            if gvk.kind == "NodeUpdate" {
-                continue;
-            }
-            match objects.delete_all(&gvk).await? {
-                0 => {}
-                n => result.deleted.push(config::pluralize(n, &gvk.kind)),
-            }
+        if !dry_run {
+            result.deleted = delete_custom_resources(&objects, &manifest).await?;
         }
 
         // Workloads are deleted before the RBAC objects. A terminating update agent needs its
@@ -125,9 +108,10 @@ pub async fn disable_updates(
         for namespace in manifest.namespaces() {
             let contents = objects.namespace_contents(&namespace.name).await?;
             // In a dry run, the namespace still contains the operator's objects.
-            match contents.reason_to_keep().filter(|_| !dry_run) {
-                None => delete_objects(&objects, vec![namespace], &mut result).await?,
-                Some(reason) => result.kept.push(format!("{namespace} ({reason})")),
+            if !dry_run && let Some(reason) = contents.reason_to_keep() {
+                result.kept.push(format!("{namespace} ({reason})"));
+            } else {
+                delete_objects(&objects, vec![namespace], &mut result).await?;
             }
         }
 
@@ -145,6 +129,36 @@ pub async fn disable_updates(
     let result = result.await;
     lease.release().await;
     result
+}
+
+/// Deletes the objects of the operator's CRDs. Returns the number of deleted objects per kind, as
+/// text for the report.
+async fn delete_custom_resources(
+    objects: &ApiObjects<'_>,
+    manifest: &OperatorManifest,
+) -> Result<Vec<String>> {
+    let mut deleted = Vec::new();
+    for crd in manifest.crds() {
+        let api = objects.await_served(crd).await?;
+        let found = objects
+            .retry_request(&format!("reading {crd}"), async || {
+                api.get_opt(&crd.name).await
+            })
+            .await?;
+        let Some(gvk) = found.as_ref().map_or(Ok(None), defined_kind)? else {
+            continue;
+        };
+        // These are deleted with their CRD, after the update agents have exited. An update agent
+        // whose transaction disappears accepts the kernel that is on trial.
+        if gvk.kind == "NodeUpdate" {
+            continue;
+        }
+        match objects.delete_all(&gvk).await? {
+            0 => {}
+            n => deleted.push(config::pluralize(n, &gvk.kind)),
+        }
+    }
+    Ok(deleted)
 }
 
 /// Records the deletion of `object` in a dry run, if the object exists.

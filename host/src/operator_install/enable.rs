@@ -390,7 +390,7 @@ async fn update_manager(
         let has_overrides = !fields.is_empty() && object.is_kind(names::GROUP, "UpdateManager");
         let replaces_spec = request.update_manager.is_some() || existing.is_none();
 
-        let applied = match (replaces_spec, has_overrides) {
+        let mut applied = match (replaces_spec, has_overrides) {
             (true, true) => objects.apply(&with_fields(object, fields)).await?,
             (true, false) => objects.apply(object).await?,
             // Server-side apply would remove the other fields that smartup has applied before.
@@ -398,14 +398,12 @@ async fn update_manager(
             (false, false) => Applied::Unchanged,
         };
 
-        let name = name_patch(request, installation.current_manager.as_ref());
-        let applied = match name.filter(|_| object.is_kind(names::GROUP, "UpdateManager")) {
-            Some(patch) => match objects.merge(object, &patch).await? {
-                Applied::Changed => Applied::Changed,
-                Applied::Unchanged => applied,
-            },
-            None => applied,
-        };
+        if object.is_kind(names::GROUP, "UpdateManager")
+            && let Some(patch) = name_patch(request, installation.current_manager.as_ref())
+            && objects.merge(object, &patch).await? == Applied::Changed
+        {
+            applied = Applied::Changed;
+        }
         enabled.record_applied(object, applied);
     }
 

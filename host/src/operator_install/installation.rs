@@ -161,7 +161,11 @@ impl Installation {
         let current = current_manager(objects).await?;
         let windows = choose_windows(request, desired.or(current.as_ref()))?;
         // The server's manifest never overrides an existing object.
-        let desired = desired.filter(|_| custom_manager.is_some() || current.is_none());
+        let desired = if custom_manager.is_some() || current.is_none() {
+            desired
+        } else {
+            None
+        };
 
         let previous_plans = current_namespace(objects).await?;
         let plans = match &request.plans {

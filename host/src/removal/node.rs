@@ -447,9 +447,9 @@ pub async fn leave_cluster(
 
     if let Err(e) = departure.await {
         // This server stays in the cluster, so it must serve API clients again.
-        let resumed = match membership.api_unit().filter(|_| !dry_run) {
-            Some(unit) => host.systemd.start_unit(unit).await,
-            None => Ok(()),
+        let resumed = match membership.api_unit() {
+            Some(unit) if !dry_run => host.systemd.start_unit(unit).await,
+            _ => Ok(()),
         };
         removal.end().await;
         return resumed.and(Err(e));

@@ -109,7 +109,11 @@ pub(crate) fn plan_reverts(
 
     let is_removed = (mode == ResetMode::Removed && Membership::load(k3s)?.is_some())
         || host.fs.exists(removal_marker())?;
-    let existing = existing_k3s(k3s, host)?.filter(|_| !is_removed);
+    let mut existing = existing_k3s(k3s, host)?;
+    if is_removed {
+        existing = None;
+    }
+
     let options = undo_options(packages, existing.as_ref());
     let entries = host.journal.entries();
     let records = entries.iter().map(|entry| &entry.undo);

@@ -48,7 +48,7 @@ impl PlannedMembership<'_> {
         let options = self.options;
         let saved = self.saved;
 
-        let earlier = saved.filter(|_| !self.declarative);
+        let earlier = if self.declarative { None } else { saved };
         let dns_name = if self.adopting {
             // `adopt` changes no k3s setting, so the certificate would lack a new name.
             saved.and_then(|saved| saved.dns_name.clone())

@@ -172,13 +172,15 @@ impl SetupInputs<'_> {
 
     /// Returns the move to the requested API address, if the host `is_member` at another address.
     fn address_move(&self, is_member: bool) -> Option<AddressMove> {
-        let previous = self.saved.filter(|_| is_member)?;
-        previous
-            .moves_to(&self.request.options.api)
-            .then(|| AddressMove {
-                previous: previous.clone(),
-                joins_vip: matches!(self.request.vrrp, VrrpChoice::Cluster(_)),
-            })
+        let previous = self.saved?;
+        if !is_member || !previous.moves_to(&self.request.options.api) {
+            return None;
+        }
+
+        Some(AddressMove {
+            previous: previous.clone(),
+            joins_vip: matches!(self.request.vrrp, VrrpChoice::Cluster(_)),
+        })
     }
 
     /// Resolves the API port, the node address, the VIP and the VRRP settings. Refuses to change
@@ -196,7 +198,11 @@ impl SetupInputs<'_> {
             && !request.first
             && !request.declarative;
 
-        let vip = options.api.vip().filter(|_| options.runs_keepalived());
+        let vip = if options.runs_keepalived() {
+            options.api.vip()
+        } else {
+            None
+        };
         let keeps_peers = self.saved.is_none() || !request.declarative;
         let choice = request.vrrp.clone();
         let mut vrrp = vip
@@ -362,7 +368,9 @@ impl SetupInputs<'_> {
         k3s.adds_vip_san = request.adds_vip_san;
         k3s.etcd = request.etcd;
         k3s.registered = has_joined(self.planned, request.options.role)?;
-        k3s.agent_token = request.agent_token.clone().filter(|_| !k3s.registered);
+        if !k3s.registered {
+            k3s.agent_token.clone_from(&request.agent_token);
+        }
 
         if request.first && !k3s.registered {
             set_new_cluster_defaults(self.planned, &mut k3s, &request.options)?;

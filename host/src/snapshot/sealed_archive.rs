@@ -115,14 +115,16 @@ pub fn open_snapshot(sealed: &Path, identities: &[AgeIdentity]) -> Result<Opened
     // The tar reader stops at the end marker, which can precede the last chunk of the age stream.
     io::copy(&mut archive.into_inner(), &mut io::sink()).context(UNPACK_FAILED)?;
 
-    let token = token.filter(|_| path.exists()).ok_or_else(|| {
-        Error::invalid("the backup archive does not contain both a snapshot and its server token")
-    })?;
-    Ok(OpenedSnapshot {
-        path,
-        token,
-        _directory: directory,
-    })
+    match token {
+        Some(token) if path.exists() => Ok(OpenedSnapshot {
+            path,
+            token,
+            _directory: directory,
+        }),
+        _ => Err(Error::invalid(
+            "the backup archive does not contain both a snapshot and its server token",
+        )),
+    }
 }
 
 #[cfg(test)]

@@ -80,16 +80,15 @@ pub(super) fn parse_advertisement(packet: &[u8]) -> Option<VrrpAdvertisement> {
 
     let (interval, password) = match version {
         2 if ip.source.is_ipv4() && has_plain_checksum(&ip) => {
-            let password = ip
-                .payload
-                .get(8 + count * width..)
-                .and_then(|b| b.first_chunk::<8>());
-            (
-                u16::from(header[5]) * 100,
-                password
-                    .filter(|_| header[4] == PASSWORD)
-                    .map(|b| ObservedPassword(*b)),
-            )
+            let password = if header[4] == PASSWORD {
+                ip.payload
+                    .get(8 + count * width..)
+                    .and_then(|b| b.first_chunk::<8>())
+                    .map(|b| ObservedPassword(*b))
+            } else {
+                None
+            };
+            (u16::from(header[5]) * 100, password)
         }
         // Some IPv4 implementations omit the pseudo header from the checksum, because RFC 5798,
         // 5.2.8 is ambiguous.

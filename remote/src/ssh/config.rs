@@ -64,7 +64,7 @@ impl SshSettings {
 
         for (keyword, value) in entries(output) {
             let text = Some(value.to_owned());
-            let unless_none = text.clone().filter(|_| !is_none(value));
+            let unless_none = if is_none(value) { None } else { text.clone() };
             match keyword {
                 "hostname" => settings.host_name = text,
                 "user" => settings.user = text,

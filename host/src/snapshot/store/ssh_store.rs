@@ -163,11 +163,10 @@ fn quote(word: &str) -> Result<String> {
 /// columns.
 fn parse_ls_line(line: &str) -> Option<(String, u64)> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let is_file = line.starts_with('-') && words.len() >= 9;
-    Some((
-        words.last().filter(|_| is_file)?.to_string(),
-        words[4].parse().ok()?,
-    ))
+    if !line.starts_with('-') || words.len() < 9 {
+        return None;
+    }
+    Some((words.last()?.to_string(), words[4].parse().ok()?))
 }
 
 #[cfg(test)]
