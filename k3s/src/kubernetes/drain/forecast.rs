@@ -15,8 +15,9 @@ use super::pod_filter::{
     DrainPlan, DrainRules, PodName, SkipReason, controller_of, pod_reports_ready,
     termination_reason,
 };
+use super::progress::{describe_blocking_budgets, describe_jobs};
+use super::session::{DrainSession, PodSource};
 use super::surge::{Surge, deployment_of, exclusive_claim};
-use super::{DrainSession, PodSource, describe_blocking_budgets, describe_jobs};
 
 const MAX_CONCURRENT_NODES: usize = 8;
 

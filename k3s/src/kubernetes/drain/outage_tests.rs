@@ -2,6 +2,7 @@
 
 use k3s_fake_api::{FakeApi, status};
 use serde_json::Value;
+use serde_json::json;
 use system::ErrorKind;
 
 use super::tests::{api, cordoned, drained, is_running, kubelet, options, path, protect};

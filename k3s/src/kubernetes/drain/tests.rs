@@ -2,8 +2,10 @@ use std::sync::{Arc, Mutex};
 
 use k3s_fake_api::{FakeApi, status};
 use serde_json::Value;
+use serde_json::json;
 use system::ErrorKind;
 
+use super::eviction::retry_delay;
 use super::*;
 
 const NODE: &str = "/api/v1/nodes/h1";
