@@ -59,8 +59,12 @@ where
     T: DeserializeOwned,
 {
     let list = Value::deserialize(deserializer)?;
-    let items = list.as_array().into_iter().flatten();
-    Ok(items.filter_map(|item| T::deserialize(item).ok()).collect())
+    Ok(list
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|item| T::deserialize(item).ok())
+        .collect())
 }
 
 #[cfg(test)]

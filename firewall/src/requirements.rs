@@ -297,8 +297,9 @@ pub(crate) mod tests {
     fn an_adoption_opens_the_api_port_only_on_request() {
         let root = tempfile::tempdir().unwrap();
         for (anywhere, is_opened) in [(&[][..], false), (&["9443/tcp"], true)] {
-            let rules = allowing(Role::Server, &[], anywhere);
-            let rules = rules.for_adopted_host(&Machine::at(root.path())).unwrap();
+            let rules = allowing(Role::Server, &[], anywhere)
+                .for_adopted_host(&Machine::at(root.path()))
+                .unwrap();
             assert_eq!(
                 rules.required_rules().contains(&port("9443/tcp")),
                 is_opened

@@ -35,8 +35,10 @@ impl ServiceSettings {
 }
 
 fn port_specs(ports: Option<&[(String, String)]>) -> impl Iterator<Item = PortSpec> {
-    let ports = ports.into_iter().flatten();
-    ports.filter_map(|(ports, protocol)| format!("{ports}/{protocol}").parse().ok())
+    ports
+        .into_iter()
+        .flatten()
+        .filter_map(|(ports, protocol)| format!("{ports}/{protocol}").parse().ok())
 }
 
 /// The definitions of firewalld services, by service name.

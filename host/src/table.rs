@@ -53,9 +53,10 @@ pub fn table_with_notes(header: &[&str], rows: Vec<(Vec<String>, Option<String>)
         .unzip();
 
     let table = compact_table(header, rows);
-    let lines = table.lines().zip([None].into_iter().chain(notes));
-    let lines =
-        lines.map(|(row, note)| note.map_or(row.to_owned(), |note| format!("{row}\n  {note}")));
+    let lines = table
+        .lines()
+        .zip([None].into_iter().chain(notes))
+        .map(|(row, note)| note.map_or(row.to_owned(), |note| format!("{row}\n  {note}")));
     lines.collect::<Vec<_>>().join("\n")
 }
 

@@ -524,7 +524,7 @@ impl Orchestrator {
             ));
         };
 
-        let nodes = self.node_lists().find(|nodes| !nodes.is_empty());
+        let nodes = self.cluster_nodes();
         let all: Vec<_> = nodes.into_iter().flatten().map(|node| node.role).collect();
         let unlisted: Vec<_> = unlisted.iter().map(|node| node.role).collect();
         k3s_safety::removal::check_prune_limit(&all, &unlisted).err()
@@ -600,8 +600,9 @@ impl Orchestrator {
     }
 
     pub fn is_member(&self, host: HostId) -> bool {
-        let host = self.progress.get(host);
-        host.is_some_and(|host| host.cluster_ca().is_some())
+        self.progress
+            .get(host)
+            .is_some_and(|host| host.cluster_ca().is_some())
     }
 
     /// Returns the cluster's nodes, if a server has listed them.
@@ -639,7 +640,7 @@ impl Orchestrator {
     /// Returns the cluster's nodes that cluster.yaml does not list, or `None` if no server could
     /// list the nodes.
     pub fn unlisted_nodes(&self) -> Option<Vec<&ClusterNode>> {
-        let nodes = self.node_lists().find(|nodes| !nodes.is_empty());
+        let nodes = self.cluster_nodes();
         if nodes.is_none()
             && self
                 .progress
@@ -1480,10 +1481,12 @@ impl Orchestrator {
         let mut hosts = self.server_queue.clone();
         hosts.retain(|n| {
             let host = &self.progress[*n];
-            let survey = host.survey.as_ref();
             host.is_pending()
                 && !host.is_started()
-                && survey.is_some_and(|survey| survey.adopts_without_restart)
+                && host
+                    .survey
+                    .as_ref()
+                    .is_some_and(|survey| survey.adopts_without_restart)
         });
         hosts.into_iter().map(|n| self.start_host(n)).collect()
     }

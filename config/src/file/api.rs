@@ -136,8 +136,9 @@ mod tests {
     fn only_the_api_servers_of_a_cluster_with_a_vip_run_keepalived() {
         let runs = |keys: &str| -> Vec<bool> {
             let cluster = parse(keys).unwrap();
-            let hosts = cluster.hosts.iter();
-            hosts
+            cluster
+                .hosts
+                .iter()
                 .map(|host| HostOptions::from_spec(&cluster, host).runs_keepalived())
                 .collect()
         };

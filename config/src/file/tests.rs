@@ -1062,8 +1062,9 @@ fn a_witness_is_a_server_without_an_api() {
         let hosts = roles
             .iter()
             .zip(1..)
-            .map(|(role, n)| format!("  - {{host: 10.0.0.{n}, role: {role}}}"));
-        let hosts = hosts.collect::<Vec<_>>().join("\n");
+            .map(|(role, n)| format!("  - {{host: 10.0.0.{n}, role: {role}}}"))
+            .collect::<Vec<_>>()
+            .join("\n");
         let text = format!("vip: 10.0.0.10\nvrrp: {{unicast: true}}\nhosts:\n{hosts}");
         ClusterSpec::parse(&text, |_| None)
     };

@@ -138,8 +138,10 @@ mod tests {
             let e = secret.parse::<K3sArg>().unwrap_err().to_string();
             assert!(e.contains("token file") && !e.contains("s3cret"), "{e}");
         }
-        let e = "--etcd-s3-secret-key=s3cret".parse::<K3sArg>().unwrap_err();
-        let e = e.to_string();
+        let e = "--etcd-s3-secret-key=s3cret"
+            .parse::<K3sArg>()
+            .unwrap_err()
+            .to_string();
         assert!(
             e.contains("AWS_SECRET_ACCESS_KEY") && !e.contains("s3cret"),
             "{e}"

@@ -23,8 +23,12 @@ impl ApiEndpoints {
     }
 
     pub(super) fn servers_except(&self, excluded: &[IpAddr]) -> Vec<SocketAddr> {
-        let port = self.0.ports().first().and_then(|port| port.port);
-        let port = port.and_then(|port| u16::try_from(port).ok());
+        let port = self
+            .0
+            .ports()
+            .first()
+            .and_then(|port| port.port)
+            .and_then(|port| u16::try_from(port).ok());
         self.addresses()
             .filter(|address| !excluded.contains(address))
             .filter_map(|address| Some(SocketAddr::new(address, port?)))

@@ -21,8 +21,10 @@ use updates_health::drain_check::CONTROLLER_SELECTOR;
 pub(super) async fn spread(client: &Client, nodes: &[Arc<Node>]) -> Result<()> {
     let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
     let params = ListParams::default().labels(CONTROLLER_SELECTOR);
-    let pods = api.list(&params).await;
-    let pods = pods.map_err(|e| api_failure("cannot list the operator's controllers", &e))?;
+    let pods = api
+        .list(&params)
+        .await
+        .map_err(|e| api_failure("cannot list the operator's controllers", &e))?;
 
     let Some(name) = pod_to_move(&pods.items, nodes).map(Pod::name_any) else {
         return Ok(());

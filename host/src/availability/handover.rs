@@ -77,8 +77,10 @@ async fn withdraw_before_stop(k3s: &K3sHost) -> Result<()> {
     let client = admin_client(k3s, None).await?;
     let endpoints = read_promptly(&client).await?;
     let name = k3s.node_name()?.to_string();
-    let node = Api::<Node>::all(client.clone()).get(&name).await;
-    let node = node.map_err(|e| api_failure(&format!("cannot read Node {name}"), &e))?;
+    let node = Api::<Node>::all(client.clone())
+        .get(&name)
+        .await
+        .map_err(|e| api_failure(&format!("cannot read Node {name}"), &e))?;
 
     let addresses = k3s::node_addresses(&node);
     let others = endpoints.servers_except(&addresses);
@@ -207,8 +209,8 @@ async fn release_lease(
     let age = now
         .zip(spec.renew_time)
         .map(|(now, time)| now.duration_since(time.0))
-        .unwrap_or_default();
-    let age = age.clamp(SignedDuration::ZERO, RENEWAL_TIMEOUT);
+        .unwrap_or_default()
+        .clamp(SignedDuration::ZERO, RENEWAL_TIMEOUT);
     sleep((RENEWAL_TIMEOUT - age).unsigned_abs()).await;
 
     let patch = Patch::Merge(json!({

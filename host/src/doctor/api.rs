@@ -132,13 +132,13 @@ pub struct NodeAddresses {
 pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
     let list = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
-        .await;
-    let list = list.map_err(|e| {
-        system::Error::failed(format!(
-            "cannot list nodes: {}",
-            k3s::describe_api_error(&e)
-        ))
-    })?;
+        .await
+        .map_err(|e| {
+            system::Error::failed(format!(
+                "cannot list nodes: {}",
+                k3s::describe_api_error(&e)
+            ))
+        })?;
     Ok(list.items.iter().map(NodeAddresses::from_object).collect())
 }
 

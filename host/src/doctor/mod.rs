@@ -548,21 +548,22 @@ async fn backup_findings(k3s: &K3sHost) -> Result<Vec<DoctorFinding>> {
     };
     let newest = snapshot::newest_snapshots(k3s, &schedule).await?;
     let now = k3s.now();
-    let findings = newest.into_iter().map(|(url, newest)| {
-        snapshots::check_backup_target(&url, newest, schedule.every.get(), now)
-    });
-    Ok(findings.collect())
+    Ok(newest
+        .into_iter()
+        .map(|(url, newest)| {
+            snapshots::check_backup_target(&url, newest, schedule.every.get(), now)
+        })
+        .collect())
 }
 
 fn api_certificate_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let m = examined.member()?;
     let at = (m.node_ip, m.port.get()).into();
     let now = examined.k3s.now().as_second();
-    let ca = k3s::paths::server_ca(&examined.k3s);
     let ca = examined
         .k3s
         .fs
-        .path_for_read(ca)
+        .path_for_read(k3s::paths::server_ca(&examined.k3s))
         .context("cannot read the cluster CA")?;
 
     Ok(vec![certificates::check_api_certificate(

@@ -30,8 +30,9 @@ impl Components {
     /// Fails if a request fails, or if the availability settings are invalid.
     pub(super) async fn read(client: &Client) -> Result<Self> {
         let all = ListParams::default();
-        let deployments = Api::<Deployment>::namespaced(client.clone(), "kube-system");
-        let deployments = (deployments.list(&all).await)
+        let deployments = Api::<Deployment>::namespaced(client.clone(), "kube-system")
+            .list(&all)
+            .await
             .map_err(|e| api_failure("cannot list the Deployments in kube-system", &e))?;
         let nodes = (Api::<Node>::all(client.clone()).list(&all).await)
             .map_err(|e| api_failure("cannot list the nodes", &e))?;
@@ -46,8 +47,7 @@ impl Components {
     /// Returns a warning for each component that depends on one node, although several nodes could
     /// run the component. Running applications do not notice an outage of the other components.
     pub(super) fn check(&self, pods: &[Pod]) -> Vec<DoctorFinding> {
-        let traefik = self.spreadable("traefik").filter(|d| has_one_replica(d));
-        let traefik = traefik.map(|_| {
+        let traefik = self.spreadable("traefik").filter(|d| has_one_replica(d)).map(|_| {
             DoctorFinding::warn(
                 CHECK,
                 "Traefik has one replica, so all Ingresses fail if its node fails",

@@ -86,8 +86,11 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
             .into_iter()
             .flat_map(DynamicObject::try_parse::<NodeUpdate>)
         {
-            let status = update.status.as_ref();
-            if let Some(checks) = status.and_then(|status| update.spec.skipped_checks(status)) {
+            if let Some(checks) = update
+                .status
+                .as_ref()
+                .and_then(|status| update.spec.skipped_checks(status))
+            {
                 let checks = checks.replace(char::is_control, " ");
                 skipped.entry(checks).or_default().push(update.name_any());
             }

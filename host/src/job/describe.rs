@@ -91,11 +91,13 @@ pub(super) fn api_port(settings: &EffectiveSettings) -> Result<TcpPort> {
 }
 
 fn unmanaged_server(k3s: &K3sHost) -> Result<Arc<Installation>> {
-    let server = k3s.installation().filter(|k3s| k3s.role == Role::Server);
-    let server = server.ok_or_else(|| {
-        Error::refused("no k3s server found on this host")
-            .hint("specify a host on which a systemd unit runs `k3s server`")
-    })?;
+    let server = k3s
+        .installation()
+        .filter(|k3s| k3s.role == Role::Server)
+        .ok_or_else(|| {
+            Error::refused("no k3s server found on this host")
+                .hint("specify a host on which a systemd unit runs `k3s server`")
+        })?;
 
     if Membership::load(k3s)?.is_some() {
         return Err(Error::refused("smartup already manages this server")

@@ -46,8 +46,11 @@ struct ContainerImage {
 }
 
 pub(super) fn is_marked_custom(object: &DynamicObject) -> bool {
-    let annotations = object.metadata.annotations.as_ref();
-    annotations.is_some_and(|annotations| annotations.contains_key(CUSTOM_ANNOTATION))
+    object
+        .metadata
+        .annotations
+        .as_ref()
+        .is_some_and(|annotations| annotations.contains_key(CUSTOM_ANNOTATION))
 }
 
 /// A Kubernetes object from a manifest, with a validated API version, kind and name.
@@ -76,12 +79,15 @@ impl ManifestObject {
         let gvk = types
             .map(GroupVersionKind::try_from)
             .transpose()
-            .context("invalid apiVersion")?;
-        let gvk = gvk.ok_or_else(|| Error::invalid("missing apiVersion or kind"))?;
+            .context("invalid apiVersion")?
+            .ok_or_else(|| Error::invalid("missing apiVersion or kind"))?;
 
-        let name = value.metadata.name.clone().filter(|n| !n.is_empty());
-        let name =
-            name.ok_or_else(|| Error::invalid(format!("missing metadata.name in {}", gvk.kind)))?;
+        let name = value
+            .metadata
+            .name
+            .clone()
+            .filter(|n| !n.is_empty())
+            .ok_or_else(|| Error::invalid(format!("missing metadata.name in {}", gvk.kind)))?;
 
         Ok(Self {
             gvk,

@@ -44,8 +44,10 @@ fn read_custom_manifest(
     if let Some(text) = custom {
         return Ok(Some(text.to_owned()));
     }
-    let file = machine.fs.read_optional(vendor_path)?;
-    let file = file.filter(|file| !file.content.starts_with(PACKAGED_HEADER));
+    let file = machine
+        .fs
+        .read_optional(vendor_path)?
+        .filter(|file| !file.content.starts_with(PACKAGED_HEADER));
     file.map(|f| String::from_utf8(f.content).context(format!("{vendor_path} is not valid UTF-8")))
         .transpose()
 }

@@ -592,13 +592,14 @@ fn drain_rules(force: bool) -> DrainRules {
 async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<String>> {
     let rules = drain_rules(force);
 
-    let found = k3s::find_obstacles(client, name, &rules).await;
-    let found = found.map_err(|e| {
-        Error::failed(format!(
-            "cannot check the pods on {name}: {}",
-            k3s::describe_api_error(&e)
-        ))
-    })?;
+    let found = k3s::find_obstacles(client, name, &rules)
+        .await
+        .map_err(|e| {
+            Error::failed(format!(
+                "cannot check the pods on {name}: {}",
+                k3s::describe_api_error(&e)
+            ))
+        })?;
 
     if found.blocked.is_empty() {
         return Ok(found

@@ -156,8 +156,8 @@ fn find_changes(
     let settings = k3s::effective_settings(k3s, Role::Server)?;
     let own_agent = settings
         .agent_token(k3s)?
-        .map(|text| JoinToken::parse(&text));
-    let own_agent = own_agent.transpose()?;
+        .map(|text| JoinToken::parse(&text))
+        .transpose()?;
     let differs = |new: &JoinToken, old: Option<&JoinToken>| {
         old.is_none_or(|old| old.password() != new.password())
     };

@@ -43,8 +43,8 @@ pub(super) async fn observe(
 
         if !with_etcd.is_empty() {
             let list = async {
-                let etcd = EtcdClient::connect_local(k3s)?;
-                let etcd = etcd.with_fallback_servers(with_etcd.iter().copied());
+                let etcd = EtcdClient::connect_local(k3s)?
+                    .with_fallback_servers(with_etcd.iter().copied());
                 etcd.members_health().await
             };
             match list.await {

@@ -26,9 +26,11 @@ impl KernelSettings {
     /// sysctl file.
     pub(crate) fn of(host: &Host, membership: &Membership) -> Result<Self> {
         let facts = &host.facts;
-        let mut networks = membership.networks.iter();
-        let uses_ipv6 =
-            membership.node_ip.is_ipv6() || networks.any(|network| network.addr().is_ipv6());
+        let uses_ipv6 = membership.node_ip.is_ipv6()
+            || membership
+                .networks
+                .iter()
+                .any(|network| network.addr().is_ipv6());
 
         let mut settings = enabled(["net.ipv4.ip_forward", "net.bridge.bridge-nf-call-iptables"]);
         if uses_ipv6 {
@@ -56,9 +58,11 @@ impl KernelSettings {
         let modules = KernelModules {
             modules: &self.modules.modules,
         };
-        let settings = self.sysctls.settings.iter();
         let sysctls = SysctlFile {
-            settings: settings
+            settings: self
+                .sysctls
+                .settings
+                .iter()
                 .map(|(key, value)| SysctlSetting { key, value })
                 .collect(),
         };

@@ -218,7 +218,11 @@ impl HostSetup {
     /// Records the network of the cluster, and the CNI plugin if the network has no flannel.
     fn set_network(&mut self, network: ClusterNetwork) {
         self.membership.set_network(network);
-        self.membership.cni = if self.membership.has_external_cni() { self.cni } else { None };
+        self.membership.cni = if self.membership.has_external_cni() {
+            self.cni
+        } else {
+            None
+        };
     }
 
     /// Validates the user's settings with the k3s that will run, and drops the settings of the
@@ -492,8 +496,10 @@ impl HostSetup {
             },
             k3s::cluster_preflight(&self.planned, host, &self.k3s),
             async {
-                if self.k3s.registered { return None; }
-let cluster = self.cluster_k3s.as_ref()?;
+                if self.k3s.registered {
+                    return None;
+                }
+                let cluster = self.cluster_k3s.as_ref()?;
                 k3s::check_join_version(&self.planned, self.membership.role, &self.source, cluster)
                     .await
             }
@@ -504,8 +510,8 @@ let cluster = self.cluster_k3s.as_ref()?;
         found.findings.extend(version_findings);
 
         if let Some(moving) = &self.address_move {
-            let findings = Box::pin(moving.preflight(&self.planned, &self.membership));
-            found.findings.extend(findings.await?);
+            let findings = Box::pin(moving.preflight(&self.planned, &self.membership)).await?;
+            found.findings.extend(findings);
         }
         Ok(found)
     }
@@ -522,8 +528,10 @@ let cluster = self.cluster_k3s.as_ref()?;
             && join_token.api.is_same(&membership.api, membership.port);
 
         let vrrp_matches = self.keepalived.as_ref().is_none_or(|keepalived| {
-            let cluster = join_token.vrrp.as_ref();
-            cluster.is_some_and(|cluster| keepalived.vrrp.agrees_with(cluster))
+            join_token
+                .vrrp
+                .as_ref()
+                .is_some_and(|cluster| keepalived.vrrp.agrees_with(cluster))
         });
 
         if !is_same_cluster || !vrrp_matches {

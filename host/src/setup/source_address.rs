@@ -41,8 +41,8 @@ pub(crate) async fn check_source_address(
     // If every host lists all nodes, the cost of a run grows with the square of the cluster size.
     if settings.registered && has_other_source(own_addresses, node_ip, vip, &membership.networks) {
         let kubeconfig = k3s::paths::agent_kubeconfig(k3s);
-        let listed = tokio::time::timeout(LIST_TIMEOUT, k3s::list_node_addresses(k3s, &kubeconfig));
-        let listed = listed.await;
+        let listed =
+            tokio::time::timeout(LIST_TIMEOUT, k3s::list_node_addresses(k3s, &kubeconfig)).await;
         let lacks_filter =
             !settings.adopts && !matches!(NodeFilter::is_loaded(k3s).await, Ok(true));
         let unit = k3s::paths::unit(k3s, membership.role);

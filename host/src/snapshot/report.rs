@@ -104,8 +104,11 @@ impl FoundSnapshot {
     /// # Errors
     /// Refuses if a setting must change that smartup cannot change on that server.
     pub fn check_settings(&self, server: &RestoreState) -> Result<()> {
-        let mut changed = self.changed_settings.iter();
-        match changed.find(|setting| server.fixed_settings.contains(setting)) {
+        match self
+            .changed_settings
+            .iter()
+            .find(|setting| server.fixed_settings.contains(setting))
+        {
             Some(setting) => Err(Error::refused(format!(
                 "the snapshot requires another value of the k3s setting `{setting}`, but a drop-in \
                  cannot override the setting on {}",

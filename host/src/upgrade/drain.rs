@@ -119,13 +119,14 @@ impl Step for DrainStep {
             return Ok(StepState::InSync);
         }
 
-        let found = k3s::find_obstacles(&client, node, &DrainRules::default()).await;
-        let found = found.map_err(|e| {
-            Error::failed(format!(
-                "cannot check the pods on {node}: {}",
-                k3s::describe_api_error(&e)
-            ))
-        })?;
+        let found = k3s::find_obstacles(&client, node, &DrainRules::default())
+            .await
+            .map_err(|e| {
+                Error::failed(format!(
+                    "cannot check the pods on {node}: {}",
+                    k3s::describe_api_error(&e)
+                ))
+            })?;
 
         let blocked = [found.blocked.as_slice(), &found.irreplaceable].concat();
         if !blocked.is_empty() {

@@ -48,8 +48,10 @@ pub fn read_config(text: &str) {
 /// the key makes the key trusted, unless the key is revoked.
 pub fn read_known_hosts(text: &str) {
     let key = [&b"\0\0\0\x0bssh-ed25519\0\0\0\x20"[..], &[7; 32]].concat();
-    let key = PublicKey::from_openssh(&format!("ssh-ed25519 {}", BASE64_STANDARD.encode(key)));
-    let key = key.expect("a key").key_data().clone();
+    let key = PublicKey::from_openssh(&format!("ssh-ed25519 {}", BASE64_STANDARD.encode(key)))
+        .expect("a key")
+        .key_data()
+        .clone();
 
     for (port, salt) in [(22, None), (2222, Some([1; 20]))] {
         let name = KnownName::of_host("h1.example", port);

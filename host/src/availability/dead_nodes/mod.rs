@@ -246,8 +246,8 @@ impl Observer<'_> {
 
         let stored = timeout(REPORT_TIMEOUT, store_report(client, &own_name, report))
             .await
-            .context(context)?;
-        let stored = stored.map_err(|error| api_failure(context, &error))?;
+            .context(context)?
+            .map_err(|error| api_failure(context, &error))?;
 
         Ok(stored
             .data

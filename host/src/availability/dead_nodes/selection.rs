@@ -26,8 +26,10 @@ impl NamespaceServices {
         doubtful: &BTreeSet<String>,
     ) -> BTreeSet<&str> {
         let is_elsewhere = |endpoint: &Endpoint| {
-            let name = endpoint.node_name.as_ref();
-            name.is_some_and(|name| name != node && !doubtful.contains(name))
+            endpoint
+                .node_name
+                .as_ref()
+                .is_some_and(|name| name != node && !doubtful.contains(name))
         };
 
         let mut replaceable = BTreeSet::new();

@@ -37,8 +37,10 @@ impl Withdrawal<'_> {
     /// Fails if the API is unavailable or a write conflicts. The other namespaces are still processed.
     pub(super) async fn run(&self, withdrawn: &mut BTreeSet<String>) -> Result<bool> {
         let on_node = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
-        let pods = Api::<Pod>::all(self.client.clone()).list(&on_node).await;
-        let pods = pods.map_err(|e| api_failure("cannot list the pods", &e))?;
+        let pods = Api::<Pod>::all(self.client.clone())
+            .list(&on_node)
+            .await
+            .map_err(|e| api_failure("cannot list the pods", &e))?;
 
         let mut by_namespace = BTreeMap::<String, Vec<Pod>>::new();
         for pod in pods {
@@ -48,8 +50,12 @@ impl Withdrawal<'_> {
             }
         }
 
-        let namespaces = by_namespace.iter();
-        let outcomes = join_all(namespaces.map(|(name, pods)| self.run_in(name, pods))).await;
+        let outcomes = join_all(
+            by_namespace
+                .iter()
+                .map(|(name, pods)| self.run_in(name, pods)),
+        )
+        .await;
         let before = withdrawn.len();
         withdrawn.extend(outcomes.iter().flatten().flatten().cloned());
         outcomes.into_iter().collect::<Result<Vec<_>>>()?;
@@ -74,8 +80,12 @@ impl Withdrawal<'_> {
 
         // The controller manager may have run on the dead node.
         let uids = selected.iter().filter_map(|pod| pod.uid()).collect();
-        let edits = services.edits(&uids).into_iter();
-        let writes = join_all(edits.map(|(slice, endpoints)| slice.write(self.client, endpoints)));
+        let writes = join_all(
+            services
+                .edits(&uids)
+                .into_iter()
+                .map(|(slice, endpoints)| slice.write(self.client, endpoints)),
+        );
         writes.await.into_iter().collect::<Result<()>>()?;
         Ok(uids)
     }

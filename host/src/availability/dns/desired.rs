@@ -93,8 +93,11 @@ fn pod_spec(deployment: &Deployment) -> Option<&PodSpec> {
 }
 
 fn replicas(deployment: &Deployment) -> i32 {
-    let spec = deployment.spec.as_ref();
-    spec.and_then(|spec| spec.replicas).unwrap_or(1)
+    deployment
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.replicas)
+        .unwrap_or(1)
 }
 
 fn to_i32(count: usize) -> i32 {
@@ -150,8 +153,11 @@ impl ClusterDns<'_> {
 
     /// Returns true if a rollout, which may stop one pod, would stop the only available pod.
     fn has_single_pod(&self) -> bool {
-        let status = self.deployment.status.as_ref();
-        status.and_then(|status| status.available_replicas) == Some(1)
+        self.deployment
+            .status
+            .as_ref()
+            .and_then(|status| status.available_replicas)
+            == Some(1)
     }
 
     /// Returns true if the hook waits for a second replica that has a node to start on.
@@ -198,8 +204,11 @@ impl ClusterDns<'_> {
                 json!([{ "name": container.name, "lifecycle": new }]);
         }
 
-        let spec = self.deployment.spec.as_ref();
-        let strategy = spec.and_then(|spec| spec.strategy.as_ref()?.rolling_update.as_ref());
+        let strategy = self
+            .deployment
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.strategy.as_ref()?.rolling_update.as_ref());
         let (old, new) = if adds {
             (json!("25%"), json!(0))
         } else {
@@ -245,10 +254,16 @@ impl ClusterDns<'_> {
     }
 
     fn is_selected_by(&self, budget: &PodDisruptionBudget) -> bool {
-        let spec = self.deployment.spec.as_ref();
-        let labels = spec.and_then(|spec| spec.template.metadata.as_ref()?.labels.as_ref());
-        let selector = budget.spec.as_ref().and_then(|spec| spec.selector.clone());
-        let selector = selector.and_then(|selector| Selector::try_from(selector).ok());
+        let labels = self
+            .deployment
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.template.metadata.as_ref()?.labels.as_ref());
+        let selector = budget
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.selector.clone())
+            .and_then(|selector| Selector::try_from(selector).ok());
 
         selector.zip(labels).is_some_and(|(s, l)| s.matches(l))
     }

@@ -69,10 +69,16 @@ async fn observe<'a>(
     let all = ListParams::default();
     let services = Api::<Service>::namespaced(client.clone(), NAMESPACE);
     let service = services.get_opt(SERVICE).await.map_err(failure)?;
-    let budgets = Api::<PodDisruptionBudget>::namespaced(client.clone(), NAMESPACE);
-    let budgets = budgets.list(&all).await.map_err(failure)?.items;
-    let autoscalers = Api::<HorizontalPodAutoscaler>::namespaced(client.clone(), NAMESPACE);
-    let autoscalers = autoscalers.list(&all).await.map_err(failure)?.items;
+    let budgets = Api::<PodDisruptionBudget>::namespaced(client.clone(), NAMESPACE)
+        .list(&all)
+        .await
+        .map_err(failure)?
+        .items;
+    let autoscalers = Api::<HorizontalPodAutoscaler>::namespaced(client.clone(), NAMESPACE)
+        .list(&all)
+        .await
+        .map_err(failure)?
+        .items;
 
     let version = client
         .apiserver_version()

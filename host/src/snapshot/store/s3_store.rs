@@ -105,8 +105,8 @@ impl S3Store {
                 .await
                 .context("cannot read the object list");
             let page =
-                ListObjectsV2::parse_response(&text.map_err(|e| e.within(self.url.to_string()))?);
-            let page = page.context("cannot parse the object list");
+                ListObjectsV2::parse_response(&text.map_err(|e| e.within(self.url.to_string()))?)
+                    .context("cannot parse the object list");
             let page = page.map_err(|e| e.within(self.url.to_string()))?;
 
             for object in page.contents {
@@ -190,8 +190,11 @@ impl S3Store {
         }
 
         let text = response.text().await.unwrap_or_default();
-        let details = ["Code", "Message"].map(|tag| element(&text, tag));
-        let details: Vec<&str> = details.into_iter().flatten().collect();
+        let details: Vec<&str> = ["Code", "Message"]
+            .map(|tag| element(&text, tag))
+            .into_iter()
+            .flatten()
+            .collect();
 
         let error = Error::failed(format!("{status} {}", details.join(": ")).trim_end())
             .hint("check the bucket name, the region, the credentials and the clock of this host");
