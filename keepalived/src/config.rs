@@ -9,7 +9,7 @@ use system::{Error, FileStep, Machine, Result};
 use templates::keepalived::{CheckScript, K3sDropIn, KeepalivedConfig, KeepalivedDropIn};
 
 use crate::paths;
-use crate::verdict::TrackFiles;
+use crate::track_files::TrackFiles;
 use crate::version::KeepalivedRelease;
 
 /// The keepalived settings of a server that can hold the VIP.
