@@ -1,7 +1,7 @@
 //! The planner decides which nodes are updated next, and the next step of each update in progress.
 //! The planner is a pure function that receives the current time as an argument.
 //!
-//! docs/development/updates.md describes the phases and the effects of restarts.
+//! docs/reference/updates.md describes the rules and the phases.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 

@@ -67,7 +67,7 @@ enum Runner {
 }
 
 /// A simulated host with an update agent, and a controller that follows
-/// `docs/development/updates.md`.
+/// `docs/reference/updates.md`.
 #[derive(Debug)]
 struct World {
     now: Timestamp,
