@@ -23,9 +23,7 @@ mod service;
 mod settings;
 mod upgrade;
 
-pub use config::{
-    EffectiveSettings, SettingSource, SettingSources, read_drop_in, reported_settings,
-};
+pub use config::{EffectiveSettings, SettingSource, SettingSources, read_drop_in};
 pub use config_plan::{configured_node_ips, planned_installation};
 pub use connector::{
     ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,
@@ -87,6 +85,7 @@ pub use kubernetes::node_addresses::{list_node_addresses, node_addresses, watch_
 pub use kubernetes::node_attributes::{changes_of_a_new_node, set_attributes};
 pub use kubernetes::node_info::{NodeInfo, Readiness, list_nodes};
 pub use kubernetes::node_patch::patch_node;
+pub use kubernetes::node_settings::reported_settings;
 pub use kubernetes::probe::ApiProbe;
 pub use kubernetes::volumes::volumes_on;
 pub use removal::credentials::{erase_credentials, known_tokens, stop_all_units};

@@ -12,9 +12,9 @@ use super::arguments;
 use crate::K3sFlags;
 
 /// The Node annotation with the merged command line, as a JSON array.
-pub(super) const NODE_ARGS: &str = "k3s.io/node-args";
+pub(crate) const NODE_ARGS: &str = "k3s.io/node-args";
 /// The Node annotation with the `K3S_*` variables, as a JSON object.
-pub(super) const NODE_ENV: &str = "k3s.io/node-env";
+pub(crate) const NODE_ENV: &str = "k3s.io/node-env";
 pub(super) const CONFIG_VARIABLE: &str = "K3S_CONFIG_FILE";
 const DATA_VARIABLE: &str = "K3S_DATA_DIR";
 

@@ -15,15 +15,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use config::{K3sConfig, K3sValue};
-use k8s_openapi::api::core::v1::Node;
-use kube::Api;
 use system::{Machine, Result, UnitCommand};
 
-pub(crate) use self::effective::parse_bool;
 pub use self::effective::{EffectiveSettings, SettingSource};
+pub(crate) use self::effective::{NODE_ARGS, NODE_ENV, parse_bool};
 pub use self::sources::SettingSources;
 use self::yaml::Value;
-use crate::{EnvFile, api_failure};
+use crate::EnvFile;
 
 /// Reads the k3s settings in a config drop-in file that smartup has written. The result is empty if
 /// the file does not exist.
@@ -42,33 +40,6 @@ pub fn read_drop_in(machine: &Machine, path: &Path) -> Result<K3sConfig> {
         config.set(&entry.key, value);
     }
     Ok(config)
-}
-
-/// Returns the settings with which k3s last started on a node, from the annotations of the Node.
-/// Returns `None` if the Node or its `k3s.io/node-args` annotation is missing.
-///
-/// # Errors
-/// Fails if the API request fails or an annotation is malformed.
-pub async fn reported_settings(
-    client: &kube::Client,
-    node: &str,
-) -> Result<Option<EffectiveSettings>> {
-    let found = Api::<Node>::all(client.clone())
-        .get_opt(node)
-        .await
-        .map_err(|e| api_failure(&format!("cannot read the Node {node}"), &e))?;
-    let annotations = found
-        .and_then(|found| found.metadata.annotations)
-        .unwrap_or_default();
-    let Some(args) = annotations.get(effective::NODE_ARGS) else {
-        return Ok(None);
-    };
-    let env = annotations
-        .get(effective::NODE_ENV)
-        .map_or("{}", String::as_str);
-    EffectiveSettings::from_annotations(args, env)
-        .map(Some)
-        .map_err(|e| e.within(format!("cannot read the k3s settings of the Node {node}")))
 }
 
 pub(crate) fn drop_in_directory(config_file: &Path) -> PathBuf {

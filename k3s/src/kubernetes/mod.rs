@@ -15,6 +15,7 @@ pub(crate) mod node_addresses;
 pub(crate) mod node_attributes;
 pub(crate) mod node_info;
 pub(crate) mod node_patch;
+pub(crate) mod node_settings;
 pub(crate) mod probe;
 pub(crate) mod resolver;
 pub(crate) mod volumes;

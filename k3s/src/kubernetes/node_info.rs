@@ -9,7 +9,9 @@ use system::Result;
 
 use crate::kubernetes::api_error::api_failure;
 use crate::kubernetes::node_attributes::MANAGED_ATTRIBUTES_ANNOTATION;
-use crate::settings::cni::reports_missing_cni;
+
+/// Parts of the kubelet's message for a container runtime that has no CNI configuration.
+const MISSING_CNI: [&str; 2] = ["NetworkPluginNotReady", "cni plugin not initialized"];
 
 /// The status of the Ready condition of a Node, serialized as in Kubernetes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,4 +132,8 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeInfo>> {
     let mut nodes: Vec<NodeInfo> = list.items.iter().map(NodeInfo::from_node).collect();
     nodes.sort_by(|a, b| (a.role == Role::Agent, &a.name).cmp(&(b.role == Role::Agent, &b.name)));
     Ok(nodes)
+}
+
+fn reports_missing_cni(message: &str) -> bool {
+    MISSING_CNI.iter().any(|part| message.contains(part))
 }

@@ -11,14 +11,8 @@ use crate::{K3sHost, effective_settings};
 
 /// The directory in which a CNI plugin other than k3s's flannel stores its configuration.
 const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
-/// Parts of the kubelet's message for a container runtime that has no CNI configuration.
-const MISSING_CNI: [&str; 2] = ["NetworkPluginNotReady", "cni plugin not initialized"];
 /// The prefix of the annotations that flannel adds to every Node on which it has run.
 const FLANNEL_ANNOTATIONS: &str = "flannel.alpha.coreos.com/";
-
-pub(crate) fn reports_missing_cni(message: &str) -> bool {
-    MISSING_CNI.iter().any(|part| message.contains(part))
-}
 
 /// True unless the settings of this host show that the cluster uses flannel.
 ///

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 
 use crate::history::checkpoint::checksum;
-use crate::history::undo::restore_file_state;
+use crate::os::selinux;
 use crate::{FileState, Host, JournalEntry, Result, Step, StepState, UndoRecord};
 
 /// A step that restores the original state of a file that smartup no longer manages. The step does
@@ -122,6 +122,26 @@ fn original_state(
             } if p == path && checksum(current.as_ref()) == *after => before.clone(),
             _ => current,
         })
+}
+
+/// Restores the content, mode and owner of a file from `before`. Removes the file if `before` is
+/// `None`.
+pub(crate) async fn restore_file_state(
+    host: &Host,
+    path: &Path,
+    before: Option<&FileState>,
+) -> Result<()> {
+    let Some(f) = before else {
+        return host.fs.remove_file(path);
+    };
+
+    match &f.link {
+        Some(target) => host.fs.replace_with_link(path, target)?,
+        None => host
+            .fs
+            .write_with_owner(path, &f.content, f.mode, Some((f.uid, f.gid)))?,
+    }
+    selinux::restore_context(host, path).await
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::fs::checksum::sha256_hex;
 use crate::fs::files::temporary_path;
 use crate::fs::install::backup_path;
+use crate::fs::restore_file::restore_file_state;
 use crate::fs::symlink::undo_symlink;
 use crate::os::kernel::sysctl_path;
 use crate::{
@@ -195,26 +196,6 @@ async fn undo_file(
             "restored"
         }
     )))
-}
-
-/// Restores the content, mode and owner of a file from `before`. Removes the file if `before` is
-/// `None`.
-pub(crate) async fn restore_file_state(
-    host: &Host,
-    path: &Path,
-    before: Option<&FileState>,
-) -> Result<()> {
-    let Some(f) = before else {
-        return host.fs.remove_file(path);
-    };
-
-    match &f.link {
-        Some(target) => host.fs.replace_with_link(path, target)?,
-        None => host
-            .fs
-            .write_with_owner(path, &f.content, f.mode, Some((f.uid, f.gid)))?,
-    }
-    selinux::restore_context(host, path).await
 }
 
 /// Removes an installed file, or restores the original file from `backup`. `is_ours` returns true
