@@ -6,6 +6,7 @@ mod agent;
 mod client;
 mod control_plane;
 mod datastore;
+mod encryption;
 mod layout;
 mod lease;
 mod log;
@@ -20,6 +21,7 @@ mod security;
 mod server;
 mod server_state;
 mod supervisor;
+mod tokens;
 
 use anyhow::{Context as _, Result, bail};
 use options::cli::{Command, Parsed};
@@ -162,7 +164,7 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
             Command::Server => Box::pin(server::run(&flags, &reported)).await,
             Command::Agent => Box::pin(join(&flags, &reported)).await,
             Command::Snapshot => datastore::snapshot::command(&verb, &flags).await,
-            Command::Token => security::tokens::command(&verb, &flags).await,
+            Command::Token => tokens::command(&verb, &flags).await,
         }
     };
     // Spawn the work on a worker thread. Child processes are killed when the thread that started

@@ -2,8 +2,10 @@
 
 use crate::client::Remote;
 use crate::control_plane::{ControlPlane, LOOPBACK};
+use crate::datastore::bootstrap as keys;
 use crate::datastore::etcd::{self, Etcd, Members};
 use crate::datastore::{kine, snapshot};
+use crate::encryption;
 use crate::layout::{Layout, directory, write};
 use crate::node::loadbalancer::{self, LoadBalancer};
 use crate::node::nodes;
@@ -16,7 +18,7 @@ use crate::security::passwd::Passwords;
 use crate::security::pki::{BOOTSTRAP, Sans, ensure_server};
 use crate::security::serving::ServingCertificate;
 use crate::security::token::Token;
-use crate::security::{bootstrap as keys, encryption, kubeconfig, passwd};
+use crate::security::{kubeconfig, passwd};
 use crate::server_state::ServerState;
 use crate::supervisor::{Supervisor, listen};
 use crate::{agent, error, info, manifests, notify, warning};

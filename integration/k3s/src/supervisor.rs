@@ -1,12 +1,13 @@
 //! The k3s supervisor endpoints, which share a port with the Kubernetes API.
 
+use crate::datastore::bootstrap;
 use crate::error;
 use crate::proxy::{Body, Proxy, full, status};
 use crate::security::identity::{Identity, Verifier};
 use crate::security::node_password::{self, Verdict};
 use crate::security::pki::{Request as CertRequest, Sans, kubelet_bundle};
-use crate::security::{bootstrap, tokens};
 use crate::server_state::ServerState;
+use crate::tokens;
 use anyhow::Result;
 use base64::Engine as _;
 use http_body_util::BodyExt as _;

@@ -1,5 +1,6 @@
-//! The datastores of a server, and their snapshots.
+//! The datastores of a server, the bootstrap data in them, and their snapshots.
 
+pub(crate) mod bootstrap;
 pub(crate) mod etcd;
 pub(crate) mod kine;
 pub(crate) mod snapshot;

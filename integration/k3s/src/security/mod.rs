@@ -1,7 +1,5 @@
-//! Certificates, tokens, passwords and encryption keys.
+//! Certificates, tokens and passwords.
 
-pub(crate) mod bootstrap;
-pub(crate) mod encryption;
 pub(crate) mod identity;
 pub(crate) mod kubeconfig;
 pub(crate) mod node_password;
@@ -9,4 +7,3 @@ pub(crate) mod passwd;
 pub(crate) mod pki;
 pub(crate) mod serving;
 pub(crate) mod token;
-pub(crate) mod tokens;

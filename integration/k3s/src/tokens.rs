@@ -2,11 +2,12 @@
 //! bootstrap token is stored as a Secret, and admits agent nodes for a limited time.
 
 use crate::client::server;
+use crate::datastore::bootstrap;
 use crate::layout::Layout;
 use crate::options::cli::Parsed;
 use crate::security::identity::Identity;
 use crate::security::token::{Token, hash, is_bootstrap, random_hex};
-use crate::security::{bootstrap, kubeconfig, passwd};
+use crate::security::{kubeconfig, passwd};
 use crate::server_state::ServerState;
 use anyhow::{Context as _, Result, bail};
 use base64::Engine as _;
