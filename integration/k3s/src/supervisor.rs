@@ -4,7 +4,7 @@ use crate::datastore::bootstrap;
 use crate::error;
 use crate::proxy::{Body, Proxy, full, status};
 use crate::security::identity::{Identity, Verifier};
-use crate::security::node_password::{self, Verdict};
+use crate::security::node_password::{self, PasswordCheck};
 use crate::security::pki::{Request as CertRequest, Sans, kubelet_bundle};
 use crate::server_state::ServerState;
 use crate::tokens;
@@ -290,8 +290,8 @@ impl Supervisor {
                 );
             }
             match node_password::check(&self.state.kube, &node, password).await {
-                Ok(Verdict::Accepted) => {}
-                Ok(Verdict::Rejected) => {
+                Ok(PasswordCheck::Accepted) => {}
+                Ok(PasswordCheck::Rejected) => {
                     let message = format!(
                         "Node password validation failed for '{node}', hash does not match"
                     );

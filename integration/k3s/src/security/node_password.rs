@@ -25,7 +25,7 @@ pub fn load_or_generate() -> Result<String> {
 
 /// The result of checking a node password against the hash in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PasswordCheck {
     /// The node password matches the stored hash, or the node was unknown and the hash is now
     /// stored.
     Accepted,
@@ -37,7 +37,7 @@ pub enum Verdict {
 ///
 /// # Errors
 /// Fails if an API request fails.
-pub async fn check(client: &Client, node: &str, password: &str) -> Result<Verdict> {
+pub async fn check(client: &Client, node: &str, password: &str) -> Result<PasswordCheck> {
     let api: Api<Secret> = Api::namespaced(client.clone(), "kube-system");
     let name = format!("{node}.node-password.k3s");
     if let Some(secret) = api.get_opt(&name).await? {
@@ -46,9 +46,9 @@ pub async fn check(client: &Client, node: &str, password: &str) -> Result<Verdic
             .and_then(|mut d| d.remove("hash"))
             .and_then(|h| String::from_utf8(h.0).ok());
         return Ok(if known.is_some_and(|k| matches(&k, password)) {
-            Verdict::Accepted
+            PasswordCheck::Accepted
         } else {
-            Verdict::Rejected
+            PasswordCheck::Rejected
         });
     }
     let mut secret = Secret::default();
@@ -56,7 +56,7 @@ pub async fn check(client: &Client, node: &str, password: &str) -> Result<Verdic
     secret.immutable = Some(true);
     secret.string_data = Some([("hash".to_owned(), hashed(&random_hex(8)?, password))].into());
     api.create(&PostParams::default(), &secret).await?;
-    Ok(Verdict::Accepted)
+    Ok(PasswordCheck::Accepted)
 }
 
 /// Deletes the password Secret of a deleted node.
