@@ -1,16 +1,20 @@
 //! A lab host and its operations: power control, network faults and commands.
 
-use std::io::{BufRead as _, BufReader};
+mod command;
+mod probe;
+
 use std::path::PathBuf;
-use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
+use self::command::create_command_cgroup;
+pub use self::command::{Outcome, Running, exit_code};
+pub use self::probe::Probe;
 use crate::binaries;
-use crate::layout::{Address, HostPlan, LabLayout};
+use crate::layout::{HostPlan, LabLayout};
 use crate::recipe::tail;
 use crate::sandbox::cgroup::{self, Hierarchies};
 use crate::sandbox::clock_shift::Function;
@@ -37,125 +41,6 @@ const CLOCK_SHIFT_TIMEOUT: Duration = Duration::from_secs(10);
 /// resumed. Every process is stopped during a shutdown. `env` prevents the use of shell builtins
 /// such as `kill`, which would also run outside the namespace.
 const WAIT_SCRIPT: &str = "/usr/bin/env -i \"$@\"; exit $?";
-
-/// The exit code and output of a command on a lab host.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outcome {
-    /// The exit code, or 128 plus the signal number if a signal terminated the command.
-    pub code: i32,
-    /// The standard output of the command, with invalid UTF-8 replaced.
-    pub stdout: String,
-    /// The standard error output of the command, with invalid UTF-8 replaced.
-    pub stderr: String,
-}
-
-impl Outcome {
-    pub(crate) fn new(output: &std::process::Output) -> Self {
-        Self {
-            code: exit_code(output.status),
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-        }
-    }
-
-    /// Returns whether the command exited with code 0.
-    pub fn ok(&self) -> bool {
-        self.code == 0
-    }
-
-    /// Returns the standard output. Fails with the exit code and all output if the exit code is
-    /// not 0.
-    pub fn checked(self) -> Result<String> {
-        ensure!(
-            self.ok(),
-            "exit code {}: {}{}",
-            self.code,
-            self.stdout,
-            self.stderr
-        );
-        Ok(self.stdout)
-    }
-}
-
-/// Returns the exit code of a process, or 128 plus the signal number if a signal terminated the
-/// process.
-pub fn exit_code(status: ExitStatus) -> i32 {
-    use std::os::unix::process::ExitStatusExt as _;
-    status
-        .code()
-        .or_else(|| status.signal().map(|signal| 128 + signal))
-        .unwrap_or(-1)
-}
-
-/// A background command on a host or in the probe. Dropping the value kills the command and all
-/// child processes.
-#[derive(Debug)]
-pub struct Running {
-    child: Child,
-    group: PathBuf,
-    lines: std::io::Lines<BufReader<ChildStdout>>,
-}
-
-impl Running {
-    fn start(mut command: Command, group: PathBuf) -> Result<Self> {
-        let mut child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()?;
-        let stdout = child.stdout.take().context("no pipe from the command")?;
-        Ok(Self {
-            child,
-            group,
-            lines: BufReader::new(stdout).lines(),
-        })
-    }
-
-    /// Waits for the next line of the background command's standard output. Returns `None` at the
-    /// end of the output.
-    pub fn line(&mut self) -> Result<Option<String>> {
-        self.lines
-            .next()
-            .transpose()
-            .context("cannot read the command's output")
-    }
-
-    /// Kills the command and all child processes with SIGKILL.
-    pub fn kill(&mut self) -> Result<()> {
-        cgroup::kill(&self.group)?;
-        self.child.wait().context("cannot wait for the command")?;
-        Ok(())
-    }
-
-    /// Waits for the command to exit. Returns the exit code as described for [`Outcome`].
-    pub fn wait(&mut self) -> Result<i32> {
-        Ok(exit_code(
-            self.child.wait().context("cannot wait for the command")?,
-        ))
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let result = self.kill().and_then(|()| cgroup::remove(&self.group));
-        if let Err(error) = result {
-            eprintln!("lab: {error:#}");
-        }
-    }
-}
-
-/// Creates a cgroup for a single command as a child of `group`, and returns the path of the new
-/// cgroup.
-fn create_command_cgroup(group: &std::path::Path) -> Result<PathBuf> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let name = format!(
-        "{}-{}",
-        std::process::id(),
-        NEXT.fetch_add(1, Ordering::Relaxed)
-    );
-    let child = group.join(name);
-    cgroup::create(&child)?;
-    Ok(child)
-}
 
 /// A handle to a lab host. The handle can be cloned and used from several threads.
 #[derive(Debug, Clone)]
@@ -658,70 +543,6 @@ fn is_leader(pid: u32) -> bool {
 fn is_container_init(status: &str) -> bool {
     let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
     ids.is_some_and(|ids| matches!(ids.split_whitespace().collect::<Vec<_>>()[..], [_, "1"]))
-}
-
-/// A client on the lab network that is not a host and has no operating system. Commands in the
-/// probe run on the machine, in a network namespace of the lab.
-#[derive(Debug, Clone)]
-pub struct Probe {
-    layout: Arc<LabLayout>,
-    groups: Hierarchies,
-}
-
-impl Probe {
-    pub(crate) fn new(layout: Arc<LabLayout>, groups: Hierarchies) -> Self {
-        Self { layout, groups }
-    }
-
-    /// Builds a command that runs on the machine, in the probe's network namespace.
-    pub fn command<S: AsRef<std::ffi::OsStr>>(&self, argv: impl IntoIterator<Item = S>) -> Command {
-        self.enter(&self.group(), argv)
-    }
-
-    pub fn ipv4(&self) -> std::net::Ipv4Addr {
-        Address::probe().v4
-    }
-
-    /// Moves only the calling thread into the probe's network namespace.
-    pub fn enter_network(&self) -> Result<()> {
-        net::enter_probe(&self.layout)
-    }
-
-    fn group(&self) -> PathBuf {
-        self.groups.lab(&self.layout.id).join("probe")
-    }
-
-    fn enter<S: AsRef<std::ffi::OsStr>>(
-        &self,
-        group: &std::path::Path,
-        argv: impl IntoIterator<Item = S>,
-    ) -> Command {
-        let mut command =
-            nspawn::command_in_cgroups(&group.join("cgroup.procs").display().to_string());
-        let inside = net::inside_probe(&self.layout);
-        command
-            .arg(inside.get_program())
-            .args(inside.get_args())
-            .args(argv);
-        command
-    }
-
-    /// Runs a command in the probe. Returns the exit code and output, even if the exit code is
-    /// not 0.
-    pub fn exec<S: AsRef<std::ffi::OsStr>>(
-        &self,
-        argv: impl IntoIterator<Item = S>,
-    ) -> Result<Outcome> {
-        Ok(Outcome::new(&feed(&mut self.command(argv), b"")?))
-    }
-
-    pub fn spawn<S: AsRef<std::ffi::OsStr>>(
-        &self,
-        argv: impl IntoIterator<Item = S>,
-    ) -> Result<Running> {
-        let group = create_command_cgroup(&self.group())?;
-        Running::start(self.enter(&group, argv), group)
-    }
 }
 
 #[cfg(test)]
