@@ -1,14 +1,10 @@
 //! Installs the operator, for `smartup enable-updates` and for the `updates` key of
 //! cluster.yaml.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use config::HostSpec;
-use config::json::read_or_default;
-use host::job::operator::{
-    EnableUpdates, GetOperatorBuild, InstallImage, PreviewTakeover, PreviewUpdates,
-};
+use host::job::operator::{EnableUpdates, GetOperatorBuild, InstallImage, PreviewUpdates};
 use host::operator_install::{EnablePreview, EnableRequest, EnableResult};
 use host::version::Build;
 use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
@@ -18,12 +14,13 @@ use updates_api::StoredSpec;
 
 use super::report::OPERATOR_STEP;
 use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
-use crate::console::{HostProgress, relay_events, shorten_names};
+use crate::console::{HostProgress, relay_events};
 use crate::hosts::deployment::Deployment;
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;
+use crate::updates::takeovers::preview_takeovers;
 
 /// The hint after `smartup apply` has installed or updated the operator.
 const NEXT_COMMAND: &str = "To see the update status of each node, run `smartup updates status`.";
@@ -75,51 +72,6 @@ pub fn describe_windows(preview: &EnablePreview) -> String {
         "{schedule}\nThis default window opens every night at 01:00. To choose another time, pass \
          `--window CRON DURATION` or `--any-time`."
     )
-}
-
-/// Describes the automatic updaters that the operator would replace on `hosts`, with one line for
-/// each distinct policy. `spec` is the spec of the `UpdateManager`.
-pub async fn preview_takeovers<'a>(
-    remote: &dyn HostSet,
-    hosts: impl IntoIterator<Item = &'a HostSpec>,
-    spec: &serde_json::Value,
-) -> Vec<String> {
-    let job: PreviewTakeover = read_or_default(spec);
-    describe_takeovers(
-        remote
-            .call_all(hosts, &job)
-            .await
-            .into_iter()
-            .map(|(host, result)| {
-                (
-                    if remote.is_local() {
-                        "this host"
-                    } else {
-                        host.host.as_str()
-                    },
-                    result,
-                )
-            }),
-    )
-}
-
-/// Groups the results of [`PreviewTakeover`] by policy.
-pub fn describe_takeovers<'a>(
-    results: impl IntoIterator<Item = (&'a str, Result<Option<String>>)>,
-) -> Vec<String> {
-    let mut updaters = BTreeMap::<String, Vec<&str>>::new();
-    for (host, result) in results {
-        let unknown = |e: Error| Some(format!("an unknown updater, if any: {}", e.chain()));
-        if let Some(updater) = result.unwrap_or_else(unknown) {
-            updaters.entry(updater).or_default().push(host);
-        }
-    }
-
-    let lines = updaters.into_iter().map(|(updater, hosts)| {
-        let updater = updater.replace(char::is_control, " ");
-        format!("on {}, take over from {updater}", shorten_names(&hosts))
-    });
-    lines.collect()
 }
 
 /// Refuses to replace an operator that was installed from a custom manifest or by another tool,
@@ -442,16 +394,5 @@ mod tests {
         preview.has_custom_operator = true;
         let error = refuse_custom_operator(preview).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Refused);
-    }
-
-    #[test]
-    fn takeovers_are_grouped_by_policy_and_show_failed_queries() {
-        let dnf = || Ok(Some("dnf-automatic".to_owned()));
-        let failed = Err(Error::failed("timed out"));
-        let results = [("a", dnf()), ("b", Ok(None)), ("c", dnf()), ("d", failed)];
-        insta::assert_snapshot!(describe_takeovers(results).join("\n"), @"
-        on d, take over from an unknown updater, if any: timed out
-        on a, c, take over from dnf-automatic
-        ");
     }
 }

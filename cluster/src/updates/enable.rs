@@ -4,7 +4,7 @@ use host::job::operator::PreviewUpdates;
 use host::operator_install::{EnablePreview, EnableRequest, EnableResult};
 use system::{EventReporter, Result};
 
-use crate::apply::operator_setup::preview_takeovers;
+use super::takeovers::preview_takeovers;
 use crate::config::updates_config::schedule_warnings;
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;

@@ -19,5 +19,6 @@ pub mod share;
 pub mod status;
 pub mod status_page;
 pub mod stored;
+pub mod takeovers;
 pub mod view;
 mod windows;

@@ -32,7 +32,7 @@ use self::blockers::{Blocker, Disruption, find_blockers};
 use self::recovery::{NodeRecovery, format_recovery, predict_recovery};
 use super::client::{UpdateObjects, api_error};
 use super::edits::patch_manager;
-use crate::apply::operator_setup::describe_takeovers;
+use super::takeovers::describe_takeovers;
 
 /// Computes the updates of the next seven days, and lists their current blockers.
 ///
