@@ -2,7 +2,7 @@
 
 use config::PortProtocol;
 
-use crate::network::routes::{Family, parse_routes};
+use crate::os::routes::{Family, parse_routes};
 
 /// Parses the text as interfaces, as routes and as a socket table.
 pub fn read_network(text: &str) {

@@ -108,7 +108,7 @@ impl FileSystem {
         Ok(self.real_entry(path.as_ref()))
     }
 
-    pub(super) fn intercept(&self, access: Access, path: &Path) -> io::Result<()> {
+    pub(crate) fn intercept(&self, access: Access, path: &Path) -> io::Result<()> {
         if self.is_read_only && matches!(access, Access::Change) {
             return Err(io::Error::other("a dry run must not change files"));
         }

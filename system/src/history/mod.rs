@@ -1,8 +1,7 @@
-//! The journal of changes to a host, the audit log, and the reversal of changes.
+//! The journal of changes to a host, its checkpoints, and the audit log.
 
 pub(crate) mod audit_log;
 pub(crate) mod checkpoint;
 pub(crate) mod journal;
-pub(crate) mod undo;
 pub(crate) mod undo_timer;
 pub(crate) mod undone_change;

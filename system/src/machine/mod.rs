@@ -1,10 +1,13 @@
 //! All access to a host: files, commands, systemd and the kernel.
 
+pub(crate) mod change_marker;
 pub(crate) mod dry_run;
+pub(crate) mod file_cache;
 pub(crate) mod local_commands;
 mod monitored;
 pub(crate) mod os;
-pub(crate) mod progress;
+pub(crate) mod port_test;
+pub(crate) mod unit_log;
 
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
@@ -17,14 +20,14 @@ use std::{fmt, io};
 
 use config::PortProtocol;
 
-use crate::network::port_test::PortServer;
+use crate::command::progress::{CommandProgress, ProgressMark};
+use crate::machine::port_test::PortServer;
 use crate::platform::{PacketFilter, PacketSocket};
 use crate::systemd::dbus::SystemBus;
 use crate::{CommandOutput, Commands, FileSystem, OptionSyntax, Result, ServiceManager, Systemd};
 use dry_run::DryRun;
 use local_commands::LocalCommands;
 use os::{LocalOs, Os};
-use progress::{CommandProgress, ProgressMark};
 
 /// The access of one smartup run to a host. Clones are cheap, and belong to the same run.
 #[derive(Clone)]

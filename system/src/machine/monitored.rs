@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncRead;
 
-use super::progress::{CommandProgress, MAX_LINE_BYTES};
+use crate::command::progress::{CommandProgress, MAX_LINE_BYTES};
 use crate::command::{CommandOutput, MAX_OUTPUT, PACKAGE_ENVIRONMENT, child_command};
 use crate::{Context as _, OutputTail, Result};
 

@@ -14,7 +14,8 @@ use rustix::process::{Pid, Signal};
 use rustix::system::uname;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::network::port_test::{self, PortServer};
+use crate::machine::port_test;
+use crate::machine::port_test::PortServer;
 use crate::platform::{self, PacketFilter, PacketWork};
 
 /// The socket for the native protocol of the systemd journal (systemd.journal-fields(7)).

@@ -1,8 +1,6 @@
-//! The addresses, routes and listening sockets of a host.
+//! The addresses and listening sockets of a host.
 
 pub(crate) mod addresses;
 pub(crate) mod listeners;
 pub(crate) mod overlap;
 pub(crate) mod placement;
-pub(crate) mod port_test;
-pub(crate) mod routes;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use config::{InterfaceName, Subnet};
 use serde::Deserialize;
 
-use crate::network::routes::{Family, Route, default_interface, parse_routes};
+use crate::os::routes::{Family, Route, default_interface, parse_routes};
 use crate::{Context as _, Error, Machine, PackageInstaller, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

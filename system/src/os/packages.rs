@@ -100,7 +100,7 @@ impl PackageInstaller {
     }
 
     /// Returns the name of the package manager's binary in `PATH`, or the default name.
-    pub(super) fn binary_in_path(self, machine: &Machine) -> &'static str {
+    pub(crate) fn binary_in_path(self, machine: &Machine) -> &'static str {
         self.find_binary(|name| machine.which(name).is_some())
             .unwrap_or(self.binary())
     }
@@ -163,7 +163,7 @@ impl PackageInstaller {
     /// with cloud-init on Debian 13. Only apt resolves such a conflict by default.
     ///
     /// Returns false if apt cannot simulate the installation, for example without package lists.
-    pub(super) async fn check_for_removals(self, machine: &Machine, package: &str) -> Result<bool> {
+    pub(crate) async fn check_for_removals(self, machine: &Machine, package: &str) -> Result<bool> {
         if self != Self::Apt {
             return Ok(true);
         }
@@ -189,7 +189,7 @@ impl PackageInstaller {
     }
 
     /// Makes one attempt to install a package. The caller must check the exit code.
-    pub(super) async fn install_package(
+    pub(crate) async fn install_package(
         self,
         machine: &Machine,
         package: &str,
@@ -223,7 +223,7 @@ pub fn os_release_field<'a>(os_release: &'a str, key: &str) -> Option<&'a str> {
 
 /// The timeout for package manager commands. The value allows for a slow mirror and a slow
 /// connection. A command that takes longer is considered hung.
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(900);
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(900);
 
 #[cfg(test)]
 mod tests {

@@ -3,12 +3,9 @@
 pub(crate) mod dbus;
 mod login;
 pub(crate) mod manager;
-pub(crate) mod marker;
 pub(crate) mod state;
-pub(crate) mod steps;
 pub(crate) mod transient;
 pub(crate) mod unit_command;
-pub(crate) mod unit_log;
 
 use std::fmt;
 use std::ops::Deref;
@@ -107,7 +104,7 @@ impl Systemd {
     }
 
     /// Returns true if the unit is active, and is enabled according to the symbolic links on disk.
-    async fn is_active_and_enabled(&self, name: &str) -> Result<bool> {
+    pub(crate) async fn is_active_and_enabled(&self, name: &str) -> Result<bool> {
         Ok(self.is_active(name).await?
             && self.unit_file_state(name).await? == UnitFileState::Enabled)
     }

@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use similar::TextDiff;
 
 use crate::fs::checksum::sha256_hex;
-use crate::fs::directories::make_directories;
-use crate::{Error, FileState, Host, Result, StateChange, Step, StepState, os::selinux};
+use crate::steps::directories::make_directories;
+use crate::{Error, FileState, Host, Result, StateChange, Step, StepState, selinux};
 
 /// A function that computes the desired content of a file from the current content. The argument is
 /// `None` if the file does not exist.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 
-use crate::fs::directories::make_directories;
+use crate::steps::directories::make_directories;
 use crate::{
     Context as _, FileSystem, Host, Journal, Result, Step, StepState, UndoRecord, UndoneChange,
     if_found,

@@ -1,5 +1,9 @@
 //! Runs commands on this host.
 
+pub(crate) mod log;
+pub(crate) mod output_tail;
+pub(crate) mod progress;
+
 use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -10,7 +14,7 @@ use tokio::io::AsyncRead;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::command_log::log_command;
+use crate::command::log::log_command;
 use crate::{CommandProgress, Context as _, Error, OutputTail, Result};
 
 /// The environment variable that contains the sudo password for SSH hosts.

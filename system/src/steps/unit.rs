@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 
-use crate::systemd::marker::restart_marker;
+use crate::machine::change_marker::restart_marker;
 use crate::{
     ActiveState, Error, Host, LoadState, ProbeResult, Result, StateChange, Step, StepState,
     UndoRecord, UnitState, last_lines,

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use config::PreflightCheck;
 
-use crate::{Error, FileSystem, Host, PreflightFinding, Result, os::selinux};
+use crate::{Error, FileSystem, Host, PreflightFinding, Result, selinux};
 
 const MIB: u64 = 1024 * 1024;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 
 use crate::history::checkpoint::checksum;
-use crate::os::selinux;
+use crate::selinux;
 use crate::{FileState, Host, JournalEntry, Result, Step, StepState, UndoRecord};
 
 /// A step that restores the original state of a file that smartup no longer manages. The step does

@@ -23,6 +23,6 @@ pub fn mark_changed(machine: &Machine, unit: &str) -> Result<()> {
 
 /// Returns the path of the marker file that indicates that `unit` needs a restart or reload.
 /// [`mark_changed`] creates the file.
-pub(super) fn restart_marker(unit: &str) -> PathBuf {
+pub(crate) fn restart_marker(unit: &str) -> PathBuf {
     Path::new("/run/smartup/changed").join(unit)
 }

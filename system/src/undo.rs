@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crate::fs::checksum::sha256_hex;
 use crate::fs::files::temporary_path;
-use crate::fs::install::backup_path;
-use crate::fs::restore_file::restore_file_state;
-use crate::fs::symlink::undo_symlink;
-use crate::os::kernel::sysctl_path;
+use crate::steps::install::backup_path;
+use crate::steps::kernel::sysctl_path;
+use crate::steps::restore_file::restore_file_state;
+use crate::steps::symlink::undo_symlink;
 use crate::{
     ActiveState, Context as _, FileState, Host, JournalEntry, Result, UndoOutcome, UndoRecord,
-    UndoneChange, UnitFileState, audit_changes, os::selinux,
+    UndoneChange, UnitFileState, audit_changes, selinux,
 };
 
 /// The options of [`undo_all`], which select the host changes that a reset leaves in place.

@@ -29,7 +29,7 @@ const IDLE_DIVISOR: u128 = 50;
 const MAX_RECORDED_LINES: usize = 200;
 /// The maximum length of a recorded line, in bytes. A longer line is omitted, because a redactor
 /// would not recognize a truncated secret.
-pub(super) const MAX_LINE_BYTES: usize = 1024;
+pub(crate) const MAX_LINE_BYTES: usize = 1024;
 
 impl ProgressMark {
     /// Returns true if the command made progress since `earlier`: the command printed a line, or
@@ -82,7 +82,7 @@ impl CommandProgress {
     }
 
     /// Records a complete line of output. A progress bar leaves only its last state.
-    pub(super) fn record_line(&self, line: &[u8]) {
+    pub(crate) fn record_line(&self, line: &[u8]) {
         if !self.is_recording {
             return;
         }

@@ -9,7 +9,7 @@ use ring::digest;
 
 use crate::fs::files::temporary_path;
 use crate::{
-    Context as _, FileSystem, Host, JournalEntry, Result, UndoRecord, mark_changed, os::selinux,
+    Context as _, FileSystem, Host, JournalEntry, Result, UndoRecord, mark_changed, selinux,
 };
 
 /// Installs a large file atomically, and marks the systemd unit `read_by` for a restart or reload.
