@@ -5,15 +5,17 @@ use config::{K3sVersion, Role};
 use prost::Message as _;
 use system::OptionSyntax;
 
-use crate::etcd::client::{InitialCluster, proto};
+use crate::config_plan::role_flags;
+use crate::etcd::client::InitialCluster;
+use crate::etcd::shared_files;
+use crate::install::{binary, unit};
+use crate::removal::packet_filter;
+use crate::service::crash_loop;
+use crate::transport::proto;
 use crate::upgrade::skew::{
     RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join,
 };
 use crate::{ClusterNetwork, EnvFile, K3sFlags, Member, MemberHealth, MemberState, diagnose_log};
-use crate::{
-    install::binary, install::unit, removal::packet_filter, secrets::shared_files,
-    service::crash_loop, settings::role_flags,
-};
 
 /// Checks that k3s flags survive formatting and parsing, and that merging is idempotent. Skips
 /// input with NUL bytes, which an environment variable cannot contain.

@@ -9,7 +9,7 @@ use config::{NodeName, Role};
 use system::{Error, HostOption, Machine, OptionSyntax, Result};
 
 use crate::fixed_paths::DEFAULT_BINARY;
-use crate::http_client::HttpProxy;
+use crate::transport::http_client::HttpProxy;
 use crate::{Connector, EffectiveSettings, Installation, NetworkConnector, Origin};
 
 /// A machine, its k3s installation, and its connections to the cluster. The value is immutable and

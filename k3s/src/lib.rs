@@ -5,15 +5,17 @@
 
 mod config;
 mod config_plan;
-mod connector;
 mod etcd;
 mod fixed_paths;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod host_ports;
-pub mod http_client;
+mod images;
 mod install;
+mod installation;
+mod join_target;
 mod k3s_host;
+mod kept_settings;
 mod kubernetes;
 pub mod paths;
 mod removal;
@@ -21,20 +23,20 @@ pub mod restore;
 mod secrets;
 mod service;
 mod settings;
+mod transport;
 mod upgrade;
 
+pub use config::cluster_network::ClusterNetwork;
+pub use config::env_file::{AGENT_TOKEN, EnvFile};
+pub use config::flags::K3sFlags;
 pub use config::{EffectiveSettings, SettingSource, SettingSources, read_drop_in};
+pub use config_plan::role_flags::{check_agent_files, flags_of_the_other_role, unknown_flags};
 pub use config_plan::{configured_node_ips, planned_installation};
-pub use connector::{
-    ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,
-};
 pub use etcd::client::{
     CLIENT_PORT as ETCD_CLIENT_PORT, EtcdClient, EtcdError, Member, MemberHealth, MemberId,
     MemberRemoval, MemberState, etcd_members, etcd_members_for_display, etcd_members_via,
 };
-pub use etcd::endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
 pub use etcd::local_member::{may_depart, may_stop_here, quorum_needing_local_member};
-pub use etcd::proto as etcd_proto;
 pub use etcd::quota::no_space_error;
 pub use etcd::snapshot::{
     EtcdSnapshot, SnapshotName, list_snapshots, save_snapshot, snapshot_directory,
@@ -43,6 +45,7 @@ pub use etcd::snapshot_file::SnapshotFile;
 pub use etcd::timing_probe::measure_etcd_timing;
 pub use fixed_paths::ENV_FILE;
 pub use host_ports::{HostPortsStep, LostHostPorts, lost_host_ports};
+pub use images::{ImageArchive, ImageSources, ImagesStep};
 pub use install::adopted::adoption_required;
 pub use install::binary::{
     BinaryStep, checksum_of, download_source, fetched_source, remove_download, source_binary,
@@ -50,22 +53,19 @@ pub use install::binary::{
 };
 pub use install::cgroups::check_cgroups;
 pub use install::datastore::{examine_datastore, owns_data, remove_data_guard, starts_empty};
-pub use install::images::{ImageArchive, ImageSources, ImagesStep};
-pub use install::installation::{DropIn, Installation, Origin};
 pub use install::preflight::{
     ClusterPreflight, check_data_mounts, check_etcd_access, check_fsync, cluster_preflight,
     other_role_error, preflight, silent_endpoint_warning,
 };
 pub use install::steps::{K3sSteps, plan};
+pub use installation::{DropIn, Installation, Origin};
+pub use join_target::{JoinResponse, JoinTarget, published_ca};
 pub use k3s_host::{K3sHost, effective_settings, host_binary};
 pub use k3s_safety::quorum::Quorum;
-pub use kubernetes::api::{JoinResponse, JoinTarget, published_ca};
+pub use kept_settings::KeptSetting;
 pub use kubernetes::api_certificate::serves_address;
 pub use kubernetes::api_error::{api_failure, describe_api_error, is_transient};
 pub use kubernetes::client::{ClusterApi, api_client, check_api};
-pub use kubernetes::connector::{
-    ApiService, client_builder, client_with_connector, keepalive_client_builder,
-};
 pub use kubernetes::delete_node::{
     NodeDeletion, delete_node, delete_node_password, delete_node_with_password,
 };
@@ -103,15 +103,19 @@ pub use secrets::token_rotation::{rotate_token, starts_with_token, token_step};
 pub use service::diagnose::{StartFailure, diagnose_log};
 pub use service::node_health::MIN_UPTIME;
 pub use service::restart::{config_rollback_plans, outage_restart_plan, restart_plan};
-pub use settings::cluster_network::ClusterNetwork;
 pub use settings::cluster_settings::{ClusterSettings, SettingDifference};
 pub use settings::cni::installed_cni;
 pub use settings::desired::K3sSettings;
-pub use settings::env_file::{AGENT_TOKEN, EnvFile};
-pub use settings::flags::K3sFlags;
-pub use settings::kept_settings::KeptSetting;
-pub use settings::role_flags::{check_agent_files, flags_of_the_other_role, unknown_flags};
 pub use tower::BoxError;
+pub use transport::connector::{
+    ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,
+};
+pub use transport::etcd_endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
+pub use transport::http_client;
+pub use transport::kube_client::{
+    ApiService, client_builder, client_with_connector, keepalive_client_builder,
+};
+pub use transport::proto as etcd_proto;
 pub use upgrade::host_upgrade::{
     K3sUpgrade, check_join_version, check_version_unchanged, retry_request, version_to_upgrade,
 };

@@ -4,7 +4,10 @@
 //! `k3s.io/node-args` annotations in `testdata/configs`. This module writes nothing.
 
 mod arguments;
+pub(crate) mod cluster_network;
 mod effective;
+pub(crate) mod env_file;
+pub(crate) mod flags;
 mod scalar;
 mod sources;
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! lacks a desired value.
 
 mod prediction;
+pub(crate) mod role_flags;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -11,10 +11,10 @@ use k3s_safety::member::host_of;
 pub use k3s_safety::member::{Member, MemberHealth, MemberId, MemberState};
 use system::{Machine, RetryPolicy};
 
-use crate::connector::Connector;
-pub use crate::etcd::endpoint::EtcdError;
-use crate::etcd::endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
-pub(crate) use crate::etcd::proto;
+use crate::transport::connector::Connector;
+pub use crate::transport::etcd_endpoint::EtcdError;
+use crate::transport::etcd_endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
+use crate::transport::proto;
 use crate::{K3sHost, NodeInfo, paths};
 
 /// The default timeout for an etcd request. A healthy member responds within milliseconds.

@@ -13,8 +13,8 @@ use config::Role;
 use system::{Context as _, Error, Host, Machine, Result, Step, StepState, backup_path};
 
 use crate::etcd::client::{EtcdClient, EtcdError, MemberState};
-use crate::etcd::endpoint::EtcdStatus;
 use crate::etcd::local_member::has_etcd_data;
+use crate::transport::etcd_endpoint::EtcdStatus;
 use crate::{K3sHost, paths};
 
 /// The timeout for an etcd downgrade. The leader checks the versions of the members every 4 s, and

@@ -2,11 +2,9 @@
 
 pub(crate) mod client;
 pub(crate) mod downgrade;
-pub(crate) mod endpoint;
-pub(crate) mod grpc;
 pub(crate) mod local_member;
-pub mod proto;
 pub(crate) mod quota;
+pub(crate) mod shared_files;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_file;
 pub(crate) mod stored_members;

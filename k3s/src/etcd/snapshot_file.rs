@@ -10,7 +10,7 @@ use prost::encoding::decode_varint;
 use sha2::{Digest as _, Sha256};
 use system::{Context as _, Error, Machine, Result, encode_hex};
 
-use crate::secrets::shared_files::{SharedFiles, parse_secrets};
+use crate::etcd::shared_files::{SharedFiles, parse_secrets};
 use crate::{K3sHost, paths};
 
 /// The magic number and the format version of bbolt, which follow the 16-byte header of the first
@@ -330,7 +330,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::secrets::shared_files::tests::encrypted;
+    use crate::etcd::shared_files::tests::encrypted;
 
     fn snapshot(content: &[u8]) -> Vec<u8> {
         let mut text = vec![0; MAGIC_OFFSET];

@@ -13,7 +13,7 @@ use system::{
 
 use crate::config_plan::drop_in_text;
 use crate::install::certificate_step::ApiCertificateStep;
-use crate::install::installation::record_path;
+use crate::installation::record_path;
 use crate::service::start::StartStep;
 use crate::{
     DropIn, Installation, K3sFlags, K3sHost, K3sSettings, api_client, paths, read_drop_in,

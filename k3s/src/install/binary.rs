@@ -15,7 +15,7 @@ use system::{
     StepState, install_file,
 };
 
-use crate::http_client::{Destination, HttpError, HttpProxy, HttpRequest};
+use crate::transport::http_client::{Destination, HttpError, HttpProxy, HttpRequest};
 use crate::{K3sHost, host_binary, paths};
 
 const OFFICIAL_RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";

@@ -14,7 +14,7 @@ use crate::config_plan::{ConfigPlan, HostConfig};
 use crate::etcd::timing_probe::fsync_times;
 use crate::install::datastore::owns_data;
 use crate::install::unit::{self, find_vendor_unit};
-use crate::kubernetes::api::published_ca;
+use crate::join_target::published_ca;
 use crate::removal::mounts::find_unmounted;
 use crate::settings::desired::K3sSettings;
 use crate::{

@@ -12,12 +12,12 @@ use system::{
 use tokio::time::Instant;
 
 use crate::config_plan::{ConfigPlan, HostConfig, drop_in_text};
+use crate::images::ImagesStep;
 use crate::install::binary::{BinaryStep, binary_path};
 use crate::install::datastore::{
     DataGuardStep, IncompleteDatastoreStep, examine_datastore, owns_data,
 };
 use crate::install::graceful_shutdown::GracefulShutdownStep;
-use crate::install::images::ImagesStep;
 use crate::install::unit::{VendorUnit, find_vendor_unit};
 use crate::service::etcd_join::EtcdVoteStep;
 use crate::service::lost_writes::LostWritesStep;

@@ -6,7 +6,7 @@ use config::{ApiHost, TcpPort};
 use system::{Context as _, Error, Result};
 use x509_parser::extensions::GeneralName;
 
-use crate::http_client::{Destination, HttpRequest, ServerTrust};
+use crate::transport::http_client::{Destination, HttpRequest, ServerTrust};
 use crate::{K3sHost, PeerCertificate};
 
 /// True if the server on this host presents a certificate that is valid for `host`.

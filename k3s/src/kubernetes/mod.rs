@@ -1,10 +1,8 @@
 //! Clients for the Kubernetes API, and operations on Nodes, Leases and other objects.
 
-pub(crate) mod api;
 pub(crate) mod api_certificate;
 pub(crate) mod api_error;
 pub(crate) mod client;
-pub(crate) mod connector;
 pub(crate) mod delete_node;
 pub(crate) mod deprecated_apis;
 pub(crate) mod drain;
@@ -17,6 +15,4 @@ pub(crate) mod node_info;
 pub(crate) mod node_patch;
 pub(crate) mod node_settings;
 pub(crate) mod probe;
-pub(crate) mod resolver;
 pub(crate) mod volumes;
-pub(crate) mod write_log;

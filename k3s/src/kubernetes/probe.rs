@@ -12,7 +12,7 @@ use system::{Context as _, Result};
 
 use super::lease::displayed_time;
 use crate::K3sHost;
-use crate::connector::ProbeClient;
+use crate::transport::connector::ProbeClient;
 
 /// The maximum number of idle connections that a persistent API probe keeps open: one for each
 /// concurrent health check.
@@ -142,7 +142,8 @@ mod tests {
         config.root_cert = Some(Vec::new());
         let timeout = Duration::from_secs(30);
         let client = Arc::new(
-            crate::http_client::for_api_probe(&config, timeout, idle_connections).unwrap(),
+            crate::transport::http_client::for_api_probe(&config, timeout, idle_connections)
+                .unwrap(),
         );
         let probe = ApiProbe { client, base };
         for (path, expected) in [("/livez", true), ("/readyz", false), ("/livez", true)] {

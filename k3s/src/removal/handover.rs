@@ -8,9 +8,9 @@ use config::{JoinToken, NodeName, Role};
 use system::{ActiveState, Host, Machine, ProbeResult, Result, Step as _, StepState, UndoneChange};
 
 use crate::etcd::local_member::may_stop_unit;
+use crate::kept_settings::is_same_token;
 use crate::service::ready::ApiStep;
 use crate::service::startup_watch::StartupWatch;
-use crate::settings::kept_settings::is_same_token;
 use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, K3sHost, Origin, SettingSources, paths};
 
 /// The k3s settings whose removal requires no restart. A name from `tls-san` stays in the

@@ -3,8 +3,8 @@
 use config::{JoinToken, Role};
 use system::StepPlan;
 
-use crate::settings::env_file::AGENT_TOKEN;
-use crate::settings::kept_settings::KeptValues;
+use crate::config::env_file::AGENT_TOKEN;
+use crate::kept_settings::KeptValues;
 use crate::{EnvFile, K3sFlags, K3sHost};
 
 /// Returns the plan that configures a server to start the restored cluster (if `first` is true) or

@@ -7,7 +7,7 @@ use config::{JoinToken, Role};
 use system::{Context as _, Error, Host, Machine, Result};
 
 use super::cluster_reset::cluster_reset_flags;
-use crate::settings::role_flags::unknown_flags;
+use crate::config_plan::role_flags::unknown_flags;
 use crate::{EnvFile, K3sFlags, K3sHost, SnapshotFile, effective_settings, host_binary};
 
 /// Timeout for a test restore. The value allows for a large database on a slow disk.

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use system::{Error, Result};
 
-use crate::etcd::client::proto;
+use crate::transport::proto;
 use crate::{EtcdClient, K3sHost, effective_settings, paths};
 
 /// The URL of the k3s procedure that enables the encryption of Secrets in an existing cluster.

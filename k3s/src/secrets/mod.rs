@@ -4,5 +4,4 @@ pub(crate) mod bootstrap_token;
 pub(crate) mod certificates;
 pub(crate) mod encryption;
 pub(crate) mod server_api;
-pub(crate) mod shared_files;
 pub(crate) mod token_rotation;

@@ -8,7 +8,7 @@ use reqwest::{Certificate, StatusCode};
 use serde_json::Value;
 use system::{Context as _, Error, Result};
 
-use crate::http_client::{Destination, HttpRequest};
+use crate::transport::http_client::{Destination, HttpRequest};
 use crate::{K3sHost, paths};
 
 /// A client for k3s on this server. k3s accepts the server token as an administrator credential.

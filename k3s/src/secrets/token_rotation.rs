@@ -8,11 +8,11 @@ use config::{JoinToken, Role, TcpPort};
 use serde_json::json;
 use system::{Context as _, ErrorKind, Host, ProbeResult, Result, StepPlan, run_plans};
 
+use crate::config::env_file::AGENT_TOKEN;
+use crate::etcd::shared_files::with_password;
+use crate::kept_settings::{KeptValues, is_same_token, token_text};
 use crate::paths;
 use crate::secrets::server_api::ServerApi;
-use crate::secrets::shared_files::with_password;
-use crate::settings::env_file::AGENT_TOKEN;
-use crate::settings::kept_settings::{KeptValues, is_same_token, token_text};
 use crate::{EnvFile, K3sHost, effective_settings};
 
 /// The timeout for the request that rotates the server token. During the request, k3s re-encrypts

@@ -1,12 +1,7 @@
 //! The desired settings of k3s, and their translation to flags and environment variables.
 
 pub(crate) mod cgroup_v1;
-pub(crate) mod cluster_network;
 pub(crate) mod cluster_settings;
 pub(crate) mod cni;
 pub(crate) mod desired;
-pub(crate) mod env_file;
-pub(crate) mod flags;
-pub(crate) mod kept_settings;
 pub(crate) mod own_flags;
-pub(crate) mod role_flags;

@@ -9,8 +9,8 @@ use config::{K3sConfig, NodeService, Role};
 use ipnet::IpNet;
 use system::{Error, Result};
 
+use crate::config::flags::flag_name;
 use crate::settings::desired::{CIDR_KEYS, default_cidrs, items_of, parse_items};
-use crate::settings::flags::flag_name;
 use crate::{AGENT_TOKEN, EffectiveSettings, EnvFile, K3sFlags, K3sSettings};
 
 /// The flags of a server that runs only etcd (k3s, "Managing Server Roles").

@@ -15,6 +15,7 @@ use system::{
     RetryPolicy, Step, StepPlan, StepState, backup_path, install_file, last_lines,
 };
 
+use crate::config_plan::role_flags::unknown_flags;
 use crate::etcd::client as etcd;
 use crate::etcd::downgrade::{
     CancelDowngradeStep, lower_cluster_version, remove_saved_etcd_version, save_etcd_version,
@@ -29,7 +30,6 @@ use crate::kubernetes::deprecated_apis::removed_apis_in_use;
 use crate::kubernetes::node_info::list_nodes;
 use crate::service::restart::ready_plan;
 use crate::service::start::StartStep;
-use crate::settings::role_flags::unknown_flags;
 use crate::upgrade::removed_arguments::removed_arguments;
 use crate::upgrade::skew::{
     RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join,

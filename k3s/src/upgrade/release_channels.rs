@@ -8,7 +8,8 @@ use serde::Deserialize;
 use system::{Context as _, Error, Result};
 
 use crate::K3sHost;
-use crate::http_client::{self, Destination, HttpError, HttpRequest};
+use crate::transport::http_client;
+use crate::transport::http_client::{Destination, HttpError, HttpRequest};
 
 /// The timeout for a host's query of the release channels. The timeout is short, because it delays
 /// each report behind a firewall that drops the request.

@@ -7,8 +7,8 @@ use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, 
 use tokio::net::TcpSocket;
 
 use super::*;
-use crate::connector::NetworkConnector;
-use crate::etcd::grpc::GrpcEndpoint;
+use crate::transport::connector::NetworkConnector;
+use crate::transport::grpc::GrpcEndpoint;
 
 /// A test CA, and one certificate that all members and clients share.
 struct TestPki {

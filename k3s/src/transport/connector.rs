@@ -9,11 +9,12 @@ use reqwest::Response;
 use reqwest::tls::TlsInfo;
 use tower::BoxError;
 
-use crate::etcd::endpoint::{EtcdCredentials, EtcdEndpoint};
-use crate::etcd::grpc::GrpcEndpoint;
-use crate::http_client::{self, HttpError, HttpRequest};
-pub use crate::http_client::{Destination, ServerTrust};
-use crate::kubernetes::connector::{client_builder, node_client_builder, parse_kubeconfig};
+use crate::transport::etcd_endpoint::{EtcdCredentials, EtcdEndpoint};
+use crate::transport::grpc::GrpcEndpoint;
+use crate::transport::http_client;
+pub use crate::transport::http_client::{Destination, ServerTrust};
+use crate::transport::http_client::{HttpError, HttpRequest};
+use crate::transport::kube_client::{client_builder, node_client_builder, parse_kubeconfig};
 
 /// The time without data after which a request to the Kubernetes API fails.
 const API_READ_TIMEOUT: Duration = Duration::from_secs(5);

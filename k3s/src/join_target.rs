@@ -9,8 +9,8 @@ use system::{Context as _, Error, Result};
 
 use crate::ClusterNetwork;
 use crate::K3sHost;
-use crate::http_client::{Destination, HttpError, HttpRequest, ServerTrust};
-use crate::secrets::shared_files::{SharedFiles, parse_secrets};
+use crate::etcd::shared_files::{SharedFiles, parse_secrets};
+use crate::transport::http_client::{Destination, HttpError, HttpRequest, ServerTrust};
 
 /// The API address, the port and the token of the cluster that a host is about to join.
 #[derive(Debug)]

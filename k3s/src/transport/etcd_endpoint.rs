@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use k3s_safety::member::{Member, MemberHealth, MemberId};
 
-use crate::etcd::proto;
+use crate::transport::proto;
 
 /// The client URL of a single etcd member. Each method sends one request, without a retry.
 #[async_trait]

@@ -7,7 +7,7 @@ use config::Role;
 use system::{Context as _, Error, Machine, Result, UnitCommand, UnitFileState};
 
 use crate::config::read_sources;
-use crate::install::installation::record_path;
+use crate::installation::record_path;
 use crate::{Installation, Origin, fixed_paths};
 
 /// The names of the k3s units that smartup, the k3s installer and k3s-ansible create, in order of

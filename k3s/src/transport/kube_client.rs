@@ -17,8 +17,8 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use tower::util::BoxService;
 use tower::{BoxError, Service, ServiceBuilder, ServiceExt as _};
 
-use crate::kubernetes::resolver::NameResolver;
-use crate::kubernetes::write_log::log_writes;
+use crate::transport::resolver::NameResolver;
+use crate::transport::write_log::log_writes;
 
 /// The timeout for connecting to the API server through a tunnel, which can require an SSH login
 /// first.

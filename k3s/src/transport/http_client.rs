@@ -15,7 +15,7 @@ use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, ClientBuilder, NoProxy, Proxy, Url};
 use tower::BoxError;
 
-use crate::kubernetes::resolver::NameResolver;
+use crate::transport::resolver::NameResolver;
 
 /// The timeout for a request to a k3s server. A slower server counts as unreachable.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(5);

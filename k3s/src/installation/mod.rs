@@ -1,5 +1,7 @@
 //! The description of k3s on this host: its unit, its binary and its directories.
 
+pub(crate) mod discovery;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

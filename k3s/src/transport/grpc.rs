@@ -10,8 +10,10 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::etcd::endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdError, EtcdStatus};
-use crate::etcd::proto;
+use crate::transport::etcd_endpoint::{
+    EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdError, EtcdStatus,
+};
+use crate::transport::proto;
 
 /// The maximum size of an etcd response in bytes. A response can contain a page of Secrets of up to
 /// 1 MiB each.

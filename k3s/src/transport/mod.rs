@@ -1,0 +1,11 @@
+//! The connections to the Kubernetes API, etcd and HTTP servers. This layer does not depend on the
+//! installation of k3s.
+
+pub(crate) mod connector;
+pub(crate) mod etcd_endpoint;
+pub(crate) mod grpc;
+pub mod http_client;
+pub(crate) mod kube_client;
+pub mod proto;
+pub(crate) mod resolver;
+pub(crate) mod write_log;
