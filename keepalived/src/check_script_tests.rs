@@ -28,20 +28,20 @@ struct Run {
     requests: Vec<String>,
     heartbeat: Option<String>,
     unready: String,
-    verdict: String,
+    unhealthy: String,
 }
 
 /// Runs keepalived's check script with a fake `curl`. `codes` has one digit for each request, which
 /// is the exit code of `curl`.
-fn run(args: &[&str], heartbeat: Option<&str>, verdict: &str, codes: &str) -> Run {
+fn run(args: &[&str], heartbeat: Option<&str>, unhealthy: &str, codes: &str) -> Run {
     let directory = tempfile::tempdir().unwrap();
-    let [heartbeat_file, unready_file, verdict_file] =
-        ["heartbeat", "unready", "verdict"].map(|name| directory.path().join(name));
+    let [heartbeat_file, unready_file, unhealthy_file] =
+        ["heartbeat", "unready", "unhealthy"].map(|name| directory.path().join(name));
     if let Some(heartbeat) = heartbeat {
         fs::write(&heartbeat_file, heartbeat).unwrap();
     }
-    fs::write(&unready_file, verdict).unwrap();
-    fs::write(&verdict_file, verdict).unwrap();
+    fs::write(&unready_file, unhealthy).unwrap();
+    fs::write(&unhealthy_file, unhealthy).unwrap();
     let script = CheckScript {
         port: 9443,
         tls_dir: "/tls",
@@ -49,7 +49,7 @@ fn run(args: &[&str], heartbeat: Option<&str>, verdict: &str, codes: &str) -> Ru
         heartbeat_file: heartbeat_file.to_str().unwrap(),
         only_server_file: "/nonexistent",
         unready_file: unready_file.to_str().unwrap(),
-        verdict_file: verdict_file.to_str().unwrap(),
+        unhealthy_file: unhealthy_file.to_str().unwrap(),
     };
     let output = Command::new("/bin/sh")
         .arg("-c")
@@ -68,7 +68,7 @@ fn run(args: &[&str], heartbeat: Option<&str>, verdict: &str, codes: &str) -> Ru
         requests: stdout.lines().map(str::to_owned).collect(),
         heartbeat: fs::read_to_string(heartbeat_file).ok(),
         unready: fs::read_to_string(unready_file).unwrap(),
-        verdict: fs::read_to_string(verdict_file).unwrap(),
+        unhealthy: fs::read_to_string(unhealthy_file).unwrap(),
     }
 }
 
@@ -77,30 +77,30 @@ fn with_a_heartbeat_the_backstop_only_empties_the_heartbeat() {
     let run = run(&["backstop"], Some("alive\n"), "1\n", "");
     assert!(run.succeeded && run.requests.is_empty(), "{run:?}");
     assert_eq!(run.heartbeat.as_deref(), Some(""));
-    assert_eq!(run.verdict, "1\n");
+    assert_eq!(run.unhealthy, "1\n");
 }
 
 #[test]
-fn without_a_heartbeat_the_backstop_clears_a_stale_verdict() {
+fn without_a_heartbeat_the_backstop_clears_a_stale_unhealthy_file() {
     for heartbeat in [None, Some("")] {
         let run = run(&["backstop"], heartbeat, "1\n", "00");
         assert!(run.succeeded, "{run:?}");
         assert_eq!(run.requests, [LIVE, READY]);
         assert_eq!(run.unready, "0\n");
-        assert_eq!(run.verdict, "0\n");
+        assert_eq!(run.unhealthy, "0\n");
     }
 }
 
 #[test]
 fn only_two_failed_liveness_checks_release_the_vip_immediately() {
-    for (codes, verdict, succeeded) in [
+    for (codes, unhealthy, succeeded) in [
         ("700", "0\n", true),
         ("07", "0\n", false),
         ("777", "1\n", false),
     ] {
         let run = run(&["backstop"], None, "", codes);
         assert_eq!(run.requests.len(), codes.len(), "{run:?}");
-        assert_eq!(run.verdict, verdict, "{codes}");
+        assert_eq!(run.unhealthy, unhealthy, "{codes}");
         assert_eq!(run.succeeded, succeeded, "{codes}");
     }
 }
@@ -112,7 +112,7 @@ fn without_an_argument_the_script_checks_readiness_and_changes_nothing() {
         assert_eq!(run.succeeded, succeeded);
         assert_eq!(run.requests, [READY]);
         assert_eq!(run.heartbeat.as_deref(), Some("alive\n"));
-        assert_eq!(run.verdict, "1\n");
+        assert_eq!(run.unhealthy, "1\n");
     }
 }
 
@@ -129,11 +129,11 @@ fn a_server_with_an_unrelated_ca_is_unhealthy() {
         heartbeat_file: "heartbeat",
         only_server_file: "only-server",
         unready_file: "unready",
-        verdict_file: "verdict",
+        unhealthy_file: "unhealthy",
     };
     let script = format!("curl() {{ :; }}\n{}", script.render().unwrap());
 
-    for (recorded, current, verdict) in [
+    for (recorded, current, unhealthy) in [
         (pem("a"), pem("a"), "0\n"),
         (pem("a").trim().into(), pem("a").trim().into(), "0\n"),
         (pem("a") + &pem("b"), pem("c") + &pem("b"), "0\n"),
@@ -147,8 +147,8 @@ fn a_server_with_an_unrelated_ca_is_unhealthy() {
             .current_dir(directory.path())
             .status();
 
-        assert_eq!(status.unwrap().success(), verdict == "0\n", "{current}");
-        assert_eq!(fs::read_to_string(at("verdict")).unwrap(), verdict);
+        assert_eq!(status.unwrap().success(), unhealthy == "0\n", "{current}");
+        assert_eq!(fs::read_to_string(at("unhealthy")).unwrap(), unhealthy);
     }
 }
 
@@ -162,7 +162,7 @@ fn a_timeout_does_not_release_the_vip_of_the_only_server() {
         heartbeat_file: "heartbeat",
         only_server_file: "only-server",
         unready_file: "unready",
-        verdict_file: "verdict",
+        unhealthy_file: "unhealthy",
     };
     let script = format!("curl() {{ return 28; }}\n{}", script.render().unwrap());
 
@@ -174,6 +174,6 @@ fn a_timeout_does_not_release_the_vip_of_the_only_server() {
             .status();
 
         assert_eq!(status.unwrap().success(), keeps_vip);
-        assert_eq!(directory.path().join("verdict").exists(), !keeps_vip);
+        assert_eq!(directory.path().join("unhealthy").exists(), !keeps_vip);
     }
 }

@@ -92,7 +92,7 @@ impl KeepalivedSettings {
             realtime_limit: release.realtime_limit(),
             state_file,
             unready_file: &track_files.unready.to_string_lossy(),
-            verdict_file: &track_files.unhealthy.to_string_lossy(),
+            unhealthy_file: &track_files.unhealthy.to_string_lossy(),
             check_script,
             interface: self.interface.as_str(),
             router_id: self.vrrp.router_id.get(),
@@ -132,7 +132,7 @@ impl KeepalivedSettings {
             heartbeat_file: paths::HEARTBEAT,
             only_server_file: paths::ONLY_SERVER,
             unready_file: paths::UNREADY,
-            verdict_file: paths::VERDICT,
+            unhealthy_file: paths::UNHEALTHY,
         }
         .render()
         .map_err(Error::from)

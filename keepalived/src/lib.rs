@@ -11,7 +11,7 @@
 //! - The API server was ready within the last 14 seconds. No server is ready during an etcd
 //!   election, which takes up to 10 seconds with the default timing of k3s.
 //!
-//! The node daemon checks the last two conditions, and writes [`paths::VERDICT`]. If the
+//! The node daemon checks the last two conditions, and writes [`paths::UNHEALTHY`]. If the
 //! daemon stops reporting, the script [`paths::CHECK`] takes over, with one check every 5 seconds.
 //! On the only API server of a cluster, only the first condition applies.
 //!
@@ -43,5 +43,5 @@ pub use learn::learn_vrrp;
 pub use networkd::networkd_plan;
 pub use preflight::{manual_vrrp_settings, move_preflight, preflight, wire_preflight};
 pub use steps::plan;
-pub use track_files::{TrackFiles, Verdict};
+pub use track_files::{ApiHealth, TrackFiles};
 pub use wire_checks::{WireObservation, check_wire};

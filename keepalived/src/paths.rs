@@ -23,7 +23,7 @@ pub const STATE: &str = "/run/keepalived-smartup/api-down";
 pub const UNREADY: &str = "/run/keepalived-smartup/api-unready";
 /// The track file that contains 1 while the server must not hold the VIP. The node
 /// daemon writes this file. Without a [`HEARTBEAT`], [`CHECK`] writes the file instead.
-pub const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
+pub const UNHEALTHY: &str = "/run/keepalived-smartup/api-unhealthy";
 /// The heartbeat file. The node daemon writes to this file every second, and [`CHECK`]
 /// empties the file every 5 s.
 pub const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";

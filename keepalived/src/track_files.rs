@@ -8,7 +8,7 @@ use crate::paths;
 
 /// The health of the local API server, as keepalived sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ApiHealth {
     /// The local API server is ready, so this server can hold the VIP with its normal VRRP
     /// priority.
     Healthy,
@@ -19,7 +19,7 @@ pub enum Verdict {
     Unhealthy,
 }
 
-/// The paths of the two keepalived track files that encode a [`Verdict`]. Each file contains 0
+/// The paths of the two keepalived track files that encode a [`ApiHealth`]. Each file contains 0
 /// or 1.
 #[derive(Debug, Clone)]
 pub struct TrackFiles {
@@ -34,7 +34,7 @@ impl Default for TrackFiles {
     fn default() -> Self {
         Self {
             unready: paths::UNREADY.into(),
-            unhealthy: paths::VERDICT.into(),
+            unhealthy: paths::UNHEALTHY.into(),
         }
     }
 }
@@ -48,19 +48,19 @@ impl TrackFiles {
         }
     }
 
-    /// Returns each file with the text that encodes `verdict`. Write the files in the returned
+    /// Returns each file with the text that encodes `health`. Write the files in the returned
     /// order, so that a recovering server regains its priority before the next election.
-    pub fn contents(&self, verdict: Verdict) -> [(&Path, &'static str); 2] {
+    pub fn contents(&self, health: ApiHealth) -> [(&Path, &'static str); 2] {
         let text = |is_set| if is_set { "1\n" } else { "0\n" };
         [
-            (&self.unready, text(verdict != Verdict::Healthy)),
-            (&self.unhealthy, text(verdict == Verdict::Unhealthy)),
+            (&self.unready, text(health != ApiHealth::Healthy)),
+            (&self.unhealthy, text(health == ApiHealth::Unhealthy)),
         ]
     }
 
-    /// Reads the health verdict for the local API server from the track files. Like keepalived,
+    /// Reads the health of the local API server from the track files. Like keepalived,
     /// treats an empty or missing file as 0.
-    pub fn read(&self, machine: &Machine) -> Verdict {
+    pub fn read(&self, machine: &Machine) -> ApiHealth {
         let is_set = |path| {
             machine
                 .fs
@@ -68,11 +68,11 @@ impl TrackFiles {
                 .is_ok_and(|text| text.trim() == "1")
         };
         if is_set(&self.unhealthy) {
-            Verdict::Unhealthy
+            ApiHealth::Unhealthy
         } else if is_set(&self.unready) {
-            Verdict::Unready
+            ApiHealth::Unready
         } else {
-            Verdict::Healthy
+            ApiHealth::Healthy
         }
     }
 }

@@ -20,7 +20,7 @@ pub struct KeepalivedConfig<'a> {
     pub unready_file: &'a str,
     /// The path of the keepalived track file with which the node daemon or the health check
     /// script releases the VIP if the API server is unhealthy.
-    pub verdict_file: &'a str,
+    pub unhealthy_file: &'a str,
     /// The path of the script that checks the health of the API server.
     pub check_script: &'a str,
     /// The network interface that carries the VIP and the VRRP advertisements.
@@ -75,7 +75,7 @@ pub struct CheckScript<'a> {
     pub unready_file: &'a str,
     /// The path of the keepalived track file that releases the VIP. The health check script writes
     /// the file if the node daemon has no heartbeat.
-    pub verdict_file: &'a str,
+    pub unhealthy_file: &'a str,
 }
 
 impl CheckScript<'_> {
@@ -153,7 +153,7 @@ mod tests {
         realtime_limit: "vrrp_rlimit_rttime",
         state_file: "/run/keepalived-smartup/api-down",
         unready_file: "/run/keepalived-smartup/api-unready",
-        verdict_file: "/run/keepalived-smartup/api-unhealthy",
+        unhealthy_file: "/run/keepalived-smartup/api-unhealthy",
         check_script: "/usr/libexec/keepalived/check_apiserver.sh",
         interface: "eth0",
         router_id: 10,
@@ -221,7 +221,7 @@ mod tests {
             heartbeat_file: "/run/keepalived-smartup/heartbeat",
             only_server_file: "/run/keepalived-smartup/only-server",
             unready_file: "/run/keepalived-smartup/api-unready",
-            verdict_file: "/run/keepalived-smartup/api-unhealthy",
+            unhealthy_file: "/run/keepalived-smartup/api-unhealthy",
         };
         insta::assert_snapshot!(script.render().unwrap());
     }

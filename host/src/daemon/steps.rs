@@ -28,7 +28,7 @@ pub(crate) fn files_plan(machine: &Machine, k3s_unit: &str) -> Result<StepPlan> 
 }
 
 /// Returns the step that starts the node daemon, or restarts the daemon after a change of its files.
-/// A restart keeps the nftables table and the verdict for keepalived.
+/// A restart keeps the nftables table and the track files of keepalived.
 pub(crate) fn unit_step() -> UnitStep {
     UnitStep {
         unit: UNIT.into(),

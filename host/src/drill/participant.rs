@@ -230,9 +230,9 @@ impl DrillParticipant {
             .fs
             .read_text(keepalived::paths::STATE)?
             .unwrap_or_default();
-        let verdict = keepalived::TrackFiles::default().read(&self.host);
+        let api_health = keepalived::TrackFiles::default().read(&self.host);
         if self.member.vrrp.is_some()
-            && (state.trim() != "0" || verdict == keepalived::Verdict::Unhealthy)
+            && (state.trim() != "0" || api_health == keepalived::ApiHealth::Unhealthy)
         {
             problems.push("the keepalived health check of the API server is failing".to_owned());
         }

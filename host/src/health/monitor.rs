@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_of_another_cluster_gets_a_verdict_but_no_request() {
+    async fn a_server_of_another_cluster_gets_a_result_but_no_request() {
         const KUBECONFIG: &str = "
             clusters: [{name: a, cluster: {server: 'https://[::1]', certificate-authority-data: ''}}]
             contexts: [{name: a, context: {cluster: a}}]

@@ -1,7 +1,7 @@
 //! Reports the health of the local API server to keepalived.
 //!
-//! keepalived tracks the verdict file. While the daemon keeps filling the heartbeat file,
-//! keepalived's backstop script sends no requests. Otherwise, the script writes the verdict.
+//! keepalived watches the track files. While the daemon keeps filling the heartbeat file,
+//! keepalived's backstop script sends no requests. Otherwise, the script writes the result.
 //!
 //! The only API server of a cluster keeps the VIP whatever the checks find. No other server could
 //! take over, so a release would turn a slow API into an unreachable API.
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use config::{ApiHost, Role, TcpPort};
 use k3s::K3sHost;
-use keepalived::{TrackFiles, Verdict};
+use keepalived::{ApiHealth, TrackFiles};
 use system::{Context as _, Machine, Result};
 use tokio::sync::watch;
 
@@ -25,7 +25,7 @@ use crate::error_log::ErrorLog;
 /// Checks the API server, and updates keepalived's files. Logs errors, and never returns.
 ///
 /// The address and the credentials are those of the backstop script, so that both reach the same
-/// verdict. `nodes` is `None` until the API has responded.
+/// result. `nodes` is `None` until the API has responded.
 pub(crate) async fn report_to_keepalived(
     k3s: K3sHost,
     node_ip: IpAddr,
@@ -36,9 +36,9 @@ pub(crate) async fn report_to_keepalived(
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
     };
-    let mut files = VerdictFiles {
+    let mut files = KeepalivedFiles {
         machine: k3s.machine().clone(),
-        verdict: TrackFiles::default(),
+        track_files: TrackFiles::default(),
         heartbeat: keepalived::paths::HEARTBEAT.into(),
         only_server: keepalived::paths::ONLY_SERVER.into(),
         is_only_server: None,
@@ -77,9 +77,9 @@ fn has_one_api_server(nodes: &Nodes) -> bool {
 }
 
 /// The files that the daemon shares with keepalived and its backstop script.
-struct VerdictFiles {
+struct KeepalivedFiles {
     machine: Machine,
-    verdict: TrackFiles,
+    track_files: TrackFiles,
     heartbeat: PathBuf,
     only_server: PathBuf,
     /// True if this host is the only API server. `None` until this process has listed the nodes.
@@ -89,21 +89,21 @@ struct VerdictFiles {
     has_decided: bool,
 }
 
-impl VerdictFiles {
-    /// Returns the API server health that keepalived's verdict files record, so that a restart of
+impl KeepalivedFiles {
+    /// Returns the API server health that keepalived's track files record, so that a restart of
     /// the daemon never moves the VIP.
     fn initial_health(&self) -> Health {
-        if self.verdict.read(&self.machine) == Verdict::Unhealthy {
+        if self.track_files.read(&self.machine) == ApiHealth::Unhealthy {
             Health::Unhealthy
         } else {
             Health::Healthy
         }
     }
 
-    /// Writes the verdict, and then the heartbeat.
+    /// Writes the result, and then the heartbeat.
     ///
-    /// A suspect server stays unhealthy if the backstop wrote that verdict while this process was
-    /// stalled. There is no heartbeat before the first definite verdict, so that a daemon in a crash
+    /// A suspect server stays unhealthy if the backstop wrote that result while this process was
+    /// stalled. There is no heartbeat before the first definite result, so that a daemon in a crash
     /// loop cannot suppress the backstop.
     fn publish(&mut self, health: Health) -> Result<()> {
         // A restarted daemon continues with the marker of the previous process.
@@ -114,16 +114,18 @@ impl VerdictFiles {
                 .is_ok_and(|content| !content.is_empty())
         });
 
-        let verdict = match health {
-            Health::Healthy => Verdict::Healthy,
-            _ if is_only_server => Verdict::Unready,
-            Health::Suspect { .. } if self.verdict.read(&self.machine) != Verdict::Unhealthy => {
-                Verdict::Unready
+        let api_health = match health {
+            Health::Healthy => ApiHealth::Healthy,
+            _ if is_only_server => ApiHealth::Unready,
+            Health::Suspect { .. }
+                if self.track_files.read(&self.machine) != ApiHealth::Unhealthy =>
+            {
+                ApiHealth::Unready
             }
-            Health::Suspect { .. } | Health::Unhealthy => Verdict::Unhealthy,
+            Health::Suspect { .. } | Health::Unhealthy => ApiHealth::Unhealthy,
         };
 
-        for (path, content) in self.verdict.contents(verdict) {
+        for (path, content) in self.track_files.contents(api_health) {
             write_if_different(&self.machine, path, content)?;
         }
         let marker = if is_only_server { "1\n" } else { "" };
@@ -163,10 +165,10 @@ mod tests {
 
     use super::*;
 
-    fn files_in(directory: &Path) -> VerdictFiles {
-        VerdictFiles {
+    fn files_in(directory: &Path) -> KeepalivedFiles {
+        KeepalivedFiles {
             machine: Machine::local(),
-            verdict: TrackFiles::in_directory(directory),
+            track_files: TrackFiles::in_directory(directory),
             heartbeat: directory.join("heartbeat"),
             only_server: directory.join("only-server"),
             is_only_server: None,
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_daemon_continues_with_the_last_verdict() {
+    fn a_restarted_daemon_continues_with_the_last_result() {
         let directory = tempfile::tempdir().unwrap();
         let files = files_in(directory.path());
         assert_eq!(files.initial_health(), Health::Healthy);
@@ -195,14 +197,14 @@ mod tests {
             ("0\n", Health::Healthy),
             ("1\n", Health::Unhealthy),
         ] {
-            fs::write(&files.verdict.unready, "1\n").unwrap();
-            fs::write(&files.verdict.unhealthy, text).unwrap();
+            fs::write(&files.track_files.unready, "1\n").unwrap();
+            fs::write(&files.track_files.unhealthy, text).unwrap();
             assert_eq!(files.initial_health(), expected, "{text:?}");
         }
     }
 
     #[test]
-    fn the_verdict_follows_the_health_and_the_heartbeat_is_refilled() {
+    fn the_result_follows_the_health_and_the_heartbeat_is_refilled() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         for (health, expected) in [
@@ -212,7 +214,10 @@ mod tests {
             (Health::Healthy, ["0\n", "0\n"]),
         ] {
             files.publish(health).unwrap();
-            let contents = [read(&files.verdict.unready), read(&files.verdict.unhealthy)];
+            let contents = [
+                read(&files.track_files.unready),
+                read(&files.track_files.unhealthy),
+            ];
             assert_eq!(contents, expected, "{health:?}");
             assert!(!read(&files.heartbeat).is_empty(), "{health:?}");
             fs::write(&files.heartbeat, "").unwrap();
@@ -224,19 +229,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         files.publish(Health::Healthy).unwrap();
-        fs::write(&files.verdict.unhealthy, "1\n").unwrap();
+        fs::write(&files.track_files.unhealthy, "1\n").unwrap();
         files.publish(suspect()).unwrap();
-        assert_eq!(files.verdict.read(&files.machine), Verdict::Unhealthy);
+        assert_eq!(files.track_files.read(&files.machine), ApiHealth::Unhealthy);
         files.publish(Health::Healthy).unwrap();
-        assert_eq!(files.verdict.read(&files.machine), Verdict::Healthy);
+        assert_eq!(files.track_files.read(&files.machine), ApiHealth::Healthy);
     }
 
     #[test]
-    fn an_unchanged_verdict_is_not_written() {
+    fn an_unchanged_result_is_not_written() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         files.publish(Health::Healthy).unwrap();
-        let file = fs::File::open(&files.verdict.unhealthy).unwrap();
+        let file = fs::File::open(&files.track_files.unhealthy).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         files.publish(Health::Healthy).unwrap();
         let modified = file.metadata().unwrap().modified().unwrap();
@@ -244,12 +249,12 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_heartbeat_without_a_verdict() {
+    fn there_is_no_heartbeat_without_a_result() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         files.publish(suspect()).unwrap();
-        fs::remove_file(&files.verdict.unhealthy).unwrap();
-        fs::create_dir(&files.verdict.unhealthy).unwrap();
+        fs::remove_file(&files.track_files.unhealthy).unwrap();
+        fs::create_dir(&files.track_files.unhealthy).unwrap();
         assert!(files.publish(Health::Healthy).is_err());
         assert!(!files.heartbeat.exists());
     }
@@ -267,14 +272,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut files = files_in(directory.path());
         for (is_only_server, expected) in [
-            (None, Verdict::Unhealthy),
-            (Some(true), Verdict::Unready),
-            (None, Verdict::Unready),
-            (Some(false), Verdict::Unhealthy),
+            (None, ApiHealth::Unhealthy),
+            (Some(true), ApiHealth::Unready),
+            (None, ApiHealth::Unready),
+            (Some(false), ApiHealth::Unhealthy),
         ] {
             files.is_only_server = is_only_server;
             files.publish(Health::Unhealthy).unwrap();
-            assert_eq!(files.verdict.read(&files.machine), expected);
+            assert_eq!(files.track_files.read(&files.machine), expected);
         }
     }
 

@@ -428,11 +428,11 @@ async fn undo_journal(
 }
 
 /// Removes the results of checks from `/run`. The journal does not record these files. A stale
-/// verdict would keep the VIP away from this host in the next setup.
+/// track file would keep the VIP away from this host in the next setup.
 fn remove_runtime_files(host: &Host) -> Result<()> {
     for path in [
         keepalived::paths::UNREADY,
-        keepalived::paths::VERDICT,
+        keepalived::paths::UNHEALTHY,
         keepalived::paths::HEARTBEAT,
         keepalived::paths::ONLY_SERVER,
         firewall::VERIFIED_RECORD,

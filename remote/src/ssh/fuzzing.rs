@@ -11,7 +11,7 @@ use super::SshTarget;
 use super::config::ConfigRequest;
 use super::known_name::KnownName;
 use super::route::{RouteContext, find_route};
-use super::trust::known_hosts::{KeyVerdict, KnownKeys};
+use super::trust::known_hosts::{KeyTrust, KnownKeys};
 
 /// Finds the route to a host, with `text` as the output of every `ssh -G` call.
 pub fn read_config(text: &str) {
@@ -55,18 +55,18 @@ pub fn read_known_hosts(text: &str) {
 
     for (port, salt) in [(22, None), (2222, Some([1; 20]))] {
         let name = KnownName::of_host("h1.example", port);
-        let before = key_verdict(text, &name, &key);
+        let before = key_trust(text, &name, &key);
         let line = name.to_line(&key, salt).expect("a line");
-        let after = key_verdict(&format!("{text}\n{line}\n"), &name, &key);
+        let after = key_trust(&format!("{text}\n{line}\n"), &name, &key);
         match before {
-            KeyVerdict::Revoked(_) => assert_eq!(after, before),
-            _ => assert_eq!(after, KeyVerdict::Trusted),
+            KeyTrust::Revoked(_) => assert_eq!(after, before),
+            _ => assert_eq!(after, KeyTrust::Trusted),
         }
     }
 }
 
 /// Returns the result of verifying a host key against a `known_hosts` file with the content `text`.
-fn key_verdict(text: &str, name: &KnownName, key: &KeyData) -> KeyVerdict {
+fn key_trust(text: &str, name: &KnownName, key: &KeyData) -> KeyTrust {
     let mut known = KnownKeys::new(name.clone());
     known.add_file(Path::new("known_hosts"), text);
     assert!(known.warnings.iter().all(|w| !w.contains('\n')));

@@ -23,7 +23,7 @@ pub(super) struct Report {
 
 /// The nodes that the servers agree on.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct Agreement {
     pub(super) dead: BTreeSet<String>,
     /// The nodes that any server has doubts about. Their endpoints replace no withdrawn endpoint.
     pub(super) doubtful: BTreeSet<String>,
@@ -54,7 +54,12 @@ impl Reports {
     /// Returns the nodes that are silent for this server and for a majority of all servers, but at
     /// least two. Returns no node if more than a third of the nodes are in doubt, because the
     /// network is then the likely cause.
-    pub(super) fn verdict(&self, own: &Observation, nodes: &[NodeInfo], now: Instant) -> Verdict {
+    pub(super) fn agreement(
+        &self,
+        own: &Observation,
+        nodes: &[NodeInfo],
+        now: Instant,
+    ) -> Agreement {
         let servers = nodes.iter().filter(|node| node.role == Role::Server);
         let required = (servers.clone().count() / 2 + 1).max(2);
         let fresh: Vec<&Report> = servers
@@ -66,7 +71,7 @@ impl Reports {
         let mut doubtful = own.doubtful.clone();
         doubtful.extend(fresh.iter().flat_map(|report| report.silent.clone()));
         if doubtful.len() > (nodes.len() / 3).max(1) {
-            return Verdict::default();
+            return Agreement::default();
         }
 
         let mut dead = own.silent.clone();
@@ -74,7 +79,7 @@ impl Reports {
             let agreeing = fresh.iter().filter(|report| report.silent.contains(node));
             1 + agreeing.count() >= required
         });
-        Verdict { dead, doubtful }
+        Agreement { dead, doubtful }
     }
 }
 
@@ -131,7 +136,7 @@ mod tests {
             silent: names(own),
             doubtful: names(own),
         };
-        reports.verdict(&own, nodes, now + age).dead
+        reports.agreement(&own, nodes, now + age).dead
     }
 
     fn dead_now(nodes: &[NodeInfo], own: &[&str], others: &[(&str, &[&str])]) -> BTreeSet<String> {
@@ -139,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_verdict_requires_this_server_and_a_majority_of_at_least_two() {
+    fn an_agreement_requires_this_server_and_a_majority_of_at_least_two() {
         let s3: &[&str] = &["s3"];
         assert_eq!(dead_now(&cluster(3, 0), s3, &[("s2", s3)]), names(s3));
         assert!(dead_now(&cluster(3, 0), s3, &[]).is_empty());

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_observer_reaches_no_verdict() {
+    fn a_stalled_observer_reports_no_silent_node() {
         assert!(!is_silent(probe(Liveness::Responding, 3, 5000, true)));
     }
 

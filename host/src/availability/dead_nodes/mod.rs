@@ -160,7 +160,7 @@ impl Observer<'_> {
         let own = self.observation();
         let nodes = self.nodes.borrow().clone();
         let summaries: Vec<NodeInfo> = nodes.iter().map(|node| NodeInfo::from_node(node)).collect();
-        let verdict = incident.reports.verdict(&own, &summaries, Instant::now());
+        let agreement = incident.reports.agreement(&own, &summaries, Instant::now());
 
         let needs_notice = |name: &str| {
             summaries
@@ -168,12 +168,12 @@ impl Observer<'_> {
                 .any(|node| node.name == name && (node.role == Role::Agent || node.witness))
         };
 
-        let mut is_settled = verdict.dead == own.silent;
+        let mut is_settled = agreement.dead == own.silent;
         incident
             .withdrawn
             .retain(|node, _| own.silent.contains(node));
 
-        let mut due = verdict.dead.clone();
+        let mut due = agreement.dead.clone();
         due.retain(|node| incident.withdrawn.get(node).is_none_or(Withdrawn::is_due));
         if !due.is_empty() {
             let settings = AvailabilitySettings::read(&client).await?;
@@ -187,7 +187,7 @@ impl Observer<'_> {
             let withdrawal = Withdrawal {
                 client: &client,
                 node,
-                doubtful: &verdict.doubtful,
+                doubtful: &agreement.doubtful,
                 now: self.k3s.now(),
             };
             if needs_notice(node) && !withdrawn.notice.give(&withdrawal).await {

@@ -16,7 +16,7 @@ use system::{Context as _, Error, ErrorReason, Result};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::ssh::route::RouteHop;
-use crate::ssh::trust::known_hosts::{KeyVerdict, KnownKeys};
+use crate::ssh::trust::known_hosts::{KeyTrust, KnownKeys};
 
 /// The accepted host key algorithms, in order of preference. RSA with SHA-1 is excluded.
 const HOST_KEY_ALGORITHMS: [Algorithm; 6] = [
@@ -136,14 +136,14 @@ impl HostKeyVerifier {
         }
 
         match presented.verify_key(&self.known, certificate)? {
-            KeyVerdict::Unknown {
+            KeyTrust::Unknown {
                 first_use: true, ..
             } if self.accept_new => self.accept_new_key(&presented),
-            verdict => self.enforce_verdict(&presented, verdict),
+            trust => self.enforce_trust(&presented, trust),
         }
     }
 
-    fn enforce_verdict(&self, presented: &PresentedKey<'_>, verdict: KeyVerdict) -> Result<()> {
+    fn enforce_trust(&self, presented: &PresentedKey<'_>, trust: KeyTrust) -> Result<()> {
         let RouteHop {
             name,
             known_as,
@@ -152,10 +152,10 @@ impl HostKeyVerifier {
         } = &self.hop;
         let key = presented.describe_key();
 
-        match verdict {
-            KeyVerdict::Trusted => Ok(()),
-            KeyVerdict::Revoked(location) => Err(presented.revoked_error(&location.to_string())),
-            KeyVerdict::Changed(locations) => {
+        match trust {
+            KeyTrust::Trusted => Ok(()),
+            KeyTrust::Revoked(location) => Err(presented.revoked_error(&location.to_string())),
+            KeyTrust::Changed(locations) => {
                 let locations = locations
                     .iter()
                     .map(ToString::to_string)
@@ -171,7 +171,7 @@ impl HostKeyVerifier {
                      impersonating the host"
                 )))
             }
-            KeyVerdict::Unknown {
+            KeyTrust::Unknown {
                 certificate,
                 first_use,
             } => {
@@ -220,9 +220,9 @@ impl HostKeyVerifier {
             hash_names,
             ..
         } = &self.hop;
-        let verdict = presented.verify_key(&read_known_hosts(&self.hop)?, None)?;
-        if !matches!(verdict, KeyVerdict::Unknown { .. }) {
-            return self.enforce_verdict(presented, verdict);
+        let trust = presented.verify_key(&read_known_hosts(&self.hop)?, None)?;
+        if !matches!(trust, KeyTrust::Unknown { .. }) {
+            return self.enforce_trust(presented, trust);
         }
 
         let file = new_keys.as_ref().ok_or_else(|| {
@@ -279,11 +279,7 @@ impl PresentedKey<'_> {
         }
     }
 
-    fn verify_key(
-        &self,
-        known: &KnownKeys,
-        certificate: Option<&Certificate>,
-    ) -> Result<KeyVerdict> {
+    fn verify_key(&self, known: &KnownKeys, certificate: Option<&Certificate>) -> Result<KeyTrust> {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .context("the system clock is set to a time before 1970")?

@@ -69,7 +69,7 @@ pub(in crate::ssh) struct LineLocation {
 
 /// The result of verifying a host key against `known_hosts`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::ssh) enum KeyVerdict {
+pub(in crate::ssh) enum KeyTrust {
     /// The host key is listed in `known_hosts`, or is certified by a trusted CA.
     Trusted,
     /// No plain key is known for the host, and no trusted CA certifies the presented key.
@@ -256,19 +256,19 @@ impl KnownKeys {
         key: &KeyData,
         certificate: Option<&Certificate>,
         now: u64,
-    ) -> KeyVerdict {
+    ) -> KeyTrust {
         let authority = certificate.map(Certificate::signature_key);
         if let Some(location) = [Some(key), authority]
             .into_iter()
             .flatten()
             .find_map(|k| self.revoked_at(k))
         {
-            return KeyVerdict::Revoked(location);
+            return KeyTrust::Revoked(location);
         }
 
         let problem = match certificate {
             Some(certificate) => match self.check_certificate(certificate, now) {
-                Ok(()) => return KeyVerdict::Trusted,
+                Ok(()) => return KeyTrust::Trusted,
                 Err(reason) => Some(reason),
             },
             None => self
@@ -288,14 +288,14 @@ impl KnownKeys {
         if known.iter().any(|(same, _)| *same)
             || (known.is_empty() && fallback.iter().any(|(same, _)| *same))
         {
-            KeyVerdict::Trusted
+            KeyTrust::Trusted
         } else if known.is_empty() {
-            KeyVerdict::Unknown {
+            KeyTrust::Unknown {
                 certificate: problem,
                 first_use: certificate.is_none(),
             }
         } else {
-            KeyVerdict::Changed(known.into_iter().map(|(_, location)| location).collect())
+            KeyTrust::Changed(known.into_iter().map(|(_, location)| location).collect())
         }
     }
 

@@ -20,7 +20,7 @@ fn known(text: &str, name: &KnownName) -> KnownKeys {
     known
 }
 
-fn verify(text: &str, name: &KnownName, key: &PrivateKey) -> KeyVerdict {
+fn verify(text: &str, name: &KnownName, key: &PrivateKey) -> KeyTrust {
     known(text, name).verify_key(key.public_key().key_data(), None, NOW)
 }
 
@@ -34,7 +34,7 @@ fn locations(lines: &[usize]) -> Vec<LineLocation> {
         .collect()
 }
 
-const UNKNOWN: KeyVerdict = KeyVerdict::Unknown {
+const UNKNOWN: KeyTrust = KeyTrust::Unknown {
     certificate: None,
     first_use: true,
 };
@@ -49,7 +49,7 @@ fn skips_malformed_known_hosts_lines_with_a_warning() {
     );
     assert_eq!(
         verify(&text, &KnownName::of_host("h1", 22), &key),
-        KeyVerdict::Trusted
+        KeyTrust::Trusted
     );
     let warnings = known(&text, &KnownName::of_host("h1", 22))
         .warnings
@@ -86,7 +86,7 @@ fn combines_several_known_hosts_files() {
     );
     assert_eq!(
         known.verify_key(current.public_key().key_data(), None, NOW),
-        KeyVerdict::Trusted
+        KeyTrust::Trusted
     );
     known.add_file(
         Path::new("more"),
@@ -98,7 +98,7 @@ fn combines_several_known_hosts_files() {
     };
     assert_eq!(
         known.verify_key(current.public_key().key_data(), None, NOW),
-        KeyVerdict::Revoked(location)
+        KeyTrust::Revoked(location)
     );
 }
 
@@ -108,7 +108,7 @@ fn parses_a_revocation_with_tab_separators() {
     let text = format!("h1 {0}\n@revoked\th1\t{0}\n", public(&key));
     assert_eq!(
         verify(&text, &KnownName::of_host("h1", 22), &key),
-        KeyVerdict::Revoked(locations(&[2]).remove(0))
+        KeyTrust::Revoked(locations(&[2]).remove(0))
     );
 }
 
@@ -138,25 +138,25 @@ fn rejects_a_certificate_with_a_forged_signature() {
     };
     assert_eq!(
         verify(&valid, &KnownName::of_host("h1", 22)),
-        KeyVerdict::Trusted
+        KeyTrust::Trusted
     );
     assert!(matches!(
         verify(&valid, &KnownName::of_host("h2", 22)),
-        KeyVerdict::Unknown {
+        KeyTrust::Unknown {
             first_use: false,
             ..
         }
     ));
     assert_eq!(
         verify(&valid, &KnownName::Alias("h1".into())),
-        KeyVerdict::Trusted
+        KeyTrust::Trusted
     );
 
     // Flipping a single bit of the signature must invalidate the certificate.
     let mut bytes = valid.to_bytes().unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     let forged = Certificate::from_bytes(&bytes).unwrap();
-    let KeyVerdict::Unknown {
+    let KeyTrust::Unknown {
         certificate: Some(reason),
         first_use: false,
     } = verify(&forged, &KnownName::of_host("h1", 22))
@@ -170,9 +170,9 @@ fn rejects_a_certificate_with_a_forged_signature() {
 }
 
 proptest! {
-    /// Compares the verdict with a direct implementation of the rules in sshd(8).
+    /// Compares the result with a direct implementation of the rules in sshd(8).
     #[test]
-    fn the_verdict_follows_the_sshd_man_page(
+    fn the_key_trust_follows_the_sshd_man_page(
         lines in prop::collection::vec((0..3_u8, prop::sample::select(vec!["h1", "h2", "h1,h2", "*", "*,!h1", "!h1", "H1", "[h1]:22"]), 0..3_usize), 0..6)
     ) {
         let keys = [key(), key(), key()];
@@ -181,15 +181,15 @@ proptest! {
         }).collect::<Vec<_>>().join("\n");
         let matches = |names: &str| matches!(names, "h1" | "h1,h2" | "*" | "H1");
         let with_marker = |marker: u8| lines.iter().enumerate().filter(move |(_, l)| l.0 == marker && matches(l.1)).map(|(n, l)| (n + 1, l.2));
-        let verdict = verify(&text, &KnownName::of_host("h1", 22), &keys[0]);
+        let trust = verify(&text, &KnownName::of_host("h1", 22), &keys[0]);
         if let Some((line, _)) = with_marker(1).find(|(_, key)| *key == 0) {
-            prop_assert_eq!(verdict, KeyVerdict::Revoked(locations(&[line]).remove(0)));
+            prop_assert_eq!(trust, KeyTrust::Revoked(locations(&[line]).remove(0)));
         } else if with_marker(0).any(|(_, key)| key == 0) {
-            prop_assert_eq!(verdict, KeyVerdict::Trusted);
+            prop_assert_eq!(trust, KeyTrust::Trusted);
         } else if with_marker(0).count() > 0 {
-            prop_assert_eq!(verdict, KeyVerdict::Changed(locations(&with_marker(0).map(|(n, _)| n).collect::<Vec<_>>())));
+            prop_assert_eq!(trust, KeyTrust::Changed(locations(&with_marker(0).map(|(n, _)| n).collect::<Vec<_>>())));
         } else {
-            let KeyVerdict::Unknown { certificate, first_use: true } = verdict else { panic!("{verdict:?}") };
+            let KeyTrust::Unknown { certificate, first_use: true } = trust else { panic!("{trust:?}") };
             prop_assert_eq!(certificate.is_some(), with_marker(2).count() > 0);
         }
     }
@@ -200,7 +200,7 @@ proptest! {
     ) {
         let key = key();
         let line = KnownName::of_host(&name, port).to_line(key.public_key().key_data(), salt).unwrap();
-        prop_assert_eq!(verify(&line, &KnownName::of_host(&name.to_ascii_uppercase(), port), &key), KeyVerdict::Trusted);
+        prop_assert_eq!(verify(&line, &KnownName::of_host(&name.to_ascii_uppercase(), port), &key), KeyTrust::Trusted);
         if other != name {
             prop_assert_eq!(verify(&line, &KnownName::of_host(&other, port), &key), UNKNOWN);
         }
@@ -211,6 +211,6 @@ proptest! {
 
     #[test]
     fn never_trusts_an_unlisted_key(text in "([@|!*#, \t\n1a-z]|ssh-ed25519|cert-authority|revoked){0,60}") {
-        prop_assert_ne!(verify(&text, &KnownName::of_host("h1", 22), &key()), KeyVerdict::Trusted);
+        prop_assert_ne!(verify(&text, &KnownName::of_host("h1", 22), &key()), KeyTrust::Trusted);
     }
 }
