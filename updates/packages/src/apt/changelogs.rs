@@ -199,7 +199,7 @@ async fn pending_sources<'a>(
         names,
     )
     .await?;
-    let builds = Build::parse_all(&records, &native_architecture(host).await?);
+    let builds = Build::parse_all(&records, &native_architecture(host).await?)?;
     let builds: BTreeMap<_, _> = builds
         .iter()
         .filter_map(|build| Some((build.package()?, build)))

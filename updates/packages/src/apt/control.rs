@@ -3,8 +3,12 @@
 use std::cmp::Ordering;
 
 use deb_version::compare_versions;
+use deb822_fast::borrowed::BorrowedParagraph;
 use derive_more::Display;
+use system::{Error, Result};
 use updates_api::PackageName;
+
+use super::deb822;
 
 /// A reference to a real or virtual package, such as `libc6 (>= 2.36)`.
 #[derive(Debug)]
@@ -89,52 +93,45 @@ pub(super) struct Build {
 impl Build {
     /// Parses the output of `apt-cache show` or `dpkg-query --status`. `native` is the architecture
     /// of the host.
-    pub(super) fn parse_all(records: &str, native: &str) -> Vec<Self> {
-        records
-            .split("\n\n")
-            .map(|text| Self::parse(text, native))
-            .filter(|build| !build.name.is_empty())
-            .collect()
+    pub(super) fn parse_all(records: &str, native: &str) -> Result<Vec<Self>> {
+        deb822::map_paragraphs(records, |record| Self::parse(record, native))
     }
 
-    fn parse(record: &str, native: &str) -> Self {
-        let mut build = Self {
-            arch: native.to_owned(),
-            ..Self::default()
-        };
-        let unfolded = record.replace("\n ", " ").replace("\n\t", " ");
+    fn parse(record: &BorrowedParagraph<'_>, native: &str) -> Result<Self> {
+        let field = |name| deb822::field(record, name);
 
-        for (field, value) in unfolded.lines().filter_map(|line| line.split_once(':')) {
-            let value = value.trim();
-            let items = value.split(',').filter(|item| !item.trim().is_empty());
-            match field.to_ascii_lowercase().as_str() {
-                "package" => build.name = value.to_ascii_lowercase(),
-                "version" => value.clone_into(&mut build.version),
-                "architecture" if value != "all" => value.clone_into(&mut build.arch),
-                "multi-arch" => value.clone_into(&mut build.multi_arch),
-                "source" => build.source = Some(value.to_owned()),
-                "size" => build.size = value.parse().ok(),
-                "phased-update-percentage" => build.phased = value != "100",
-                "status" => {
-                    build.held = value.starts_with("hold ");
-                    build.installed =
-                        !value.ends_with("not-installed") && !value.ends_with("config-files");
-                }
-                "depends" | "pre-depends" => build
-                    .depends
-                    .extend(items.map(|item| item.split('|').map(Relation::parse).collect())),
-                "breaks" | "conflicts" => build.conflicts.extend(items.map(Relation::parse)),
-                "provides" => build.provides.extend(items.map(Relation::parse)),
-                _ => {}
-            }
-        }
-
-        build.id = if build.arch == native {
-            build.name.clone()
+        let name = field("Package")
+            .ok_or_else(|| Error::failed("a package record has no field 'Package'"))?
+            .to_ascii_lowercase();
+        let arch = field("Architecture")
+            .filter(|arch| arch != "all")
+            .unwrap_or_else(|| native.to_owned());
+        let id = if arch == native {
+            name.clone()
         } else {
-            format!("{}:{}", build.name, build.arch)
+            format!("{name}:{arch}")
         };
-        build
+        let status = field("Status");
+
+        Ok(Self {
+            name,
+            id,
+            version: field("Version").unwrap_or_default(),
+            arch,
+            source: field("Source"),
+            multi_arch: field("Multi-Arch").unwrap_or_default(),
+            size: field("Size").and_then(|size| size.parse().ok()),
+            installed: status.as_ref().is_some_and(|status| {
+                !status.ends_with("not-installed") && !status.ends_with("config-files")
+            }),
+            held: status.is_some_and(|status| status.starts_with("hold ")),
+            phased: field("Phased-Update-Percentage").is_some_and(|share| share != "100"),
+            depends: list_items(record, &["Pre-Depends", "Depends"], |item| {
+                item.split('|').map(Relation::parse).collect()
+            }),
+            conflicts: list_items(record, &["Breaks", "Conflicts"], Relation::parse),
+            provides: list_items(record, &["Provides"], Relation::parse),
+        })
     }
 
     /// Returns `None` if the name or the version violates Debian's policy.
@@ -196,4 +193,23 @@ impl Build {
             alternatives.iter().all(mismatch)
         })
     }
+}
+
+/// Parses the items of the comma-separated fields `names`, in the order of the record.
+fn list_items<T>(record: &BorrowedParagraph<'_>, names: &[&str], parse: fn(&str) -> T) -> Vec<T> {
+    let mut items = Vec::new();
+    for field in record.iter() {
+        if names
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(field.name()))
+        {
+            let list = field.lines().join(" ");
+            items.extend(
+                list.split(',')
+                    .filter(|item| !item.trim().is_empty())
+                    .map(parse),
+            );
+        }
+    }
+    items
 }

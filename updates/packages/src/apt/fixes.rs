@@ -265,6 +265,7 @@ mod tests {
         let mut offers = Vec::new();
         for &(version, count, is_marked) in offered {
             let build = Build::parse_all(&format!("Package: {name}\nVersion: {version}"), "amd64")
+                .unwrap()
                 .remove(0);
             let ids = (0..count).map(|n| format!("CVE-2026-100{n}"));
             contents.insert(build.package().unwrap(), SecurityFix::named(ids));
@@ -280,7 +281,8 @@ mod tests {
             });
         }
 
-        let old = Build::parse_all(&format!("Package: {name}\nVersion: {installed}"), "amd64");
+        let old =
+            Build::parse_all(&format!("Package: {name}\nVersion: {installed}"), "amd64").unwrap();
         classify(&mut offers, &old[0], &contents, name == "linux-image-amd64");
         offers
             .iter()
@@ -347,7 +349,8 @@ mod tests {
              Package: board-latest\nVersion: 1\nDepends: image-6.1-board\n\n\
              Package: application\nVersion: 1\nDepends: board-latest",
             "arm64",
-        );
+        )
+        .unwrap();
         let kernel = KernelPackages {
             releases: ["6.1-board".to_owned()].into(),
             builds: vec![installed[0].package().unwrap()],
@@ -367,7 +370,7 @@ mod tests {
         ] {
             let record = format!("Package: meta\nVersion: {version}\nDepends: {kernel}");
             assert_eq!(
-                series(&Build::parse_all(&record, "amd64")[0], true),
+                series(&Build::parse_all(&record, "amd64").unwrap()[0], true),
                 Some((6, Some(17)))
             );
         }

@@ -29,7 +29,7 @@ pub(crate) async fn available(
 
     let native = query(host, ACTION, &["dpkg"], ["--print-architecture"]).await?;
     let status = query(host, ACTION, &["dpkg-query"], ["--status"]).await?;
-    let mut builds = Build::parse_all(&status, native.trim());
+    let mut builds = Build::parse_all(&status, native.trim())?;
     let cache = Cache {
         host,
         native: native.trim(),
@@ -173,7 +173,7 @@ impl Cache<'_> {
             );
         }
 
-        let builds = Build::parse_all(&self.query("show", &versions).await?, self.native);
+        let builds = Build::parse_all(&self.query("show", &versions).await?, self.native)?;
         let names: Vec<_> = builds.iter().map(|build| build.name.as_str()).collect();
         let restrictions = Restrictions {
             policy: &self.policy,

@@ -5,6 +5,7 @@ mod changelog_reader;
 mod changelogs;
 mod conffiles;
 mod control;
+mod deb822;
 mod fixes;
 mod kernels;
 mod listing;
@@ -263,7 +264,7 @@ async fn offered_sizes(
     .await?;
 
     // A record from dpkg's database has no size.
-    let found = control::Build::parse_all(&records, &native_architecture(host).await?);
+    let found = control::Build::parse_all(&records, &native_architecture(host).await?)?;
     Ok(found
         .iter()
         .filter_map(|build| Some((build.package()?, build.size?)))

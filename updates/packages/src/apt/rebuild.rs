@@ -260,7 +260,8 @@ impl Tree<'_> {
     }
 }
 
-/// Returns the output of `dpkg-query --status` without the fields of the installation.
+/// Returns the output of `dpkg-query --status` without the fields of the installation. A deb822 parser
+/// would drop the indentation of the description.
 fn control_file(status: &str) -> String {
     let mut is_local = false;
     let lines = status.lines().filter(|line| {

@@ -3,16 +3,20 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use deb822_fast::borrowed::BorrowedParagraph;
 use system::{Machine, Result};
 use uapi_version::strverscmp;
 use updates_api::PackageName;
 
+use super::deb822;
 use super::versions::{Source, Sources, VersionTable};
 use crate::UnreachableRepository;
 use crate::distribution::Release;
 use crate::fix_sources::{has_declared_mirror, missing_security_source};
 
 const LISTS: &str = "/var/lib/apt/lists";
+/// The fields of a Release file that list the indexes.
+const CHECKSUM_FIELDS: [&str; 4] = ["MD5Sum", "SHA1", "SHA256", "SHA512"];
 
 /// Returns true for the security archive of the host's release, or of a vendor.
 pub(super) fn provides_fixes(source: &Source, release: Option<&Release>) -> bool {
@@ -146,19 +150,34 @@ fn empty_repositories(host: &Machine) -> Result<Vec<Source>> {
     for path in host.fs.entries(LISTS)? {
         if path.to_string_lossy().ends_with("Release")
             && let Some(text) = host.fs.read_text(&path)?
-            && has_only_empty_indexes(&text)
         {
-            sources.push(Source::of_release_file(&text));
+            // An invalid file is no evidence of a security repository, and must not block the other updates.
+            match empty_repository(&text) {
+                Ok(source) => sources.extend(source),
+                Err(e) => tracing::warn!("ignoring {}: {}", path.display(), e.chain()),
+            }
         }
     }
     Ok(sources)
 }
 
+/// Returns the repository of a Release file, or `None` if the repository may have packages.
+fn empty_repository(release_file: &str) -> Result<Option<Source>> {
+    let sources = deb822::map_paragraphs(release_file, |file| {
+        Ok(has_only_empty_indexes(file).then(|| Source::of_release_file(file)))
+    })?;
+    Ok(sources.into_iter().next().flatten())
+}
+
 /// Only the size of an uncompressed index shows that the index is empty.
-fn has_only_empty_indexes(release_file: &str) -> bool {
+fn has_only_empty_indexes(release_file: &BorrowedParagraph<'_>) -> bool {
     let mut indexes = BTreeSet::new();
     let mut empty = BTreeSet::new();
-    for line in release_file.lines().filter(|line| line.starts_with(' ')) {
+    for line in CHECKSUM_FIELDS
+        .iter()
+        .filter_map(|name| release_file.get(name))
+        .flatten()
+    {
         let words: Vec<_> = line.split_whitespace().collect();
         let [_checksum, size, path] = words[..] else {
             continue;
@@ -251,7 +270,13 @@ mod tests {
             (" a 900 main/Packages.xz\n b 0 contrib/Packages", false),
             ("", false),
         ] {
-            assert_eq!(has_only_empty_indexes(indexes), is_empty, "{indexes}");
+            let source =
+                empty_repository(&format!("Label: Debian-Security\nSHA256:\n{indexes}")).unwrap();
+            assert_eq!(
+                source.map(|source| source.is_security()),
+                is_empty.then_some(true),
+                "{indexes}"
+            );
         }
     }
 }

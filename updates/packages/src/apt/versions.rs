@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use deb822_fast::borrowed::BorrowedParagraph;
 use system::Result;
 
+use super::deb822;
 use crate::output::unexpected_output;
 
 /// The priority of a repository without a pin (`apt_preferences(5)`).
@@ -20,16 +22,16 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn of_release_file(text: &str) -> Self {
+    pub(super) fn of_release_file(file: &BorrowedParagraph<'_>) -> Self {
         let mut source = Self::default();
-        for (letter, prefix) in [
-            ("o", "Origin: "),
-            ("l", "Label: "),
-            ("a", "Suite: "),
-            ("n", "Codename: "),
+        for (letter, name) in [
+            ("o", "Origin"),
+            ("l", "Label"),
+            ("a", "Suite"),
+            ("n", "Codename"),
         ] {
-            if let Some(value) = text.lines().find_map(|line| line.strip_prefix(prefix)) {
-                source.release.insert(letter.to_owned(), value.to_owned());
+            if let Some(value) = deb822::field(file, name) {
+                source.release.insert(letter.to_owned(), value);
             }
         }
         source
