@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use system::Result;
 use updates_api::PodBlocker;
-use updates_api::api::{DrainBlocker, NodeUpdateSpec, Reason};
+use updates_api::api::{DrainBlocker, NodeUpdateSpec, Reason, UpdateManagerSpec};
 use updates_health::drain_check;
 use updates_health::recovery::EarlierDrains;
 use updates_planner::node_status::PendingDrain;
@@ -90,6 +90,26 @@ pub(super) async fn check(
         return Ok(());
     };
 
+    // With `forceReboot`, no pod is an obstacle.
+    let found = if spec.drain.force_reboot {
+        Ok(Vec::new())
+    } else {
+        find_blockers(clients, cluster, node, spec).await
+    };
+
+    let after = with_result(node.spec, found);
+    if after != *node.spec {
+        api_writes::write_spec(&clients.request_client, node, &after).await?;
+    }
+    Ok(())
+}
+
+async fn find_blockers(
+    clients: &ClusterClients,
+    cluster: &ObservedCluster,
+    node: DecidedNode<'_>,
+    spec: &UpdateManagerSpec,
+) -> Result<Vec<PodBlocker>, String> {
     // Until it has stopped a drain, a workload that has not recovered is reported with its own node.
     let mut drained = Vec::new();
     if has_failed_drain(node.spec) {
@@ -99,35 +119,24 @@ pub(super) async fn check(
 
     let pods = drain_check::observe_pods(
         &clients.watch_client,
-        name,
+        node.node,
         spec,
         Some(&spec.drain),
         &earlier,
         &clients.clock,
     );
-    let found = match within_pod_check_timeout(Box::pin(pods)).await {
+    match within_pod_check_timeout(Box::pin(pods)).await {
         Ok(observation) => Ok(observation.blockers),
         Err(error) => Err(k3s::describe_api_error(&error)),
-    };
-
-    let after = with_result(node.spec, found, spec.drain.force_reboot);
-    if after != *node.spec {
-        api_writes::write_spec(&clients.request_client, node, &after).await?;
     }
-    Ok(())
 }
 
 /// Returns the spec of a node after a check of its pods.
-fn with_result(
-    before: &NodeUpdateSpec,
-    found: Result<Vec<PodBlocker>, String>,
-    force_reboot: bool,
-) -> NodeUpdateSpec {
+fn with_result(before: &NodeUpdateSpec, found: Result<Vec<PodBlocker>, String>) -> NodeUpdateSpec {
     let mut after = before.clone();
     let known = before.drain_blocker.as_ref();
 
     after.drain_blocker = match found {
-        Ok(_) if force_reboot => None,
         Ok(blockers) => select(&blockers, has_failed_drain(before)),
         Err(_) if known.is_some() => return after,
         Err(error) => Some(DrainBlocker {
@@ -191,31 +200,24 @@ mod tests {
                 PodBlocker::Budget("db".into()),
             ])
         };
-        assert_eq!(with_result(&idle(), found(), false), idle());
+        assert_eq!(with_result(&idle(), found()), idle());
 
         let failure = json!({ "reason": "PodDisruptionBudget", "message": "m", "at": NOW });
         let retry =
             from_value(json!({ "failure": failure, "notBefore": NOW, "failureCount": 1 })).unwrap();
-        let blocked = with_result(&NodeUpdateSpec { retry, ..idle() }, found(), false);
+        let blocked = with_result(&NodeUpdateSpec { retry, ..idle() }, found());
         assert_eq!(blocked.drain_blocker.as_ref().unwrap().message, "db");
 
-        let repaired = with_result(&blocked, Ok(Vec::new()), false);
+        let repaired = with_result(&blocked, Ok(Vec::new()));
         assert!(repaired.drain_blocker.is_none() && !has_failed_drain(&repaired));
     }
 
     #[test]
     fn a_failed_check_clears_nothing() {
-        let blocked = with_result(
-            &idle(),
-            Ok(vec![PodBlocker::FixedBudget("db".into())]),
-            false,
-        );
-        assert_eq!(
-            with_result(&blocked, Err("timed out".into()), false),
-            blocked
-        );
+        let blocked = with_result(&idle(), Ok(vec![PodBlocker::FixedBudget("db".into())]));
+        assert_eq!(with_result(&blocked, Err("timed out".into())), blocked);
 
-        let unknown = with_result(&idle(), Err("timed out".into()), false);
+        let unknown = with_result(&idle(), Err("timed out".into()));
         assert_eq!(unknown.drain_blocker.unwrap().reason, Reason::Deferred);
     }
 }

@@ -867,3 +867,16 @@ fn an_unhealthy_etcd_is_queried_again_sooner() {
         assert_eq!(etcd_expiry(&state, started, finished), expiry, "{state:?}");
     }
 }
+
+#[tokio::test]
+async fn pods_are_not_checked_for_blockers_with_force_reboot() {
+    for force_reboot in [false, true] {
+        let spec = json!({ "drain": { "forceReboot": force_reboot } });
+        let (api, cluster) = cluster(&[("h1", None)], &spec);
+
+        let clients = ClusterClients::for_test(api.client());
+        blockers::check(&clients, &cluster, "h1").await.unwrap();
+
+        assert_eq!(api.requests().is_empty(), force_reboot);
+    }
+}
