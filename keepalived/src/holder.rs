@@ -36,8 +36,8 @@ pub async fn find_vip_holders(
     Ok(VipHolders {
         advertised_by: routers
             .iter()
-            .filter(|h| claims_vip(h, vip))
-            .map(|h| h.advertisement.source)
+            .filter(|router| claims_vip(router, vip))
+            .map(|router| router.advertisement.source)
             .collect(),
         claimed_by,
     })
@@ -87,14 +87,14 @@ pub async fn find_vip_holder(
         interface,
         vip.is_ipv6(),
         listen_duration(vrrp),
-        move |h| claims_vip(h, vip),
+        move |router| claims_vip(router, vip),
     )
     .await?;
-    if let Some(h) = routers.iter().find(|h| claims_vip(h, vip)) {
+    if let Some(router) = routers.iter().find(|router| claims_vip(router, vip)) {
         // A link-local address is not a node address.
-        return match h.advertisement.source {
+        return match router.advertisement.source {
             IpAddr::V6(a) if a.is_unicast_link_local() => {
-                find_neighbour(machine, interface, vip, h.mac)
+                find_neighbour(machine, interface, vip, router.mac)
                     .await
                     .map(Some)
             }

@@ -158,9 +158,9 @@ async fn observe_wire(
 
     let timeout = settings.vrrp.advert_interval.listen_duration();
     let count = AtomicUsize::new(0);
-    let is_done = move |h: &ObservedRouter| {
+    let is_done = move |router: &ObservedRouter| {
         joining
-            && h.advertisement.addresses.contains(&vip)
+            && router.advertisement.addresses.contains(&vip)
             && count.fetch_add(1, Ordering::Relaxed) + 1 >= SUFFICIENT_ADVERTISEMENTS
     };
 

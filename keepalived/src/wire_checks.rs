@@ -37,7 +37,7 @@ pub fn check_wire(
     let (vip_routers, other_routers): (Vec<&ObservedRouter>, Vec<&ObservedRouter>) = observation
         .routers
         .iter()
-        .partition(|h| h.advertisement.addresses.contains(&vip));
+        .partition(|router| router.advertisement.addresses.contains(&vip));
     let mut found = vec![if joining {
         check_vip_for_join(settings, observation, &vip_routers)
     } else {
@@ -129,7 +129,7 @@ fn check_vip_for_join(
         return vip_already_assigned(vip);
     }
 
-    let advertisers: BTreeSet<MacAddress> = vip_routers.iter().map(|h| h.mac).collect();
+    let advertisers: BTreeSet<MacAddress> = vip_routers.iter().map(|router| router.mac).collect();
     let replies: Vec<AddressClaim> = observation
         .claims
         .iter()
@@ -179,8 +179,8 @@ fn check_vip_for_join(
 
     let holders: BTreeSet<IpAddr> = vip_routers
         .iter()
-        .filter(|h| h.advertisement.priority > 0)
-        .map(|h| h.advertisement.source)
+        .filter(|router| router.advertisement.priority > 0)
+        .map(|router| router.advertisement.source)
         .collect();
     if holders.len() > 1 {
         let all: Vec<String> = holders.iter().map(ToString::to_string).collect();
@@ -223,7 +223,7 @@ fn router_id(settings: &KeepalivedSettings, other_routers: &[&ObservedRouter]) -
     let id = settings.vrrp.router_id;
     let conflicting: Vec<&ObservedRouter> = other_routers
         .iter()
-        .filter(|h| h.advertisement.router_id == id.get())
+        .filter(|router| router.advertisement.router_id == id.get())
         .copied()
         .collect();
     if conflicting.is_empty() {
@@ -253,15 +253,15 @@ fn vrrp_match(settings: &KeepalivedSettings, vip_routers: &[&ObservedRouter]) ->
     let vrrp = &settings.vrrp;
     let differing: Vec<&ObservedRouter> = vip_routers
         .iter()
-        .filter(|h| !settings_match(settings, &h.advertisement))
+        .filter(|router| !settings_match(settings, &router.advertisement))
         .copied()
         .collect();
 
     if !differing.is_empty() {
-        let wrong_password = differing.iter().any(|h| {
-            h.advertisement.version == vrrp.version.number()
-                && h.advertisement.password.is_some()
-                && !password_matches(settings, &h.advertisement)
+        let wrong_password = differing.iter().any(|router| {
+            router.advertisement.version == vrrp.version.number()
+                && router.advertisement.password.is_some()
+                && !password_matches(settings, &router.advertisement)
         });
         let mut message = format!(
             "the VRRP settings of this host (version {}, router ID {}, interval {}s) do not match \
@@ -336,14 +336,14 @@ fn join_macs(claims: &[AddressClaim]) -> String {
 fn join_routers(routers: &[&ObservedRouter]) -> String {
     let lines: BTreeSet<String> = routers
         .iter()
-        .map(|h| {
-            let a = &h.advertisement;
+        .map(|router| {
+            let a = &router.advertisement;
             let addresses: Vec<String> = a.addresses.iter().map(ToString::to_string).collect();
             let seconds = f64::from(a.interval) / 100.0;
             format!(
                 "{} ({}) advertises {} with router ID {}, version {}, interval {seconds}s",
                 a.source,
-                h.mac,
+                router.mac,
                 addresses.join(" "),
                 a.router_id,
                 a.version

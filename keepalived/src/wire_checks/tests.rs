@@ -434,7 +434,7 @@ proptest! {
     fn the_first_server_requires_an_unused_vip_and_router_id(observation in any_observation()) {
         let found = check_wire(&settings(false, None, &[]), false, &observation);
         let vip: IpAddr = "10.0.0.10".parse().unwrap();
-        let in_use = observation.has_unmanaged_vip || !observation.claims.is_empty() || observation.routers.iter().any(|h| h.advertisement.addresses.contains(&vip) || h.advertisement.router_id == 10);
+        let in_use = observation.has_unmanaged_vip || !observation.claims.is_empty() || observation.routers.iter().any(|router| router.advertisement.addresses.contains(&vip) || router.advertisement.router_id == 10);
         prop_assert_eq!(found.iter().any(|f| f.outcome == PreflightOutcome::Fail), in_use);
     }
 
@@ -442,7 +442,7 @@ proptest! {
     fn vrrp_match_fails_exactly_if_the_settings_differ(observation in any_observation()) {
         let found = check_wire(&settings(false, None, &[]), true, &observation);
         let vip: IpAddr = "10.0.0.10".parse().unwrap();
-        let mismatch = observation.routers.iter().any(|h| h.advertisement.addresses.contains(&vip) && (h.advertisement.version, h.advertisement.router_id, h.advertisement.interval) != (3, 10, 10));
+        let mismatch = observation.routers.iter().any(|router| router.advertisement.addresses.contains(&vip) && (router.advertisement.version, router.advertisement.router_id, router.advertisement.interval) != (3, 10, 10));
         prop_assert_eq!(finding_of(&found, "vrrp-match").outcome == PreflightOutcome::Fail, mismatch);
     }
 }
