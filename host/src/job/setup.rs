@@ -161,7 +161,7 @@ pub(super) async fn check_host(
     dry_run: bool,
 ) -> Result<SetupParts> {
     setup::enforce_preflight(host, &Box::pin(setup.preflight(host)).await?, ignore)?;
-    setup.leave_out_flags(host, dry_run).await?;
+    setup.download_and_validate(host, dry_run).await?;
 
     let parts = setup.plan_parts(host).await?;
     if dry_run && setup.membership.role == Role::Server {

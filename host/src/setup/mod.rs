@@ -232,7 +232,7 @@ impl HostSetup {
     /// # Errors
     /// Returns `Invalid` if k3s knows a key in neither role. Returns `Refused` if a config file of
     /// an agent node has a key that the agent does not accept. Fails if the download fails.
-    pub async fn leave_out_flags(&mut self, host: &Host, plan: bool) -> Result<()> {
+    pub async fn download_and_validate(&mut self, host: &Host, plan: bool) -> Result<()> {
         let adopted = self.planned.is_adopted();
         let role = self.membership.role;
         let installation = self.planned.of_role(role);
