@@ -1,4 +1,4 @@
-//! Runs the engine on remote hosts. The crate provides SSH sessions, file uploads, the wire
+//! Runs jobs on remote hosts. The crate provides SSH sessions, file uploads, the wire
 //! protocol, and the order in which hosts are changed.
 
 pub mod apply;
