@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     AgeRecipient, ApiAddress, AvailabilityOptions, ClusterSpec, Cni, DnsName, HostSettings,
-    HostSpec, K3sConfig, K3sSource, Role, RouterId, TcpPort,
+    HostSpec, K3sConfig, K3sSource, Role, RouterId, SetupMode, TcpPort,
 };
 
 /// The options that smartup passes unchanged to the setup of a host. The options contain no
@@ -20,8 +20,7 @@ pub struct HostOptions {
     pub role: Role,
     /// True for a witness, which is a server that runs only etcd.
     pub witness: bool,
-    /// True if smartup adopts an installation that the k3s install script created.
-    pub adopts: bool,
+    pub mode: SetupMode,
     /// The address of the cluster's Kubernetes API: a VIP, or an endpoint such as a load balancer.
     pub api: ApiAddress,
     /// A DNS name of the VIP, for the API certificate and for kubeconfigs.
@@ -61,7 +60,7 @@ impl HostOptions {
         Self {
             role,
             witness: false,
-            adopts: false,
+            mode: SetupMode::Merge,
             api,
             dns_name: None,
             router_id: None,
@@ -83,7 +82,7 @@ impl HostOptions {
         Self {
             role: host.role,
             witness: host.witness,
-            adopts: false,
+            mode: SetupMode::Apply,
             api: cluster.api.clone(),
             dns_name: cluster.dns_name.clone(),
             router_id: cluster.router_id,

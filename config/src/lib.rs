@@ -18,6 +18,7 @@ mod node_service;
 mod payload;
 mod role;
 mod secret;
+mod setup_mode;
 mod snapshot_schedule;
 mod ssh;
 mod text;
@@ -54,6 +55,7 @@ pub use payload::{
 };
 pub use role::{ContainerRuntime, RequestedRole, Role};
 pub use secret::{AuthPass, JoinToken};
+pub use setup_mode::SetupMode;
 pub use snapshot_schedule::{BackupTarget, BackupUrl, SnapshotSchedule};
 pub use ssh::{HostKeyFingerprint, SshDestination, SshHost, SshUser};
 pub use text::nearest::nearest_word;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use config::{
     AgeRecipient, ApiAddress, ApiHost, Cni, DnsName, HostSettings, InterfaceName, K3sConfig,
-    NodeName, NodeService, Role, TcpPort, Vip,
+    NodeName, NodeService, Role, SetupMode, TcpPort, Vip,
 };
 use firewall::FirewallRules;
 use ipnet::IpNet;
@@ -266,7 +266,7 @@ impl Membership {
         &self,
         token: config::JoinToken,
         mut config: K3sConfig,
-        declarative: bool,
+        mode: SetupMode,
     ) -> k3s::K3sSettings {
         if self.role == Role::Server
             && let Some(name) = &self.dns_name
@@ -289,10 +289,9 @@ impl Membership {
             secrets_encryption: None,
             config,
             env: BTreeMap::new(),
-            declarative,
+            mode,
             addresses: Vec::new(),
             network: (!self.networks.is_empty()).then(|| self.network()),
-            adopts: false,
             adds_vip_san: false,
             registered: false,
         }
@@ -425,7 +424,7 @@ mod tests {
         assert_eq!(member.kubeconfig_url(), "https://k8s.example.org:9443");
         let names = |member: &Membership| {
             let token = JoinToken::parse("s3cret").unwrap();
-            let settings = member.k3s_settings(token, K3sConfig::default(), true);
+            let settings = member.k3s_settings(token, K3sConfig::default(), SetupMode::Apply);
             settings.config.values("tls-san")
         };
         assert_eq!(names(&member), ["k8s.example.org"]);

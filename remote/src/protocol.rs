@@ -631,7 +631,7 @@ mod tests {
         let settings: config::HostSettings = serde_json::from_value(settings).unwrap();
         let job = json!({
             "plan": true, "build": "0123456789ab",
-            "role": "server", "witness": false, "adopts": true,
+            "role": "server", "witness": false, "mode": "adopt",
             "api": { "vip": "10.0.0.10/24" }, "dns_name": "k8s.example.org",
             "port": 6443, "auth_pass": "mypasswd", "router_id": 51, "unicast": ["10.0.0.11"],
             "settings": settings, "node_ip": "10.0.0.11", "cni": "cilium",

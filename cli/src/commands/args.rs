@@ -194,7 +194,6 @@ impl HostArgs {
             images: ImageSources::default(),
             payload: config::HostPayload::default(),
             adds_vip_san: false,
-            declarative: false,
         })
     }
 

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 
-use config::{HostOptions, HostSpec, K3sSource, K3sVersion, Role};
+use config::{HostOptions, HostSpec, K3sSource, K3sVersion, Role, SetupMode};
 use remote::apply::HostWork;
 use remote::protocol::{ImageArchiveWire, SetupJob, WireSecret};
 use remote::snapshot::ScheduleWire;
@@ -241,7 +241,11 @@ impl Deployment {
     /// host.
     pub fn host_options(&self, host: &HostSpec) -> HostOptions {
         HostOptions {
-            adopts: self.adopts(),
+            mode: if self.adopts() {
+                SetupMode::Adopt
+            } else {
+                SetupMode::Apply
+            },
             k3s: self.k3s_source(host),
             cni: self.payload_files.cni(&self.cluster),
             ..HostOptions::from_spec(&self.cluster, host)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use config::{AvailabilityOptions, Role};
+use config::{AvailabilityOptions, Role, SetupMode};
 use k3s::{K3sHost, api_failure, describe_api_error, is_transient};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
@@ -68,8 +68,9 @@ fn value<'a>(data: &'a Data, key: &str) -> &'a str {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct SettingsRequest {
     pub(crate) options: AvailabilityOptions,
-    /// True if an omitted option selects the default of the cluster instead of the current value.
-    pub(crate) declarative: bool,
+    /// In a declarative mode, an omitted option selects the default of the cluster instead of the
+    /// current value.
+    pub(crate) mode: SetupMode,
     /// True if this setup creates the cluster, which enables both settings by default.
     pub(crate) creates_cluster: bool,
 }
@@ -79,7 +80,7 @@ impl SettingsRequest {
     fn changes(self, stored: &Data) -> Data {
         let default = self.creates_cluster || value(stored, DEFAULT) == "true";
         let desired = |key: &'static str, option: Option<bool>| {
-            let keeps_value = !self.declarative && stored.contains_key(key);
+            let keeps_value = !self.mode.is_declarative() && stored.contains_key(key);
             Some((key, option.or((!keeps_value).then_some(default))?))
         };
 
@@ -191,13 +192,13 @@ mod tests {
 
     const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/smartup-availability";
 
-    fn request(scale_dns: Option<bool>, declarative: bool) -> SettingsRequest {
+    fn request(scale_dns: Option<bool>, mode: SetupMode) -> SettingsRequest {
         SettingsRequest {
             options: AvailabilityOptions {
                 scale_dns,
                 withdraw_dead_nodes: None,
             },
-            declarative,
+            mode,
             creates_cluster: false,
         }
     }
@@ -216,21 +217,36 @@ mod tests {
     #[tokio::test]
     async fn only_a_declarative_run_returns_to_the_default_of_a_new_cluster() {
         let api = FakeApi::default();
-        let mut init = request(Some(false), false);
+        let mut init = request(Some(false), SetupMode::Merge);
         init.creates_cluster = true;
         init.options.withdraw_dead_nodes = Some(false);
         assert_eq!(set_up(&api, init).await, (false, false));
-        assert_eq!(set_up(&api, request(None, false)).await, (false, false));
-        assert_eq!(set_up(&api, request(None, true)).await, (true, true));
+        assert_eq!(
+            set_up(&api, request(None, SetupMode::Merge)).await,
+            (false, false)
+        );
+        assert_eq!(
+            set_up(&api, request(None, SetupMode::Apply)).await,
+            (true, true)
+        );
     }
 
     #[tokio::test]
     async fn an_adopted_cluster_has_only_the_requested_features() {
         let api = FakeApi::default();
-        assert_eq!(set_up(&api, request(None, true)).await, (false, false));
+        assert_eq!(
+            set_up(&api, request(None, SetupMode::Apply)).await,
+            (false, false)
+        );
         assert_eq!(api.get(PATH), None);
-        assert_eq!(set_up(&api, request(Some(true), true)).await, (true, false));
-        assert_eq!(set_up(&api, request(None, true)).await, (false, false));
+        assert_eq!(
+            set_up(&api, request(Some(true), SetupMode::Apply)).await,
+            (true, false)
+        );
+        assert_eq!(
+            set_up(&api, request(None, SetupMode::Apply)).await,
+            (false, false)
+        );
     }
 
     #[tokio::test]
@@ -238,7 +254,10 @@ mod tests {
         let api = FakeApi::default();
         api.put(PATH, json!({ "data": { "scaleDns": "yes" } }));
         assert!(AvailabilitySettings::read(&api.client()).await.is_err());
-        assert_eq!(set_up(&api, request(None, true)).await, (false, false));
+        assert_eq!(
+            set_up(&api, request(None, SetupMode::Apply)).await,
+            (false, false)
+        );
 
         api.fail("GET", PATH, 503);
         assert!(AvailabilitySettings::read(&api.client()).await.is_err());

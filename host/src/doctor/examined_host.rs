@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use config::{
-    ApiAddress, HostOptions, HostSettings, InterfaceName, JoinToken, K3sConfig, Role, TcpPort, Vip,
-    VrrpSettings,
+    ApiAddress, HostOptions, HostSettings, InterfaceName, JoinToken, K3sConfig, Role, SetupMode,
+    TcpPort, Vip, VrrpSettings,
 };
 use ipnet::IpNet;
 use k3s::K3sHost;
@@ -136,7 +136,7 @@ impl ExaminedHost {
             .ok_or_else(|| Error::failed("this host has no usable node IP address"))?;
         if let Some(options) = self.options() {
             settings.config = options.k3s_config.clone();
-            settings.declarative = true;
+            settings.mode = SetupMode::Apply;
         }
         settings.first = settings.role == Role::Server;
         settings.take_network_keys();
@@ -149,7 +149,7 @@ impl ExaminedHost {
     /// the host has no usable address.
     pub fn k3s_settings(&self, token: JoinToken) -> Option<k3s::K3sSettings> {
         let mut settings = match &self.membership {
-            Some(member) => member.k3s_settings(token, K3sConfig::default(), false),
+            Some(member) => member.k3s_settings(token, K3sConfig::default(), SetupMode::Merge),
             None => self.k3s_of_new_host(token)?,
         };
         settings.addresses = node_addresses(&self.host.facts, &settings);
@@ -183,10 +183,9 @@ impl ExaminedHost {
             secrets_encryption: None,
             config: K3sConfig::default(),
             env: BTreeMap::new(),
-            declarative: false,
+            mode: SetupMode::Merge,
             addresses: Vec::new(),
             network: None,
-            adopts: false,
             adds_vip_san: false,
             registered: false,
         })

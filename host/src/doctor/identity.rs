@@ -1,6 +1,6 @@
 //! Compares a member with the identity and the settings that were recorded when it joined.
 
-use config::Role;
+use config::{Role, SetupMode};
 use system::Result;
 
 use super::{DoctorFinding, ExaminedHost};
@@ -30,7 +30,8 @@ pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
         // With cluster.yaml, the result is the same as in `plan`. Otherwise, the files on disk count.
         let options = examined.options();
         let config = options.map(|o| o.k3s_config.clone()).unwrap_or_default();
-        let mut requested = member.k3s_settings(generate_token()?, config, options.is_some());
+        let mode = options.map_or(SetupMode::Merge, |options| options.mode);
+        let mut requested = member.k3s_settings(generate_token()?, config, mode);
         requested.addresses = node_addresses(facts, &requested);
         requested.registered = true;
         let (_, differences) = settings_differences(&examined.k3s, Some(member), &requested)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use config::{
     ApiAddress, AuthPass, HostOptions, JoinCredentials, JoinToken, K3sSource, PreflightCheck,
-    RegistriesConfig, Role,
+    RegistriesConfig, Role, SetupMode,
 };
 use k3s::{ImageArchive, ImageSources, K3sHost, Origin};
 use remote::protocol::{
@@ -28,7 +28,7 @@ use crate::membership::{Membership, ca_hash};
 use crate::operator_image::check_build;
 use crate::removal::reset::roll_back_adoption;
 use crate::secrets::join_token::issue_tokens_for_all_roles;
-use crate::setup::planned_installation::{is_adopting, node_address};
+use crate::setup::planned_installation::{effective_mode, node_address};
 use crate::setup::restarts::{begin_setup, is_disruptive, report_full_etcd, will_affect};
 use crate::setup::rollback::Reconfiguration;
 use crate::setup::{self, HostSetup, SetupParts, SetupRequest, VrrpChoice};
@@ -118,7 +118,8 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     }
 
     let needs_join_token = setup.awaits_join_token;
-    let adopts_without_restart = setup.k3s.adopts && !is_disruptive(k3s, &host, &parts).await?;
+    let adopts_without_restart =
+        setup.k3s.mode == SetupMode::Adopt && !is_disruptive(k3s, &host, &parts).await?;
     let impact = if found.changed > 0 && is_existing_node(&setup) {
         Some(node_impact(&host, &parts, &k3s::paths::unit(k3s, role)).await?)
     } else {
@@ -194,7 +195,7 @@ pub(super) async fn survey(host: &Host, parts: &SetupParts) -> Result<RunSummary
 
 /// Returns true if the setup changes a node of the cluster, instead of adding or adopting a node.
 fn is_existing_node(setup: &HostSetup) -> bool {
-    setup.k3s.registered && !setup.k3s.adopts && !setup.awaits_join_token
+    setup.k3s.registered && setup.k3s.mode != SetupMode::Adopt && !setup.awaits_join_token
 }
 
 async fn node_impact(host: &Host, parts: &SetupParts, unit: &str) -> Result<NodeImpact> {
@@ -473,7 +474,7 @@ async fn host_state(k3s: &K3sHost, host: &Host, options: &HostOptions) -> Result
         &host.facts,
         options,
         saved.as_ref(),
-        !is_adopting(k3s, options)?,
+        effective_mode(k3s, options)?,
     );
     let placed = host
         .facts
@@ -601,7 +602,6 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
                 .transpose()
                 .map_err(|e| Error::invalid(e.to_string()))?,
         },
-        declarative: true,
         payload: job.payload,
         adds_vip_san: begin.adds_vip_san,
         options: job.options,

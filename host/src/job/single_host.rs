@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use config::{
     ApiAddress, AuthPass, EtcdTiming, HostOptions, HostPayload, JoinToken, K3sSource, K3sVersion,
-    NodeName, PreflightCheck, ReleaseReference, Role,
+    NodeName, PreflightCheck, ReleaseReference, Role, SetupMode,
 };
 use k3s::{ImageSources, K3sHost};
 use remote::protocol::{VrrpWire, WireSecret};
@@ -99,6 +99,7 @@ impl SetUpHost {
     fn into_request(self) -> Result<SetupRequest> {
         Ok(SetupRequest {
             options: HostOptions {
+                mode: SetupMode::Merge,
                 k3s: self.k3s_binary.map_or(self.options.k3s, K3sSource::File),
                 ..self.options
             },
@@ -118,7 +119,6 @@ impl SetUpHost {
             images: ImageSources::default(),
             payload: HostPayload::default(),
             adds_vip_san: false,
-            declarative: false,
         })
     }
 }

@@ -283,7 +283,6 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
         cluster_k3s: None,
         agent_token: None,
         images: ImageSources::default(),
-        declarative: false,
         payload: config::HostPayload::default(),
         adds_vip_san: false,
     }

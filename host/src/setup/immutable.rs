@@ -1,6 +1,6 @@
 //! Detects changes to the k3s settings that are fixed for the life of a cluster.
 
-use config::{HostOptions, PreflightCheck, Role};
+use config::{HostOptions, PreflightCheck, Role, SetupMode};
 use k3s::{ClusterSettings, K3sFlags, K3sHost, K3sSettings, SettingDifference, effective_settings};
 use system::{Error, HostOption, OptionSyntax, PreflightFinding, Result};
 
@@ -33,7 +33,7 @@ pub(crate) fn settings_differences(
 pub(super) fn requests_encryption(options: &HostOptions) -> bool {
     let in_k3s_config = K3sFlags::from_iter(options.k3s_config.to_flags()).secrets_encryption();
     options.role == Role::Server
-        && !options.adopts
+        && options.mode != SetupMode::Adopt
         && options.secrets_encryption.or(in_k3s_config) == Some(true)
 }
 

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use config::{
     ApiAddress, AuthPass, Cni, EtcdTiming, HostOptions, HostPayload, JoinCredentials, JoinToken,
-    K3sSource, K3sVersion, PreflightCheck, Role, Vip, VrrpSettings,
+    K3sSource, K3sVersion, PreflightCheck, Role, SetupMode, Vip, VrrpSettings,
 };
 use firewall::{FirewallRules, NodeFilter};
 use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, K3sFlags, K3sHost};
@@ -71,13 +71,10 @@ pub struct SetupRequest {
     /// The k3s version of the cluster that the host joins, or `None` if the version is unknown.
     pub cluster_k3s: Option<K3sVersion>,
     pub images: ImageSources,
-    /// The variables and files from cluster.yaml. Ignored unless `declarative`.
+    /// The variables and files from cluster.yaml. Only [`SetupMode::Apply`] writes them.
     pub payload: HostPayload,
     /// True if this adopted server restarts to add the API address to the certificate.
     pub adds_vip_san: bool,
-    /// True if the setup request describes the complete configuration, as cluster.yaml does.
-    /// Otherwise, the settings of earlier runs persist.
-    pub declarative: bool,
 }
 
 #[derive(Clone)]
@@ -391,7 +388,7 @@ impl HostSetup {
             let step = settings.check_script_step()?;
             files.push((step.path.clone(), Box::new(step)));
         }
-        if !self.k3s.adopts || membership.serves_health() {
+        if self.k3s.mode != SetupMode::Adopt || membership.serves_health() {
             let step = daemon::BinaryStep::new(k3s)?;
             files.push((daemon::BINARY_PATH.into(), Box::new(step)));
         }
@@ -481,7 +478,9 @@ impl HostSetup {
     async fn examine_cluster(&self, host: &Host) -> Result<ClusterPreflight> {
         // Other servers can hold the VIP before the first server does: during an adoption, and after
         // an interrupted move to that VIP.
-        let joins = !self.membership.first || self.k3s.adopts || host.checkpoint.exists()?;
+        let joins = !self.membership.first
+            || self.k3s.mode == SetupMode::Adopt
+            || host.checkpoint.exists()?;
         let (network_findings, k3s_result, version_findings) = tokio::join!(
             async {
                 match (&self.keepalived, &self.address_move) {
@@ -568,7 +567,7 @@ impl HostSetup {
         let k3s = k3s::plan(&self.planned, host, &self.k3s, &self.source).await?;
 
         let mut prepare = self.vip_packages_plan();
-        if !self.k3s.adopts {
+        if self.k3s.mode != SetupMode::Adopt {
             prepare.push(NodeFilter::package_step());
         }
 
@@ -671,7 +670,7 @@ impl HostSetup {
     /// handover. The steps require a running API. For a health endpoint, the daemon already runs.
     fn daemon_plan(&self, host: &Host, k3s_unit: &str) -> Result<StepPlan> {
         // `adopt` leaves the packet filtering of a running cluster to the next `apply`.
-        if self.k3s.adopts {
+        if self.k3s.mode == SetupMode::Adopt {
             return Ok(StepPlan::default());
         }
 
@@ -737,7 +736,7 @@ impl HostSetup {
 
     fn firewall_rules(&self) -> Result<FirewallRules> {
         let rules = self.membership.firewall_rules(&self.planned);
-        if self.k3s.adopts {
+        if self.k3s.mode == SetupMode::Adopt {
             rules.for_adopted_host(&self.planned)
         } else if self.planned.is_adopted() {
             Ok(rules.keeping_api_access())
@@ -765,7 +764,7 @@ impl HostSetup {
     fn snapshot_tokens_plan(&self) -> Result<StepPlan> {
         let mut plan = StepPlan::default();
         // Every setup except `adopt` migrates SQLite to etcd, which the snapshots require.
-        let stays_on_sqlite = self.k3s.adopts && self.planned.uses_sqlite()?;
+        let stays_on_sqlite = self.k3s.mode == SetupMode::Adopt && self.planned.uses_sqlite()?;
         if self.membership.role == Role::Server && !stays_on_sqlite {
             plan.push(SnapshotTokensStep {
                 k3s: self.planned.clone(),
@@ -779,7 +778,7 @@ impl HostSetup {
     /// Returns the steps that schedule the uploads of the snapshots. The plan is empty if this host
     /// does not run the API, or if the setup does not apply cluster.yaml.
     fn backup_schedule_plan(&self) -> Result<StepPlan> {
-        if self.k3s.declarative && self.membership.runs_api() {
+        if self.k3s.mode == SetupMode::Apply && self.membership.runs_api() {
             schedule_plan(&self.planned, self.snapshot_schedule.as_ref())
         } else {
             Ok(StepPlan::default())
@@ -787,7 +786,7 @@ impl HostSetup {
     }
 
     async fn payload_plan(&self, host: &Host) -> Result<StepPlan> {
-        if self.k3s.declarative {
+        if self.k3s.mode == SetupMode::Apply {
             payload_plan(&self.planned, host, &self.membership, &self.payload).await
         } else {
             Ok(StepPlan::default())

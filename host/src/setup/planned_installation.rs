@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use config::{HostOptions, HostPayload, JoinToken, NodeName, Role, TcpPort};
+use config::{HostOptions, HostPayload, JoinToken, NodeName, Role, SetupMode, TcpPort};
 use k3s::{EnvFile, Installation, K3sHost, Origin, paths};
 use system::{Error, ErrorReason, HostFacts, HostOption, OptionSyntax, Result};
 
@@ -13,7 +13,7 @@ use crate::setup::has_joined;
 /// The default of the k3s setting `https-listen-port`.
 const K3S_PORT: &str = "6443";
 
-/// Returns the host with the installation that cluster.yaml describes, which follows `data-dir` and
+/// Returns the host with the installation that `options` describe, which follows `data-dir` and
 /// `node-name`. The function is idempotent and writes nothing.
 ///
 /// # Errors
@@ -25,22 +25,12 @@ pub fn plan_installation(
     options: &HostOptions,
     payload: &HostPayload,
 ) -> Result<K3sHost> {
-    planned_host(k3s, options, payload, true)
-}
-
-/// Implements [`plan_installation`]. If `declarative` is false, the k3s settings of earlier runs
-/// persist.
-pub(crate) fn planned_host(
-    k3s: &K3sHost,
-    options: &HostOptions,
-    payload: &HostPayload,
-    declarative: bool,
-) -> Result<K3sHost> {
     let role = options.role;
     let saved = Membership::load(k3s)?;
 
     if let Some(current) = k3s.installation() {
-        if current.origin == Origin::Adopted && saved.is_none() && !options.adopts {
+        if current.origin == Origin::Adopted && saved.is_none() && options.mode != SetupMode::Adopt
+        {
             return Err(k3s::adoption_required(&current));
         }
         if current.role != role {
@@ -49,11 +39,12 @@ pub(crate) fn planned_host(
     }
 
     let present = k3s.of_role(role);
-    let mut planned = if is_adopting(k3s, options)? {
+    let mode = effective_mode(k3s, options)?;
+    let mut planned = if mode == SetupMode::Adopt {
         Installation::clone(&present)
     } else {
         let env = payload.env_values();
-        k3s::planned_installation(k3s, role, &options.k3s_config, &env, declarative)?
+        k3s::planned_installation(k3s, role, &options.k3s_config, &env, mode)?
     };
 
     // The record also reveals a `data-dir` that was changed in the administrator's files.
@@ -84,10 +75,13 @@ pub(crate) fn planned_host(
     Ok(k3s.with_installation(planned))
 }
 
-/// Returns true if `smartup adopt` sets up an existing node, whose k3s settings then stay
-/// unchanged.
-pub(crate) fn is_adopting(k3s: &K3sHost, options: &HostOptions) -> Result<bool> {
-    Ok(options.adopts && (k3s.is_adopted() || has_joined(k3s, options.role)?))
+/// Returns the mode of the setup on this host. `smartup adopt` installs k3s on a new host as
+/// `smartup apply` does, so only an existing node has the mode [`SetupMode::Adopt`].
+pub(crate) fn effective_mode(k3s: &K3sHost, options: &HostOptions) -> Result<SetupMode> {
+    if options.mode == SetupMode::Adopt && !k3s.is_adopted() && !has_joined(k3s, options.role)? {
+        return Ok(SetupMode::Apply);
+    }
+    Ok(options.mode)
 }
 
 fn immutable(key: &str, old: &str, new: &str) -> Error {
@@ -104,14 +98,15 @@ fn immutable(key: &str, old: &str, new: &str) -> Error {
 
 /// Returns the Kubernetes API port for this host: the requested port, the recorded port or the
 /// default. An adopted server keeps the port on which k3s listens, and a request for another port
-/// is refused. If `declarative` is true, an omitted port is a request for the default.
+/// is refused. In a declarative mode, an omitted port is a request for the default.
 pub(crate) fn api_port(
     k3s: &K3sHost,
     options: &HostOptions,
     saved: Option<&Membership>,
-    declarative: bool,
 ) -> Result<TcpPort> {
-    let requested = options.port.or(declarative.then_some(TcpPort::API));
+    let requested = options
+        .port
+        .or(options.mode.is_declarative().then_some(TcpPort::API));
     if options.role == Role::Agent || !k3s.is_adopted() {
         let saved = saved.map(|saved| saved.port);
         return Ok(requested.or(saved).unwrap_or(TcpPort::API));
@@ -143,11 +138,11 @@ pub(crate) fn node_address(
     facts: &HostFacts,
     options: &HostOptions,
     saved: Option<&Membership>,
-    declarative: bool,
+    mode: SetupMode,
 ) -> Result<Option<IpAddr>> {
     let vip = options.api.vip().map(|vip| vip.addr());
 
-    let configured = k3s::configured_node_ips(k3s, options.role, &options.k3s_config, declarative)?;
+    let configured = k3s::configured_node_ips(k3s, options.role, &options.k3s_config, mode)?;
     if !configured.is_empty() {
         return choose_address(k3s.syntax, &configured, vip, options.node_ip).map(Some);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use config::{
     ApiAddress, ContainerRuntime, Endpoint, HEALTH_PORT, HostOptions, HostSettings, InterfaceName,
-    Merge as _, NodeName, Role, Subnet, TcpPort, VrrpSettings,
+    Merge as _, NodeName, Role, SetupMode, Subnet, TcpPort, VrrpSettings,
 };
 use remote::protocol::VrrpWire;
 use system::{Error, ErrorReason, HostOption, Result};
@@ -17,10 +17,8 @@ pub(crate) struct PlannedMembership<'a> {
     /// The membership record that the previous setup saved on this host, or `None` if there is no
     /// record.
     pub(crate) saved: Option<&'a Membership>,
-    /// True if `options` is complete, as in cluster.yaml. Otherwise, earlier settings persist.
-    pub(crate) declarative: bool,
-    /// True while `smartup adopt` sets up an existing node.
-    pub(crate) adopting: bool,
+    /// The mode on this host, which differs from the mode in `options` if `adopt` adds a new host.
+    pub(crate) mode: SetupMode,
     pub(crate) first: bool,
     pub(crate) port: TcpPort,
     pub(crate) interface: InterfaceName,
@@ -48,8 +46,12 @@ impl PlannedMembership<'_> {
         let options = self.options;
         let saved = self.saved;
 
-        let earlier = if self.declarative { None } else { saved };
-        let dns_name = if self.adopting {
+        let earlier = if self.mode.is_declarative() {
+            None
+        } else {
+            saved
+        };
+        let dns_name = if self.mode == SetupMode::Adopt {
             // `adopt` changes no k3s setting, so the certificate would lack a new name.
             saved.and_then(|saved| saved.dns_name.clone())
         } else {
@@ -90,7 +92,7 @@ impl PlannedMembership<'_> {
             ..HostSettings::default()
         };
         let earlier = self.saved.map_or(&unrecorded, |saved| &saved.settings);
-        let mut settings = if self.declarative {
+        let mut settings = if self.mode.is_declarative() {
             self.options.settings.clone()
         } else {
             earlier.overridden_by(&self.options.settings)
@@ -176,8 +178,7 @@ pub(crate) mod tests {
         PlannedMembership {
             options,
             saved: None,
-            declarative: true,
-            adopting: false,
+            mode: SetupMode::Apply,
             first: false,
             port: TcpPort::API,
             interface: "eth0".parse().unwrap(),
@@ -197,7 +198,7 @@ pub(crate) mod tests {
         ] {
             let join = HostOptions::new(Role::Agent, in_token);
             let joined = PlannedMembership {
-                declarative: false,
+                mode: SetupMode::Merge,
                 ..planned(&join)
             };
             let joined = joined.decide().unwrap();
@@ -244,25 +245,25 @@ pub(crate) mod tests {
             from: AllowedFrom::Nodes,
         }];
         let saved = planned(&custom).decide().unwrap();
-        let rerun = |declarative| {
+        let rerun = |mode| {
             let inputs = PlannedMembership {
                 saved: Some(&saved),
-                declarative,
+                mode,
                 ..planned(&plain)
             };
             let membership = inputs.decide().unwrap();
             (membership.settings, membership.dns_name)
         };
         assert_eq!(
-            rerun(false),
+            rerun(SetupMode::Merge),
             (saved.settings.clone(), custom.dns_name.clone())
         );
         let new_host = planned(&plain).decide().unwrap();
         assert_ne!(new_host.settings, saved.settings);
-        assert_eq!(rerun(true), (new_host.settings, None));
+        assert_eq!(rerun(SetupMode::Apply), (new_host.settings, None));
 
         let mut adoption = planned(&custom);
-        adoption.adopting = true;
+        adoption.mode = SetupMode::Adopt;
         assert_eq!(adoption.decide().unwrap().dns_name, None);
     }
 
@@ -272,35 +273,42 @@ pub(crate) mod tests {
         let mut docker = plain.clone();
         docker.settings.runtime = Some(ContainerRuntime::Docker);
         let saved = planned(&docker).decide().unwrap();
-        let rerun = |declarative, adopted_runtime| {
+        let rerun = |mode, adopted_runtime| {
             let inputs = PlannedMembership {
                 saved: Some(&saved),
-                declarative,
+                mode,
                 adopted_runtime,
                 ..planned(&plain)
             };
             inputs.settings().map_err(|error| error.reason)
         };
 
-        assert_eq!(rerun(true, None), Err(Some(ErrorReason::ImmutableSetting)));
-        assert_eq!(rerun(false, None), Ok(saved.settings.clone()));
-        assert!(rerun(true, docker.settings.runtime).unwrap().uses_docker());
+        assert_eq!(
+            rerun(SetupMode::Apply, None),
+            Err(Some(ErrorReason::ImmutableSetting))
+        );
+        assert_eq!(rerun(SetupMode::Merge, None), Ok(saved.settings.clone()));
+        assert!(
+            rerun(SetupMode::Apply, docker.settings.runtime)
+                .unwrap()
+                .uses_docker()
+        );
     }
 
     #[test]
     fn a_host_with_docker_and_without_a_record_is_not_recorded_with_containerd() {
         let plain = HostOptions::new(Role::Agent, vip("10.0.1.10"));
-        let first_run = |declarative| {
+        let first_run = |mode| {
             let inputs = PlannedMembership {
-                declarative,
+                mode,
                 configured_runtime: ContainerRuntime::Docker,
                 ..planned(&plain)
             };
             inputs.settings()
         };
 
-        assert!(first_run(false).unwrap().uses_docker());
-        let hint = first_run(true).unwrap_err().hint.unwrap();
+        assert!(first_run(SetupMode::Merge).unwrap().uses_docker());
+        let hint = first_run(SetupMode::Apply).unwrap_err().hint.unwrap();
         assert!(hint.contains("runtime: docker"), "{hint}");
         assert!(hint.contains("`smartup reset --local`"), "{hint}");
     }
@@ -319,7 +327,7 @@ pub(crate) mod tests {
             let rerun = |options: &HostOptions| {
                 let inputs = PlannedMembership {
                     saved: Some(&saved),
-                    declarative: false,
+                    mode: SetupMode::Merge,
                     adopted_runtime: in_use,
                     ..planned(options)
                 };

@@ -1,8 +1,8 @@
 //! Resolves the settings of a host from a setup request and the current state of the host.
 
 use config::{
-    ApiAddress, ContainerRuntime, HostOptions, InterfaceName, JoinToken, K3sConfig, Role, Subnet,
-    TcpPort, VrrpSettings,
+    ApiAddress, ContainerRuntime, HostOptions, InterfaceName, JoinToken, K3sConfig, Role,
+    SetupMode, Subnet, TcpPort, VrrpSettings,
 };
 use ipnet::IpNet;
 use k3s::restore::RestoreMarker;
@@ -13,7 +13,7 @@ use system::{Error, ErrorReason, Host, Result};
 use super::address_move::AddressMove;
 use super::immutable::{requests_encryption, settings_differences};
 use super::planned_installation::{
-    api_port, is_adopting, node_address, planned_host, present_token,
+    api_port, effective_mode, node_address, plan_installation, present_token,
 };
 use super::planned_membership::PlannedMembership;
 use super::{
@@ -36,18 +36,13 @@ impl HostSetup {
         mut request: SetupRequest,
     ) -> Result<Self> {
         let present = with_unused_unit(current, request.options.role).await?;
-        let planned = planned_host(
-            &present,
-            &request.options,
-            &request.payload,
-            request.declarative,
-        )?;
+        let planned = plan_installation(&present, &request.options, &request.payload)?;
         let adopted = planned.is_adopted();
-        let adopting = is_adopting(&planned, &request.options)?;
+        let mode = effective_mode(&planned, &request.options)?;
 
         // `adopt` changes no k3s setting, but an agent node needs the network of the servers.
         let config = request.options.k3s_config.clone();
-        if adopting {
+        if mode == SetupMode::Adopt {
             request.options.k3s_config = K3sConfig::default();
         }
 
@@ -58,7 +53,7 @@ impl HostSetup {
             request: &request,
             saved: saved.as_ref(),
             adopted,
-            adopting,
+            mode,
         };
         let host_network = inputs.host_network().await?;
         let known_token = inputs.known_token().await?;
@@ -102,7 +97,7 @@ impl HostSetup {
         };
         setup.set_network(cluster_network);
 
-        if setup.k3s.declarative {
+        if mode == SetupMode::Apply {
             let proxy = planned_proxy(&setup.planned, host, &setup.membership, &setup.payload)?;
             setup.planned = setup.planned.with_planned_proxy(proxy);
         }
@@ -160,16 +155,11 @@ struct SetupInputs<'a> {
     saved: Option<&'a Membership>,
     /// True if another tool installed k3s on this host.
     adopted: bool,
-    /// True while `smartup adopt` sets up an existing node.
-    adopting: bool,
+    /// The result of [`effective_mode`].
+    mode: SetupMode,
 }
 
 impl SetupInputs<'_> {
-    /// Returns true if the request replaces the k3s settings of earlier runs.
-    fn replaces_k3s_settings(&self) -> bool {
-        self.request.declarative && !self.adopting
-    }
-
     /// Returns the move to the requested API address, if the host `is_member` at another address.
     fn address_move(&self, is_member: bool) -> Option<AddressMove> {
         let previous = self.saved?;
@@ -190,20 +180,20 @@ impl SetupInputs<'_> {
         let options = &self.request.options;
         let facts = &self.host.facts;
 
-        let port = api_port(self.planned, options, self.saved, request.declarative)?;
+        let port = api_port(self.planned, options, self.saved)?;
 
         let existing_vrrp = existing_vrrp_settings(self.host, self.saved, &options.api)?;
         let learns_vrrp = matches!(request.vrrp, VrrpChoice::Own { .. })
             && existing_vrrp.is_none()
             && !request.first
-            && !request.declarative;
+            && self.mode == SetupMode::Merge;
 
         let vip = if options.runs_keepalived() {
             options.api.vip()
         } else {
             None
         };
-        let keeps_peers = self.saved.is_none() || !request.declarative;
+        let keeps_peers = self.saved.is_none() || self.mode == SetupMode::Merge;
         let choice = request.vrrp.clone();
         let mut vrrp = vip
             .map(|vip| choice.resolve(existing_vrrp.clone(), keeps_peers, vip))
@@ -214,7 +204,7 @@ impl SetupInputs<'_> {
 
         if let Some(saved) = self.saved {
             // A failed `init` can record an address without creating a cluster.
-            let may_move = (request.declarative && !options.adopts)
+            let may_move = options.mode == SetupMode::Apply
                 || (saved.first && !has_joined(self.planned, saved.role)?);
             check_api_change(saved, &options.api, port, may_move)?;
             check_witness_unchanged(saved, options.role, options.witness)?;
@@ -223,13 +213,7 @@ impl SetupInputs<'_> {
             check_vrrp_agrees(old, new)?;
         }
 
-        let node_ip = node_address(
-            self.planned,
-            facts,
-            options,
-            self.saved,
-            self.replaces_k3s_settings(),
-        )?;
+        let node_ip = node_address(self.planned, facts, options, self.saved, self.mode)?;
         let (interface, address) = facts.place_node(self.host.syntax, options, node_ip)?;
         if let Some(saved) = self.saved
             && has_joined(self.planned, saved.role)?
@@ -304,8 +288,7 @@ impl SetupInputs<'_> {
         PlannedMembership {
             options,
             saved: self.saved,
-            declarative: self.request.declarative,
-            adopting: self.adopting,
+            mode: self.mode,
             first: self.request.first,
             port: network.port,
             interface: network.interface.clone(),
@@ -321,13 +304,13 @@ impl SetupInputs<'_> {
     /// Returns the change of the availability settings. Returns `None` during an adoption, on a host
     /// without an API server, and if the request leaves the settings alone.
     fn availability(&self, membership: &Membership) -> Result<Option<SettingsRequest>> {
-        if self.request.options.adopts || !membership.runs_api() {
+        if self.request.options.mode == SetupMode::Adopt || !membership.runs_api() {
             return Ok(None);
         }
 
         let request = SettingsRequest {
             options: self.request.options.availability,
-            declarative: self.request.declarative,
+            mode: self.mode,
             creates_cluster: self.creates_cluster()?,
         };
         Ok((request != SettingsRequest::default()).then_some(request))
@@ -353,10 +336,10 @@ impl SetupInputs<'_> {
         config: K3sConfig,
     ) -> Result<K3sSettings> {
         let request = self.request;
-        let mut k3s = membership.k3s_settings(token, config, self.replaces_k3s_settings());
+        let mut k3s = membership.k3s_settings(token, config, self.mode);
         k3s.take_network_keys();
 
-        if self.adopting {
+        if self.mode == SetupMode::Adopt {
             k3s.config = K3sConfig::default();
         } else {
             k3s.env = request.payload.env_values();
@@ -364,7 +347,6 @@ impl SetupInputs<'_> {
         }
 
         k3s.addresses = node_addresses(&self.host.facts, &k3s);
-        k3s.adopts = self.adopting;
         k3s.adds_vip_san = request.adds_vip_san;
         k3s.etcd = request.etcd;
         k3s.registered = has_joined(self.planned, request.options.role)?;

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use config::PreflightCheck;
+use config::{PreflightCheck, SetupMode};
 use firewall::NodeFilter;
 use ipnet::IpNet;
 use k3s::K3sHost;
@@ -43,8 +43,8 @@ pub(crate) async fn check_source_address(
         let kubeconfig = k3s::paths::agent_kubeconfig(k3s);
         let listed =
             tokio::time::timeout(LIST_TIMEOUT, k3s::list_node_addresses(k3s, &kubeconfig)).await;
-        let lacks_filter =
-            !settings.adopts && !matches!(NodeFilter::is_loaded(k3s).await, Ok(true));
+        let lacks_filter = settings.mode != SetupMode::Adopt
+            && !matches!(NodeFilter::is_loaded(k3s).await, Ok(true));
         let unit = k3s::paths::unit(k3s, membership.role);
 
         // An unavailable API must not prevent a setup that repairs k3s or keeps the filter.

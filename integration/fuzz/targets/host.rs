@@ -5,14 +5,14 @@
 use std::fmt::Debug;
 
 use config::{AgeRecipient, JoinToken, Role};
-use system::JournalEntry;
 use fuzz::split_input;
-use k3s::restore::RestoreMarker;
-use libfuzzer_sys::{Corpus, fuzz_target};
 use host::Membership;
 use host::age::{self, AgeIdentity};
 use host::operator_install::OperatorManifest;
+use k3s::restore::RestoreMarker;
+use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};
+use system::JournalEntry;
 
 fuzz_target!(|data: &[u8]| -> Corpus {
     match (data.split_first(), split_input(data)) {
@@ -68,7 +68,11 @@ fn state_files(json: &str) {
     json_round_trip::<RestoreMarker>(json);
     if let Some(membership) = json_round_trip::<Membership>(json) {
         let token = JoinToken::parse("s3cret").expect("a token");
-        let settings = membership.k3s_settings(token, config::K3sConfig::default(), false);
+        let settings = membership.k3s_settings(
+            token,
+            config::K3sConfig::default(),
+            config::SetupMode::Merge,
+        );
         assert_eq!(
             settings.role == Role::Server,
             membership.role == Role::Server

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use config::{EtcdTiming, K3sConfig, K3sValue, Role, k3s_keys};
+use config::{EtcdTiming, K3sConfig, K3sValue, Role, SetupMode, k3s_keys};
 use system::{Error, HostOption, Result};
 
 use crate::settings::desired::{ENCRYPTION, NETWORK_POLICY, items_of};
@@ -82,10 +82,10 @@ impl HostConfig {
         .evaluate()
     }
 
-    /// Returns the k3s settings that the user wants, without `secrets-encryption`. If `declarative`
-    /// is false, `config` is merged into the settings that earlier runs wrote to the drop-in.
-    fn desired(&self, config: &K3sConfig, declarative: bool) -> K3sConfig {
-        let mut desired = if declarative {
+    /// Returns the k3s settings that the user wants, without `secrets-encryption`. Except in
+    /// [`SetupMode::Apply`], `config` is merged into the drop-in of earlier runs.
+    fn desired(&self, config: &K3sConfig, mode: SetupMode) -> K3sConfig {
+        let mut desired = if mode.replaces_k3s_settings() {
             K3sConfig::default()
         } else {
             self.drop_in.clone()
@@ -96,11 +96,11 @@ impl HostConfig {
         desired
     }
 
-    /// Returns the sources of the host's k3s settings, without [`DropIn::Config`]. If `declarative`
-    /// is true, `env` replaces the variables in [`ENV_FILE`].
-    fn sources_with(&self, env: &BTreeMap<String, String>, declarative: bool) -> SettingSources {
+    /// Returns the sources of the host's k3s settings, without [`DropIn::Config`]. In
+    /// [`SetupMode::Apply`], `env` replaces the variables in [`ENV_FILE`].
+    fn sources_with(&self, env: &BTreeMap<String, String>, mode: SetupMode) -> SettingSources {
         let sources = self.sources.clone();
-        if declarative {
+        if mode.replaces_k3s_settings() {
             sources.without(Path::new(ENV_FILE)).with_env(env)
         } else {
             sources
@@ -115,8 +115,8 @@ impl HostConfig {
     /// `Invalid` if k3s cannot parse the sources, if a dual-stack node lacks an address, or if the
     /// primary IP family of a server is not the family of its node IP.
     pub(crate) fn plan(&self, settings: &K3sSettings) -> Result<ConfigPlan> {
-        let mut desired = self.desired(&settings.config, settings.declarative);
-        let mut sources = self.sources_with(&settings.env, settings.declarative);
+        let mut desired = self.desired(&settings.config, settings.mode);
+        let mut sources = self.sources_with(&settings.env, settings.mode);
 
         let mut own_flags = K3sFlags::default();
         let mut flags = K3sFlags::default();
@@ -197,8 +197,8 @@ impl HostConfig {
     }
 }
 
-/// Returns the installation of `role` as it will be with the user's settings and variables. Unless
-/// `declarative`, the settings and the variables of earlier runs persist.
+/// Returns the installation of `role` as it will be with the user's settings and variables. Except
+/// in [`SetupMode::Apply`], the settings and the variables of earlier runs persist.
 ///
 /// # Errors
 /// Fails if the host's configuration is unreadable or invalid, or if the node name is invalid.
@@ -207,11 +207,11 @@ pub fn planned_installation(
     role: Role,
     config: &K3sConfig,
     env: &BTreeMap<String, String>,
-    declarative: bool,
+    mode: SetupMode,
 ) -> Result<Installation> {
     let host = HostConfig::read(k3s, role)?;
-    let sources = host.sources_with(env, declarative);
-    let drop_in = difference(&host.desired(config, declarative), &sources.evaluate()?);
+    let sources = host.sources_with(env, mode);
+    let drop_in = difference(&host.desired(config, mode), &sources.evaluate()?);
     let env = sources
         .env
         .into_iter()
@@ -230,10 +230,10 @@ pub fn configured_node_ips(
     k3s: &K3sHost,
     role: Role,
     config: &K3sConfig,
-    declarative: bool,
+    mode: SetupMode,
 ) -> Result<Vec<IpAddr>> {
     let host = HostConfig::read(k3s, role)?;
-    let mut items = items_of(&host.desired(config, declarative), "node-ip");
+    let mut items = items_of(&host.desired(config, mode), "node-ip");
     if items.is_empty() {
         let own = match host.installation.origin {
             Origin::Managed => host.file_settings()?,

@@ -35,7 +35,7 @@ fn adopted(flags: &str, config_file: &str) -> HostConfig {
 fn server(flags: &str) -> K3sSettings {
     K3sSettings {
         config: config(flags),
-        declarative: true,
+        mode: SetupMode::Apply,
         ..settings(Role::Server, true)
     }
 }
@@ -106,7 +106,7 @@ fn only_a_declarative_run_removes_settings() {
     let plan = host.plan(&settings).unwrap();
     assert_eq!(plan.drop_in, config("--kubelet-arg=v=1"));
     assert!(plan.flags.has("--debug"));
-    settings.declarative = false;
+    settings.mode = SetupMode::Merge;
     assert_eq!(
         host.plan(&settings).unwrap().drop_in,
         config("--disable=traefik --kubelet-arg=v=1")

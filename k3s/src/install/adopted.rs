@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use config::{EtcdTiming, K3sConfig, K3sValue, PreflightCheck, Role};
+use config::{EtcdTiming, K3sConfig, K3sValue, PreflightCheck, Role, SetupMode};
 use system::{
     Context as _, Error, FileStep, Host, Machine, PreflightFinding, Result, Step, StepPlan,
     StepState, if_found,
@@ -38,7 +38,7 @@ pub(crate) async fn check_installation(
     let check = PreflightCheck::ExistingK3s;
     let installation = k3s.of_role(settings.role);
     let unit = &installation.unit;
-    if !settings.adopts && !k3s.fs.exists(record_path())? {
+    if settings.mode != SetupMode::Adopt && !k3s.fs.exists(record_path())? {
         return Ok(PreflightFinding::fail(
             check,
             &adoption_required(&installation),
@@ -46,7 +46,7 @@ pub(crate) async fn check_installation(
     }
 
     let ok = PreflightFinding::ok(check, format!("smartup keeps {unit} and its configuration"));
-    if !settings.adopts {
+    if settings.mode != SetupMode::Adopt {
         return Ok(ok);
     }
 
@@ -154,7 +154,7 @@ pub(crate) fn node_drop_in_plan(
     if !settings.witness {
         edits.push(NodeEdit::San(settings.api.host().to_string()));
     }
-    if !settings.adopts {
+    if settings.mode != SetupMode::Adopt {
         edits.push(NodeEdit::Timing(timing));
         if k3s.uses_sqlite()? {
             edits.push(NodeEdit::Migration);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use async_trait::async_trait;
-use config::{K3sConfig, K3sSource, K3sValue, NodeService, Role};
+use config::{K3sConfig, K3sSource, K3sValue, NodeService, Role, SetupMode};
 
 use system::{
     FileStep, Host, OnChange, ReloadUnitStep, RestoreFileStep, Result, Step, StepPlan, StepState,
@@ -77,7 +77,7 @@ pub async fn plan(
     };
 
     let files = &mut steps.files;
-    if !settings.adopts {
+    if settings.mode != SetupMode::Adopt {
         if config.drop_in.is_empty() {
             files.push(RestoreFileStep {
                 path: drop_in,
@@ -98,14 +98,14 @@ pub async fn plan(
                     .read_by(&unit),
             );
         }
-        None if settings.declarative => files.push(RestoreFileStep {
+        None if settings.mode.replaces_k3s_settings() => files.push(RestoreFileStep {
             path: paths::REGISTRIES.into(),
             read_by: unit.clone(),
         }),
         None => {}
     }
 
-    if settings.declarative {
+    if settings.mode.replaces_k3s_settings() {
         steps.data.push(ImagesStep {
             k3s: k3s.clone(),
             archives: settings.images.archives.clone(),
@@ -123,7 +123,7 @@ pub async fn plan(
 
     let network = settings.cluster_network(&config.effective);
     // An adoption restarts k3s with settings that have already worked, so a fresh Lease suffices.
-    let keeps_settings = settings.adopts && k3s.is_adopted();
+    let keeps_settings = settings.mode == SetupMode::Adopt && k3s.is_adopted();
     steps.node.push(NodeStep {
         k3s: k3s.clone(),
         role: settings.role,
@@ -240,7 +240,7 @@ async fn managed_steps(
 
     steps.data.push(DataStep { k3s: k3s.clone() });
 
-    if !settings.adopts {
+    if settings.mode != SetupMode::Adopt {
         steps.data.push(GracefulShutdownStep {
             k3s: k3s.clone(),
             unit,

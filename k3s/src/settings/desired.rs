@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use config::{
     ApiAddress, EtcdTiming, HostSettings, InterfaceName, JoinToken, K3sConfig, NodeService, Role,
-    TcpPort, k3s_keys,
+    SetupMode, TcpPort, k3s_keys,
 };
 use ipnet::IpNet;
 
@@ -53,16 +53,13 @@ pub struct K3sSettings {
     pub config: K3sConfig,
     /// The user's environment variables for k3s. The values can be secrets.
     pub env: BTreeMap<String, String>,
-    /// True if `config` and `env` are complete, as in cluster.yaml. Otherwise, the settings and the
-    /// variables of earlier runs persist.
-    pub declarative: bool,
+    /// The mode on this host. The mode is [`SetupMode::Adopt`] only on an existing node.
+    pub mode: SetupMode,
     /// The global IP addresses of this host on `interface`, without the VIP.
     pub addresses: Vec<IpAddr>,
     /// The network of the cluster, if known. Only an agent node uses this field, because the
     /// settings of an agent node do not describe the network.
     pub network: Option<ClusterNetwork>,
-    /// True if these settings are applied by `smartup adopt`.
-    pub adopts: bool,
     /// True if k3s on this adopted server restarts to add the API address to the certificate of the
     /// API server.
     pub adds_vip_san: bool,
@@ -205,7 +202,6 @@ pub(crate) mod tests {
         K3sSettings {
             role,
             witness: false,
-            adopts: false,
             first,
             api: ApiAddress::Vip("10.0.0.10/24".parse().unwrap()),
             port: TcpPort::API,
@@ -219,7 +215,7 @@ pub(crate) mod tests {
             secrets_encryption: None,
             config: K3sConfig::default(),
             env: BTreeMap::new(),
-            declarative: false,
+            mode: SetupMode::Merge,
             addresses: Vec::new(),
             network: None,
             adds_vip_san: false,

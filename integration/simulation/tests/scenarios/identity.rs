@@ -104,7 +104,6 @@ pub(crate) async fn set_up(
         images: k3s::ImageSources::default(),
         payload: HostPayload::default(),
         adds_vip_san: false,
-        declarative: false,
     };
     edit(&mut request);
 
