@@ -4,7 +4,7 @@
 //! controller labels the pods of the update agents. Taking kured's lock instead would require write
 //! access to a privileged `DaemonSet`, and would not keep kured from rebooting a pilot node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
@@ -14,8 +14,10 @@ use kube::api::{Api, ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::json;
 use tokio::time::Instant;
-use updates_api::{ObjectName, names};
+use updates_api::api::{Phase, Reason};
+use updates_api::{ObjectName, WaitReason, names};
 use updates_planner::node_status::Cause;
+use updates_planner::{NextStep, PlanAction};
 
 use super::observed::ObservedCluster;
 
@@ -75,6 +77,8 @@ pub(super) fn blocked_nodes(cluster: &ObservedCluster, now: Timestamp) -> Option
 pub(super) struct KuredBlocker {
     /// The nodes and the time of the last complete write.
     written: Option<(BTreeSet<String>, Instant)>,
+    /// True if the last write has failed, so that kured may reboot a blocked node.
+    is_incomplete: bool,
 }
 
 impl KuredBlocker {
@@ -85,6 +89,7 @@ impl KuredBlocker {
         cluster: &ObservedCluster,
         now: Timestamp,
     ) {
+        self.is_incomplete = false;
         let Some(blocked) = blocked_nodes(cluster, now) else {
             return;
         };
@@ -102,9 +107,36 @@ impl KuredBlocker {
                     "cannot update the pod labels that block kured: {}",
                     k3s::describe_api_error(&e)
                 );
+                self.is_incomplete = !blocked.is_empty();
                 None
             }
         };
+    }
+
+    /// Withholds the pre-update check of the pods while the labels are incomplete, so that the planner
+    /// defers the update after `timeouts.check`. A rollback continues.
+    pub(super) fn hold_updates(
+        &self,
+        cluster: &ObservedCluster,
+        steps: &mut BTreeMap<String, NextStep>,
+    ) {
+        if !self.is_incomplete {
+            return;
+        }
+
+        for (name, next) in steps {
+            let transaction = cluster
+                .updates
+                .get(name)
+                .and_then(|update| update.spec.transaction.as_ref());
+
+            if matches!(next, NextStep::Act(PlanAction::ObservePods))
+                && transaction.is_some_and(|t| t.phase() == Phase::Checking && !t.has_rollback())
+            {
+                tracing::warn!(node = name, "the update waits until kured is blocked");
+                *next = NextStep::Wait(WaitReason::for_reason(Reason::Deferred));
+            }
+        }
     }
 }
 

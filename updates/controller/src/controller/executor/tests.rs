@@ -17,6 +17,7 @@ use super::planning::{CACHE_TTL, UNHEALTHY_ETCD_TTL, etcd_expiry};
 use super::*;
 use crate::controller::http_client;
 use crate::controller::maintenance_conditions::MaintenanceConditions;
+use crate::controller::pilot::KuredBlocker;
 
 const OPERATOR_API: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/vz-maintenance-operator/leases";
@@ -878,5 +879,31 @@ async fn pods_are_not_checked_for_blockers_with_force_reboot() {
         blockers::check(&clients, &cluster, "h1").await.unwrap();
 
         assert_eq!(api.requests().is_empty(), force_reboot);
+    }
+}
+
+#[tokio::test]
+async fn an_update_does_not_disrupt_its_node_before_kured_is_blocked() {
+    const PODS: &str = "/api/v1/namespaces/vz-maintenance-operator/pods";
+
+    let abort = PlanAction::SetTransaction(Box::new(transaction("Finalizing")));
+    for (is_api_failing, phase, action, is_held) in [
+        (false, "Checking", PlanAction::ObservePods, false),
+        (true, "Checking", PlanAction::ObservePods, true),
+        (true, "Checking", abort, false),
+        (true, "Draining", PlanAction::ObservePods, false),
+    ] {
+        let spec = json!({ "pilotNodes": ["h1"] });
+        let (api, cluster) = cluster(&[("h1", Some(transaction(phase)))], &spec);
+        if is_api_failing {
+            api.fail("GET", PODS, 403);
+        }
+        let mut decided = decisions([("h1".to_owned(), action)]);
+
+        let mut kured = KuredBlocker::default();
+        kured.follow(&api.client(), &cluster, now()).await;
+        kured.hold_updates(&cluster, &mut decided.nodes);
+
+        assert_eq!(decided.is_idle(), is_held, "{phase}");
     }
 }

@@ -256,6 +256,7 @@ impl LeadingController {
         let now = self.clock.now();
         let slots = executor::seen_slots(&slots);
         let mut decided = executor.decide_next(&cluster, &slots, now).await;
+        kured.hold_updates(&cluster, &mut decided.nodes);
 
         let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
         let channels = channels.current(spec.and_then(|spec| spec.ca_bundle.as_ref()));
