@@ -110,11 +110,24 @@ pub(super) struct NodeProgress<'a> {
     pub now: Timestamp,
 }
 
-type Verdict = (FixState, String);
+/// The state of one target on one node, with the reason for that state.
+struct TargetStatus {
+    state: FixState,
+    details: String,
+}
+
+impl TargetStatus {
+    fn new(state: FixState, details: impl Into<String>) -> Self {
+        Self {
+            state,
+            details: details.into(),
+        }
+    }
+}
 
 impl NodeProgress<'_> {
     pub(super) fn outcome(&self, node: &str, target: &str) -> FixOutcome {
-        let (state, details) = self.verdict(target);
+        let TargetStatus { state, details } = self.target_status(target);
         FixOutcome {
             node: node.to_owned(),
             target: target.to_owned(),
@@ -148,7 +161,7 @@ impl NodeProgress<'_> {
         states.join(", ")
     }
 
-    fn verdict(&self, target: &str) -> Verdict {
+    fn target_status(&self, target: &str) -> TargetStatus {
         if let Some(t) = self.update.and_then(|u| u.spec.transaction.as_ref()) {
             let cause = t.failure.as_ref().map(describe_failure);
             let details = match cause.as_ref().or(t.waiting_for.as_ref()) {
@@ -160,7 +173,7 @@ impl NodeProgress<'_> {
             } else {
                 FixState::Pending
             };
-            return (state, details);
+            return TargetStatus { state, details };
         }
 
         let status = self.update.and_then(|u| u.status.as_ref());
@@ -172,40 +185,40 @@ impl NodeProgress<'_> {
             return self.without_lookup(status);
         };
         let Some(listing) = &status.packages else {
-            return (
+            return TargetStatus::new(
                 FixState::Unknown,
-                "the host has no supported package manager".into(),
+                "the host has no supported package manager",
             );
         };
         if let Some(error) = &listing.error {
-            return (FixState::Unknown, error.clone());
+            return TargetStatus::new(FixState::Unknown, error.clone());
         }
 
         self.while_missing(builds, status, listing)
             .unwrap_or_else(|| self.without_updates(builds, status, listing))
     }
 
-    fn without_lookup(&self, status: Option<&NodeUpdateStatus>) -> Verdict {
+    fn without_lookup(&self, status: Option<&NodeUpdateStatus>) -> TargetStatus {
         let requested = self.request.at.0;
         let idle_since = status.and_then(NodeUpdateStatus::last_attempt_at);
         let since = idle_since.map_or(requested, |at| at.max(requested));
 
         if !self.is_ready {
-            (FixState::Unknown, Reason::NodeNotReady.clause())
+            TargetStatus::new(FixState::Unknown, Reason::NodeNotReady.clause())
         } else if self.now.duration_since(since) > LOOKUP_TIMEOUT {
-            (FixState::Unknown, "the update agent did not respond".into())
+            TargetStatus::new(FixState::Unknown, "the update agent did not respond")
         } else {
-            (FixState::LookingUp, "looking up the builds".into())
+            TargetStatus::new(FixState::LookingUp, "looking up the builds")
         }
     }
 
-    /// Returns the verdict for a node that still lacks one of `builds`, or whose update failed.
+    /// Returns the status for a node that still lacks one of `builds`, or whose update failed.
     fn while_missing(
         &self,
         builds: &FixBuilds,
         status: &NodeUpdateStatus,
         listing: &UpdateListing<PackageName>,
-    ) -> Option<Verdict> {
+    ) -> Option<TargetStatus> {
         if builds.missing.is_empty() {
             return None;
         }
@@ -215,7 +228,10 @@ impl NodeProgress<'_> {
             |update: &AvailableUpdate<_>| builds.missing.iter().any(|b| update.provides(b));
 
         if let Some(failure) = self.update?.spec.fix_failure(status) {
-            return Some((FixState::Failed, describe_failure(failure)));
+            return Some(TargetStatus::new(
+                FixState::Failed,
+                describe_failure(failure),
+            ));
         }
         if listing.available.iter().any(provides) {
             let details = match &self.wait {
@@ -224,7 +240,7 @@ impl NodeProgress<'_> {
                 }
                 _ => format!("waiting to install {names}"),
             };
-            return Some((FixState::Pending, details));
+            return Some(TargetStatus::new(FixState::Pending, details));
         }
 
         let blocked = listing
@@ -232,22 +248,25 @@ impl NodeProgress<'_> {
             .iter()
             .find(|b| b.cause != BlockCause::NotRunning && provides(&b.update));
         if let Some(blocked) = blocked {
-            return Some((FixState::Failed, blocked.message.clone()));
+            return Some(TargetStatus::new(FixState::Failed, blocked.message.clone()));
         }
 
         // A build also disappears from the listing if the repository withdraws the build.
         let unconfirmed = builds.missing.iter().find(|b| !builds.is_installed(b))?;
         let details = format!("no selected repository offers {unconfirmed}");
-        Some((FixState::Failed, builds.error.clone().unwrap_or(details)))
+        Some(TargetStatus::new(
+            FixState::Failed,
+            builds.error.clone().unwrap_or(details),
+        ))
     }
 
-    /// Returns the verdict for a node that has nothing left to install.
+    /// Returns the status for a node that has nothing left to install.
     fn without_updates(
         &self,
         builds: &FixBuilds,
         status: &NodeUpdateStatus,
         listing: &UpdateListing<PackageName>,
-    ) -> Verdict {
+    ) -> TargetStatus {
         let names = describe_builds(&builds.installed);
         // After an installation, an unrelated repository does not call the fix into question.
         let unreachable = if builds.missing.is_empty() {
@@ -257,7 +276,7 @@ impl NodeProgress<'_> {
         };
         if let Some(error) = builds.error.as_ref().or(unreachable) {
             let details = format!("the lookup is incomplete: {error}");
-            return (FixState::Unknown, details);
+            return TargetStatus::new(FixState::Unknown, details);
         }
 
         let is_cve = self
@@ -267,25 +286,25 @@ impl NodeProgress<'_> {
             .any(|cve| cve.as_str() == builds.target);
         if builds.installed.is_empty() && is_cve {
             let details = "no changelog or advisory of the host's packages names this ID";
-            return (FixState::Unknown, details.into());
+            return TargetStatus::new(FixState::Unknown, details);
         }
 
         if builds.installed.is_empty() {
-            return (FixState::Unchanged, "no such package is installed".into());
+            return TargetStatus::new(FixState::Unchanged, "no such package is installed");
         }
 
         if let Some(blocked) = find_not_running(builds, listing) {
-            (FixState::NotRunning, blocked.message.clone())
+            TargetStatus::new(FixState::NotRunning, blocked.message.clone())
         } else if status.reboot.needed == Tristate::Yes {
             let details = format!("the host has {names}, but requires `smartup reboot NODE`");
-            (FixState::NotRunning, details)
+            TargetStatus::new(FixState::NotRunning, details)
         } else if builds.missing.is_empty() && is_cve {
-            (FixState::Unchanged, format!("the host already has {names}"))
+            TargetStatus::new(FixState::Unchanged, format!("the host already has {names}"))
         } else if builds.missing.is_empty() {
             let details = format!("the update policy selects nothing newer than {names}");
-            (FixState::Unchanged, details)
+            TargetStatus::new(FixState::Unchanged, details)
         } else {
-            (FixState::Installed, names)
+            TargetStatus::new(FixState::Installed, names)
         }
     }
 }
