@@ -216,9 +216,9 @@ impl Step for StartStep {
                     "FAILED" => {
                         return Err(startup_error(host, "firewalld failed to load its rules"));
                     }
-                    _ => StepState::drifted(format!("wait for {UNIT}")),
+                    _ => StepState::waiting(format!("wait for {UNIT}"), None),
                 },
-                _ => StepState::drifted(format!("wait for {UNIT}")),
+                _ => StepState::waiting(format!("wait for {UNIT}"), None),
             },
         })
     }

@@ -14,6 +14,28 @@ pub struct StateChange {
     /// The change as a unified diff with secrets masked, or `None` if no diff is available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diff: Option<String>,
+    #[serde(default, skip_serializing_if = "ChangeKind::is_other")]
+    pub kind: ChangeKind,
+}
+
+/// Identifies the changes that a short plan abbreviates.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeKind {
+    /// The step only waits for a condition.
+    Wait {
+        /// The description without the reason why the condition is not met.
+        summary: String,
+    },
+    CreateOperatorObject,
+    #[default]
+    Other,
+}
+
+impl ChangeKind {
+    fn is_other(&self) -> bool {
+        *self == Self::Other
+    }
 }
 
 impl StateChange {
@@ -21,7 +43,34 @@ impl StateChange {
         Self {
             description: description.into(),
             diff: None,
+            kind: ChangeKind::Other,
         }
+    }
+
+    /// Describes a wait, for example `wait for etcd`. `reason` explains why the condition is not met.
+    pub fn wait(summary: impl Into<String>, reason: Option<&str>) -> Self {
+        let summary = summary.into();
+        let description = match reason {
+            Some(reason) => format!("{summary}: {reason}"),
+            None => summary.clone(),
+        };
+        Self::new(description).with_kind(ChangeKind::Wait { summary })
+    }
+
+    #[must_use]
+    pub fn with_diff(self, diff: Option<String>) -> Self {
+        Self { diff, ..self }
+    }
+
+    #[must_use]
+    pub fn with_kind(self, kind: ChangeKind) -> Self {
+        Self { kind, ..self }
+    }
+
+    /// Returns a copy for JSON and YAML output. The kind is only part of the protocol.
+    #[must_use]
+    pub fn for_output(&self) -> Self {
+        self.clone().with_kind(ChangeKind::Other)
     }
 }
 
@@ -69,6 +118,18 @@ pub enum RunEvent {
     },
 }
 
+impl RunEvent {
+    /// Returns a copy for `--events json`. See [`StateChange::for_output`].
+    #[must_use]
+    pub fn for_output(&self) -> Self {
+        let mut event = self.clone();
+        if let Self::StepDone { changes, .. } = &mut event {
+            *changes = changes.iter().map(StateChange::for_output).collect();
+        }
+        event
+    }
+}
+
 /// A handle that delivers the progress events of a run to a callback. The default reporter discards
 /// all events.
 #[derive(Clone, Default)]
@@ -104,5 +165,28 @@ impl EventReporter {
             message: message.into(),
             hint,
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kind_of_a_change_is_in_the_protocol_but_not_in_the_output() {
+        let change = StateChange::wait("wait for etcd", Some("no leader"));
+        let sent = serde_json::to_string(&change).unwrap();
+        assert_eq!(serde_json::from_str::<StateChange>(&sent).unwrap(), change);
+
+        let event = RunEvent::StepDone {
+            step: "etcd member".into(),
+            outcome: StepOutcome::WouldChange,
+            changes: vec![change],
+            duration_ms: 0,
+        };
+        assert_eq!(
+            serde_json::to_value(event.for_output()).unwrap()["changes"],
+            serde_json::json!([{ "description": "wait for etcd: no leader" }])
+        );
     }
 }

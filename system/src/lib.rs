@@ -42,7 +42,7 @@ pub use command::{
 };
 pub use drift::{FileDrift, WrittenFile, written_files};
 pub use error::{Context, Error, ErrorKind, ErrorReason, Result};
-pub use event::{EventReporter, RunEvent, StateChange, StepOutcome};
+pub use event::{ChangeKind, EventReporter, RunEvent, StateChange, StepOutcome};
 pub use fs::checksum::{encode_hex, sha256_hex};
 pub use fs::file_state::FileState;
 pub use fs::file_system::{Access, FileSystem, Interceptor};

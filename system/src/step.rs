@@ -38,6 +38,11 @@ impl StepState {
     pub fn drifted(description: impl Into<String>) -> Self {
         Self::Drifted(vec![StateChange::new(description)])
     }
+
+    /// Returns the state of a step that only has to wait. See [`StateChange::wait`].
+    pub fn waiting(summary: impl Into<String>, reason: Option<&str>) -> Self {
+        Self::Drifted(vec![StateChange::wait(summary, reason)])
+    }
 }
 
 /// An idempotent unit of configuration that checks and applies one part of a host's desired state.

@@ -150,7 +150,7 @@ impl MultiHostProgress {
     fn print_json(&self, host: HostId, activity: &HostActivity<'_>) {
         let name = &self.names[host];
         let value = match activity {
-            HostActivity::Event(event) => match serde_json::to_value(event) {
+            HostActivity::Event(event) => match serde_json::to_value(event.for_output()) {
                 Ok(serde_json::Value::Object(mut object)) => {
                     object.insert("host".into(), json!(name));
                     serde_json::Value::Object(object)

@@ -93,7 +93,7 @@ impl ProgressScreen {
     fn show_event(&mut self, event: &RunEvent) {
         if self.view.events == Some(EventFormat::Json) {
             // Ignore write errors, because a closed pipe must not interrupt the run.
-            if let Ok(line) = serde_json::to_string(event) {
+            if let Ok(line) = serde_json::to_string(&event.for_output()) {
                 let mut out = std::io::stdout().lock();
                 let _ = writeln!(out, "{line}").and_then(|()| out.flush());
             }
@@ -171,7 +171,10 @@ fn event_lines(event: &RunEvent, view: ViewOptions) -> Vec<String> {
             )];
 
             if view.dry_run || view.verbose {
-                for StateChange { description, diff } in changes {
+                for StateChange {
+                    description, diff, ..
+                } in changes
+                {
                     lines.push(format!("  {description}"));
                     lines.extend(
                         diff.iter()
@@ -202,10 +205,7 @@ mod tests {
             verbose: false,
             dry_run: true,
         };
-        let change = StateChange {
-            description: "write /etc/x".into(),
-            diff: Some("+a\n".into()),
-        };
+        let change = StateChange::new("write /etc/x").with_diff(Some("+a\n".into()));
         let event = RunEvent::StepDone {
             step: "file /etc/x".into(),
             outcome: StepOutcome::WouldChange,

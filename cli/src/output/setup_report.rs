@@ -39,7 +39,7 @@ struct AppliedHost<'a> {
 #[derive(Debug, Serialize)]
 struct StepReport<'a> {
     step: &'a str,
-    changes: &'a [system::StateChange],
+    changes: Vec<system::StateChange>,
 }
 
 /// Prints the report of a run on several hosts as text, JSON or YAML, and returns the exit code.
@@ -110,7 +110,13 @@ fn applied_host<'a>(
     };
     let changes = changes
         .iter()
-        .map(|(step, changes)| StepReport { step, changes })
+        .map(|(step, changes)| StepReport {
+            step,
+            changes: changes
+                .iter()
+                .map(system::StateChange::for_output)
+                .collect(),
+        })
         .collect();
     AppliedHost {
         host: &listed.name,

@@ -12,7 +12,6 @@ use system::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use tokio::time::Instant;
 use updates_api::StoredSpec;
 
-use super::report::OPERATOR_STEP;
 use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
 use crate::console::{HostProgress, relay_events};
 use crate::hosts::deployment::Deployment;
@@ -21,6 +20,10 @@ use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;
 use crate::updates::takeovers::preview_takeovers;
+
+/// The name of the step that installs the operator, as shown in the report of `smartup apply` and
+/// `smartup plan`.
+const OPERATOR_STEP: &str = "smart updates";
 
 /// The hint after `smartup apply` has installed or updated the operator.
 const NEXT_COMMAND: &str = "To see the update status of each node, run `smartup updates status`.";

@@ -5,13 +5,9 @@ use std::path::Path;
 
 use config::Role;
 use remote::orchestrator::{HostId, HostOutcome, ListedHost, RunResults};
-use system::{Error, ErrorKind, ErrorReason, StateChange};
+use system::{ChangeKind, Error, ErrorKind, ErrorReason, StateChange};
 
 use crate::console::{Changes, outcome_name, shorten_names};
-
-/// The name of the step that installs the operator, as shown in the report of `smartup apply` and
-/// `smartup plan`.
-pub(super) const OPERATOR_STEP: &str = "smart updates";
 
 /// The failure of one run of `smartup apply --watch`, which determines the apply status and whether
 /// the run is retried.
@@ -195,7 +191,10 @@ pub fn describe_changes(
         text.push(describe_hosts(
             positions.iter().map(|&at| results.hosts[at].1),
         ));
-        for StateChange { description, diff } in group {
+        for StateChange {
+            description, diff, ..
+        } in group
+        {
             text.push(format!("  {description}"));
             text.extend(
                 diff.as_deref()
@@ -217,22 +216,23 @@ pub fn describe_changes(
 fn without_details(steps: &[(String, Vec<StateChange>)]) -> Vec<StateChange> {
     let mut shown = Vec::new();
     let mut follows_change = false;
-    for (step, changes) in steps {
-        let mut lines: Vec<&str> = changes.iter().map(|c| c.description.as_str()).collect();
-        let created = lines.iter().filter(|l| l.starts_with("create ")).count();
-        if step == OPERATOR_STEP && created > 1 {
-            lines.retain(|line| !line.starts_with("create "));
+    let is_creation = |change: &StateChange| change.kind == ChangeKind::CreateOperatorObject;
+    for (_, changes) in steps {
+        let created = changes.iter().filter(|change| is_creation(change)).count();
+        if created > 1 {
             let summary = format!("create {created} Kubernetes objects for the operator");
             shown.push(StateChange::new(summary));
         }
 
-        for line in lines {
-            let is_wait = line.starts_with("wait ");
-            shown.push(StateChange::new(match line.split_once(": ") {
-                Some((wait, _)) if is_wait && follows_change => wait,
-                _ => line,
-            }));
-            follows_change |= !is_wait;
+        for change in changes {
+            if created > 1 && is_creation(change) {
+                continue;
+            }
+            shown.push(match &change.kind {
+                ChangeKind::Wait { summary } if follows_change => StateChange::wait(summary, None),
+                _ => change.clone().with_diff(None),
+            });
+            follows_change |= !matches!(change.kind, ChangeKind::Wait { .. });
         }
     }
     shown
@@ -410,10 +410,7 @@ mod tests {
             .enumerate()
         {
             orchestrator.set_outcome(host, HostOutcome::WouldChange);
-            let write = StateChange {
-                description: "write /etc/x".into(),
-                diff: Some(format!("+{unit}\n")),
-            };
+            let write = StateChange::new("write /etc/x").with_diff(Some(format!("+{unit}\n")));
             let start = StateChange::new(format!("start {unit}"));
             changes.insert(host, vec![("step".to_owned(), vec![write, start])]);
         }
@@ -442,25 +439,30 @@ mod tests {
 
     #[test]
     fn a_short_plan_omits_expected_wait_reasons_and_operator_objects() {
-        let shorten = |step: &str, lines: [&str; 2]| -> Vec<String> {
-            let steps = [(step.to_owned(), Vec::from(lines.map(StateChange::new)))];
-            without_details(&steps)
+        let shorten = |changes: &[StateChange]| -> Vec<String> {
+            without_details(&[("step".to_owned(), changes.to_vec())])
                 .into_iter()
                 .map(|change| change.description)
                 .collect()
         };
 
-        let waits = ["wait for etcd: no leader", "wait until ready: timed out"];
-        assert_eq!(shorten("k3s", waits), waits);
+        let etcd = StateChange::wait("wait for etcd", Some("no leader"));
+        let ready = StateChange::wait("wait until ready", Some("timed out"));
         assert_eq!(
-            shorten("k3s", ["start k3s", waits[1]]),
+            shorten(&[etcd, ready.clone()]),
+            ["wait for etcd: no leader", "wait until ready: timed out"]
+        );
+        assert_eq!(
+            shorten(&[StateChange::new("start k3s"), ready]),
             ["start k3s", "wait until ready"]
         );
 
-        let objects = ["create Role a", "create Job b"];
-        assert_eq!(shorten("manifests", objects), objects);
+        let descriptions = ["create Role a", "create Job b"];
+        let objects = descriptions.map(StateChange::new);
+        assert_eq!(shorten(&objects), descriptions);
+        let of_operator = objects.map(|change| change.with_kind(ChangeKind::CreateOperatorObject));
         assert_eq!(
-            shorten(OPERATOR_STEP, objects),
+            shorten(&of_operator),
             ["create 2 Kubernetes objects for the operator"]
         );
     }

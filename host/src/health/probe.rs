@@ -59,7 +59,7 @@ impl Step for EndpointStep {
     async fn check(&self, _host: &Host) -> Result<StepState> {
         Ok(match self.request().await {
             ProbeResult::Done(()) => StepState::InSync,
-            ProbeResult::Missing(_) => StepState::drifted("wait for the health endpoint"),
+            ProbeResult::Missing(_) => StepState::waiting("wait for the health endpoint", None),
         })
     }
 

@@ -49,10 +49,11 @@ impl DiffRenderer {
     }
 
     pub(super) fn creation(&mut self, object: &ManifestObject) -> StateChange {
-        StateChange {
-            description: format!("create {}", object.reference),
-            diff: self.render(object, &Value::Null, &object.content),
-        }
+        StateChange::new(format!("create {}", object.reference)).with_diff(self.render(
+            object,
+            &Value::Null,
+            &object.content,
+        ))
     }
 
     /// Describes an update. The change has no diff if the state `after` the update is unknown.
@@ -62,10 +63,8 @@ impl DiffRenderer {
         before: &DynamicObject,
         after: Option<DynamicObject>,
     ) -> StateChange {
-        StateChange {
-            description: format!("update {}", object.reference),
-            diff: after.and_then(|after| self.render(object, &json!(before), &json!(after))),
-        }
+        let diff = after.and_then(|after| self.render(object, &json!(before), &json!(after)));
+        StateChange::new(format!("update {}", object.reference)).with_diff(diff)
     }
 
     fn render(&mut self, object: &ManifestObject, before: &Value, after: &Value) -> Option<String> {

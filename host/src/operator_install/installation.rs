@@ -8,7 +8,7 @@ use kube::Client;
 use kube::api::{Api, DynamicObject};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use system::{Clock, Error, Machine, Result, StateChange, Waiter};
+use system::{ChangeKind, Clock, Error, Machine, Result, StateChange, Waiter};
 use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, TimeZoneName, names};
 use updates_health::drain_check::describe_kept_pods;
 use updates_installer::ManifestOptions;
@@ -21,7 +21,7 @@ use super::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url, secret_object};
 use super::ownership::is_applied_by_smartup;
 use super::pilot::{PILOT_NODES, check_pilot, choose_pilot};
 use super::plans::{PlansRequest, current_namespace};
-use super::{choose_manifest, has_admission_policies, read_custom_manifest};
+use super::{choose_manifest, read_custom_manifest};
 use crate::operator_image::operator_image;
 use crate::version::{Build, refuse_downgrade};
 
@@ -91,7 +91,7 @@ impl EnablePreview {
         ];
         let mut warnings = Vec::new();
         if request.notify_url.is_some() {
-            changes.push(StateChange::new(format!("create {}", secret_object(None))));
+            changes.push(creation(secret_object(None)));
         } else {
             warnings.push(no_target_warning());
         }
@@ -138,8 +138,14 @@ impl Installation {
     ///
     /// # Errors
     /// Fails if a manifest is invalid. Refuses if the installed operator is newer than this binary,
-    /// because older CRDs would drop newer settings.
+    /// because older CRDs would drop newer settings. Also refuses an unsupported Kubernetes version.
     pub async fn prepare(objects: &ApiObjects<'_>, request: &EnableRequest) -> Result<Self> {
+        let read = async || objects.client.apiserver_version().await;
+        let server = objects
+            .retry_request("reading the Kubernetes version", read)
+            .await?;
+        k3s::require_supported_version(&server.git_version)?;
+
         let read = async || installed_build(&objects.client).await;
         let installed = objects.retry_request("reading the operator's version", read);
         if let Some(installed) = installed.await? {
@@ -187,7 +193,6 @@ impl Installation {
         }
 
         let options = ManifestOptions {
-            admission_policy: has_admission_policies(objects).await?,
             plans,
             ..controller_permissions(&current.iter().chain(desired).collect::<Vec<_>>())
         };
@@ -323,17 +328,17 @@ pub(super) async fn compare_with_cluster(
     let applied = installation.manifest.in_order();
     let with_secret = applied.iter().copied().chain(&installation.notify_secret);
     for (index, object) in with_secret.enumerate() {
-        let verb = match objects.dry_run(object).await? {
+        let change = match objects.dry_run(object).await? {
             DryRun::Unchanged => continue,
-            DryRun::Create => "create",
+            DryRun::Create => creation(object),
             DryRun::Update(_) => {
                 updates_crd |= object.is_crd();
-                "update"
+                StateChange::new(format!("update {object}"))
             }
         };
         crds_change |= object.is_crd();
         manifest_changes += usize::from(index < applied.len());
-        changes.push(StateChange::new(format!("{verb} {object}")));
+        changes.push(change);
     }
 
     let before = &installation.previous_plans;
@@ -386,13 +391,6 @@ pub(super) async fn compare_with_cluster(
         .filter(|kured| kured.conflicts(is_pilot))
         .map(|kured| kured.warning(is_pilot))
         .collect();
-    if !installation.options.admission_policy {
-        warnings.push(
-            "before Kubernetes 1.30, the operator cannot check whether the API would admit the \
-             replacement of a pod that it evicts"
-                .into(),
-        );
-    }
 
     // Only smartup's own operator reads the Secret.
     let is_own = applied.iter().any(|o| o.name == names::AGENT_DAEMON_SET);
@@ -463,7 +461,13 @@ fn fields_of(spec: &Value, other: &Value) -> Value {
 
 /// Describes a change of the `UpdateManager` spec, with one diff line for each old and new value.
 fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
-    let verb = if before.is_some() { "update" } else { "create" };
+    let manager = format!("UpdateManager {}", names::INSTANCE);
+    let change = if before.is_some() {
+        StateChange::new(format!("update {manager}"))
+    } else {
+        creation(manager)
+    };
+
     let before = before.unwrap_or(&Value::Null);
     let keys: BTreeSet<&str> = [before, after]
         .into_iter()
@@ -482,10 +486,11 @@ fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
         }
     }
 
-    StateChange {
-        description: format!("{verb} UpdateManager {}", names::INSTANCE),
-        diff: (!lines.is_empty()).then(|| lines.concat()),
-    }
+    change.with_diff((!lines.is_empty()).then(|| lines.concat()))
+}
+
+fn creation(object: impl std::fmt::Display) -> StateChange {
+    StateChange::new(format!("create {object}")).with_kind(ChangeKind::CreateOperatorObject)
 }
 
 /// Returns the merge patch that gives the `UpdateManager` the requested name of the cluster, or

@@ -40,10 +40,15 @@ impl Step for ApiCertificateStep {
         {
             return Ok(StepState::InSync);
         }
-        Ok(StepState::drifted(match self.affected_unit() {
-            Some(unit) => format!("restart {unit} to add {address} to the certificate"),
-            None => format!("wait until the certificate includes {address}"),
-        }))
+        Ok(match self.affected_unit() {
+            Some(unit) => StepState::drifted(format!(
+                "restart {unit} to add {address} to the certificate"
+            )),
+            None => StepState::waiting(
+                format!("wait until the certificate includes {address}"),
+                None,
+            ),
+        })
     }
 
     async fn preview(&self, host: &Host, marked: &mut BTreeSet<String>) -> Result<StepState> {

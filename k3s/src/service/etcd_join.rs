@@ -73,7 +73,7 @@ impl Step for EtcdVoteStep {
         Ok(match votes.await {
             Ok(true) => StepState::InSync,
             Ok(false) => StepState::drifted("promote this server to a voting member of etcd"),
-            Err(e) => StepState::drifted(format!("wait for etcd: {e}")),
+            Err(e) => StepState::waiting("wait for etcd", Some(&e.to_string())),
         })
     }
 

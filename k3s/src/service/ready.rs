@@ -258,7 +258,7 @@ impl Step for ApiStep {
             .not_ready_reason(&mut None)
             .await
             .map_or(StepState::InSync, |m| {
-                StepState::drifted(format!("wait until ready: {m}"))
+                StepState::waiting("wait until ready", Some(&m))
             }))
     }
 
@@ -295,7 +295,7 @@ impl Step for NodeStep {
             .not_ready_reason(&mut None)
             .await?
             .map_or(StepState::InSync, |m| {
-                StepState::drifted(format!("wait until ready: {m}"))
+                StepState::waiting("wait until ready", Some(&m))
             }))
     }
 

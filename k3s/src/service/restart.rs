@@ -146,7 +146,7 @@ impl Step for EtcdHealthyStep {
             .unhealthy_reason()
             .await
             .map_or(StepState::InSync, |missing| {
-                StepState::drifted(format!("wait until healthy: {missing}"))
+                StepState::waiting("wait until healthy", Some(&missing))
             }))
     }
 

@@ -105,14 +105,13 @@ impl FileStep {
     fn find_drift(&self, current: Option<&FileState>, desired: &[u8]) -> Option<StateChange> {
         let path = self.path.display();
         match current {
-            None => Some(StateChange {
-                description: format!("write {path}"),
-                diff: self.render_diff(b"", desired),
-            }),
-            Some(f) if f.content != desired => Some(StateChange {
-                description: format!("update {path}"),
-                diff: self.render_diff(&f.content, desired),
-            }),
+            None => Some(
+                StateChange::new(format!("write {path}")).with_diff(self.render_diff(b"", desired)),
+            ),
+            Some(f) if f.content != desired => Some(
+                StateChange::new(format!("update {path}"))
+                    .with_diff(self.render_diff(&f.content, desired)),
+            ),
             Some(f) if f.mode != self.mode => Some(StateChange::new(format!(
                 "set the mode of {path} to {:04o}",
                 self.mode

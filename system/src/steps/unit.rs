@@ -61,7 +61,7 @@ impl UnitStep {
         if !state.is_running() {
             changes.push(StateChange::new(format!("start {}", self.unit)));
         } else if !self.is_settled(&state) {
-            changes.push(StateChange::new(format!("wait for {}", self.unit)));
+            changes.push(StateChange::wait(format!("wait for {}", self.unit), None));
         } else if is_marked {
             let verb = if self.on_change == OnChange::Restart {
                 "restart"
