@@ -35,7 +35,7 @@ pub enum ErrorReason {
     EtcdUnavailable,
     /// The host could not be reached, or the connection was lost before the job finished.
     HostUnreachable,
-    /// The SSH host key is unknown. The last line of the hint is the `known_hosts` entry for the key.
+    /// The SSH host key is unknown. The [`Snippet`] of the hint is the `known_hosts` entry for the key.
     UnknownHostKey,
     OtherCluster,
     /// The request changes a setting that is fixed for the life of the cluster.
@@ -74,9 +74,17 @@ pub struct Error {
     /// The machine-readable cause of the error, or `None` if callers do not need to distinguish
     /// this failure.
     pub reason: Option<ErrorReason>,
+    snippet: Option<Box<Snippet>>,
     host_unchanged: bool,
     #[source]
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
+}
+
+/// The parts of a hint that ends with text for the user to copy.
+#[derive(Debug, Clone)]
+pub struct Snippet {
+    pub instruction: String,
+    pub text: String,
 }
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -88,6 +96,7 @@ impl Error {
             message: message.into(),
             hint: None,
             reason: None,
+            snippet: None,
             host_unchanged: false,
             source: None,
         }
@@ -111,7 +120,21 @@ impl Error {
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
+        self.snippet = None;
         self
+    }
+
+    /// Sets a hint that shows `text` below `instruction`. A report on several hosts can list the texts
+    /// together.
+    #[must_use]
+    pub fn hint_with_snippet(mut self, instruction: String, text: String) -> Self {
+        self.hint = Some(format!("{instruction}\n{text}"));
+        self.snippet = Some(Box::new(Snippet { instruction, text }));
+        self
+    }
+
+    pub fn snippet(&self) -> Option<&Snippet> {
+        self.snippet.as_deref()
     }
 
     /// Sets the machine-readable [`ErrorReason`] of the error, which lets callers handle this
@@ -204,6 +227,7 @@ impl Clone for Error {
         let copy = Self {
             message: self.message.clone(),
             hint: self.hint.clone(),
+            snippet: self.snippet.clone(),
             source: None,
             ..*self
         };

@@ -41,7 +41,7 @@ pub use command::{
     CommandOutput, Commands, MAX_OUTPUT, PACKAGE_ENVIRONMENT, SUDO_PASSWORD_VARIABLE, child_command,
 };
 pub use drift::{FileDrift, WrittenFile, written_files};
-pub use error::{Context, Error, ErrorKind, ErrorReason, Result};
+pub use error::{Context, Error, ErrorKind, ErrorReason, Result, Snippet};
 pub use event::{ChangeKind, EventReporter, RunEvent, StateChange, StepOutcome};
 pub use fs::checksum::{encode_hex, sha256_hex};
 pub use fs::file_state::FileState;

@@ -105,7 +105,7 @@ pub(super) fn describe_failures(failures: &[(&str, &Error)]) -> Vec<String> {
     let (unknown_keys, others): (Vec<_>, Vec<_>) = failures
         .iter()
         .copied()
-        .partition(|(_, error)| error.is(ErrorReason::UnknownHostKey));
+        .partition(|(_, error)| error.is(ErrorReason::UnknownHostKey) && error.snippet().is_some());
 
     let mut text = describe_unknown_keys(&unknown_keys);
     let causes = others
@@ -131,17 +131,18 @@ pub(super) fn describe_failures(failures: &[(&str, &Error)]) -> Vec<String> {
 /// Returns a report line for each unknown host key, and then the `known_hosts` entries below one
 /// hint, so that the user can copy the entries together.
 fn describe_unknown_keys(failures: &[(&str, &Error)]) -> Vec<String> {
-    let by_key = group_by_key(
-        failures
-            .iter()
-            .map(|&(host, error)| ((error.chain(), error.hint.as_deref()), host)),
-    );
+    let by_key = group_by_key(failures.iter().map(|&(host, error)| {
+        let entry = error
+            .snippet()
+            .map(|snippet| (snippet.instruction.as_str(), snippet.text.as_str()));
+        ((error.chain(), entry), host)
+    }));
 
     let mut text = Vec::new();
     let mut entries = Vec::new();
-    for ((cause, hint), names) in by_key {
+    for ((cause, entry), names) in by_key {
         text.push(format!("{}: {cause}", shorten_names(&names)));
-        entries.extend(hint.and_then(|hint| hint.rsplit_once('\n')));
+        entries.extend(entry);
     }
     for (advice, lines) in group_by_key(entries.into_iter()) {
         text.push(format!("  hint: {advice}\n{}", lines.join("\n")));
@@ -376,7 +377,7 @@ mod tests {
         for (host, key) in [(1, "h2"), (2, "bastion"), (3, "bastion")] {
             let error = Error::refused(format!("unknown host key of {key}"))
                 .with_reason(ErrorReason::UnknownHostKey)
-                .hint(format!("add the following:\n{key} KEY"));
+                .hint_with_snippet("add the following:".into(), format!("{key} KEY"));
             orchestrator.handle_loss(host, error);
         }
 

@@ -189,16 +189,17 @@ impl HostKeyVerifier {
                 } else {
                     ""
                 };
+                let instruction = format!(
+                    "verify each fingerprint with `ssh-keygen -lf \
+                     /etc/ssh/ssh_host_{}_key.pub` on its host. Then add the following to \
+                     {file}{alternative}:",
+                    presented.key_type()
+                );
                 Err(Error::refused(format!(
                     "unknown host key: {name} presented the {key}{reason}"
                 ))
                 .with_reason(ErrorReason::UnknownHostKey)
-                .hint(format!(
-                    "verify each fingerprint with `ssh-keygen -lf \
-                     /etc/ssh/ssh_host_{}_key.pub` on its host. Then add the following to \
-                     {file}{alternative}:\n{line}",
-                    presented.key_type()
-                )))
+                .hint_with_snippet(instruction, line))
             }
         }
     }
