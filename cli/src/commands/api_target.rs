@@ -17,7 +17,6 @@ use cluster::updates::client::{
 use kube::Client;
 use system::{Error, ErrorReason, Result};
 
-use super::connect::ConnectArgs;
 use super::target::{TARGET_OPTIONS, TargetArgs};
 use crate::output::Terminal;
 
@@ -106,10 +105,6 @@ impl ApiTargetArgs {
             Box::pin(UpdateObjects::find(route, self.dry_run)).await?,
             url,
         ))
-    }
-
-    pub fn connect(&self) -> ConnectArgs {
-        self.target.connect()
     }
 
     /// Returns the sources of the update history. Only a kubeconfig requires the operator.

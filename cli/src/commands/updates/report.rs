@@ -65,7 +65,7 @@ impl ReportCommand {
 
     async fn open_sources(&self, target: &ApiTargetArgs) -> Result<AuditSources> {
         if !self.host.is_empty() {
-            let hosts = target.connect().named_hosts(&self.host)?;
+            let hosts = target.host_args().connect().named_hosts(&self.host)?;
             return Ok(AuditSources::of_hosts(Box::new(hosts), &Terminal).await);
         }
 
