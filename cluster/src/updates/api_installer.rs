@@ -6,8 +6,8 @@ use std::time::Duration;
 use host::job::operator::{DisableUpdates, EnableUpdates};
 use host::operator_image::operator_image;
 use host::operator_install::{
-    DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, await_verdict,
-    disable_updates, enable_updates, installed_build, preview_updates,
+    DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, disable_updates,
+    installed_build, preview_updates,
 };
 use kube::Client;
 use system::{Error, EventReporter, Machine, Result, Waiter};
@@ -79,27 +79,14 @@ impl<'a> ApiInstaller<'a> {
         Ok(preview)
     }
 
-    /// Installs the operator. See [`enable_updates`].
+    /// Installs the operator. See [`EnableUpdates::install`].
     pub async fn enable(
         &self,
         job: &EnableUpdates,
         reporter: EventReporter,
     ) -> Result<EnableResult> {
         let waiter = self.waiter(reporter, self.console.stop_token()?, job.timeout);
-        let mut enabled = Box::pin(enable_updates(
-            self.client.clone(),
-            None,
-            &waiter,
-            &job.request,
-            job.resumed,
-            job.awaits_cni,
-        ))
-        .await?;
-
-        if job.awaits_verdict && !waiter.dry_run.is_active() {
-            enabled.verdict = Box::pin(await_verdict(&self.client, &waiter)).await;
-        }
-        Ok(enabled)
+        Box::pin(job.install(self.client.clone(), None, &waiter)).await
     }
 
     /// Uninstalls the operator. See [`disable_updates`].

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use config::ContainerRuntime;
+use k3s::K3sHost;
+use kube::Client;
 use serde::{Deserialize, Serialize};
-use system::{Context as _, Error, Result, RunMode, StepPlan, StepRun};
+use system::{Context as _, Error, Result, RunMode, StepPlan, StepRun, Waiter};
 use updates_agent::auto_updates::{describe_takeover, held_services, release_services};
 use updates_api::api::HostRules;
 use updates_installer::image::ImageStep;
@@ -84,6 +86,32 @@ pub struct EnableUpdates {
     pub awaits_verdict: bool,
 }
 
+impl EnableUpdates {
+    /// Installs the operator through `client`. `server` is `None` on a workstation. See
+    /// [`operator_install::enable_updates`].
+    pub async fn install(
+        &self,
+        client: Client,
+        server: Option<&K3sHost>,
+        waiter: &Waiter,
+    ) -> Result<EnableResult> {
+        let mut enabled = Box::pin(operator_install::enable_updates(
+            client.clone(),
+            server,
+            waiter,
+            &self.request,
+            self.resumed,
+            self.awaits_cni,
+        ))
+        .await?;
+
+        if self.awaits_verdict && !waiter.dry_run.is_active() {
+            enabled.verdict = Box::pin(operator_install::await_verdict(&client, waiter)).await;
+        }
+        Ok(enabled)
+    }
+}
+
 impl Job for EnableUpdates {
     type Output = EnableResult;
     const INSTALLS_SMARTUP: bool = true;
@@ -91,21 +119,7 @@ impl Job for EnableUpdates {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
         let client = admin_client(&context.k3s, None).await?;
-        let mut enabled = operator_install::enable_updates(
-            client.clone(),
-            Some(&context.k3s),
-            &host.waiter(),
-            &self.request,
-            self.resumed,
-            self.awaits_cni,
-        )
-        .await?;
-
-        if self.awaits_verdict && !host.dry_run.is_active() {
-            enabled.verdict =
-                Box::pin(operator_install::await_verdict(&client, &host.waiter())).await;
-        }
-        Ok(enabled)
+        Box::pin(self.install(client, Some(&context.k3s), &host.waiter())).await
     }
 }
 
