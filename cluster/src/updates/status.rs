@@ -8,21 +8,18 @@ use std::time::Duration;
 use futures::stream::{StreamExt as _, pending};
 use host::operator_install::overview::has_controller;
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::Deployment;
+use kube::ResourceExt;
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
-use kube::{Api, ResourceExt};
 use system::Result;
 use tokio_util::sync::CancellationToken;
-use updates_api::names::{INSTANCE, NAMESPACE};
+use updates_api::names::INSTANCE;
 
 pub use self::notification::test_notification;
-use super::client::{UpdateObjects, api_error, missing_manager, stored_manager};
+use super::client::{UpdateObjects, missing_manager, stored_manager};
 use super::stored::{Report, Reports, StoredManager};
 use super::view::StatusView;
 use crate::console::Console;
-
-const CONTROLLER_DEPLOYMENT: &str = "smartup-controller";
 
 /// Passes the current status to `show`. Only the `UpdateManager` is read unless `with_reports` is
 /// true.
@@ -133,28 +130,9 @@ async fn view_of<'a>(
     Ok(StatusView {
         manager,
         reports,
-        has_controller: is_for_table
-            && has_controller(&objects.leases, now).await?
-            && !is_uninstalled(objects).await?,
+        has_controller: is_for_table && has_controller(&objects.leases, now).await?,
         now,
     })
-}
-
-/// Returns true if the controller's Deployment is known not to exist. The Lease outlives the Deployment.
-async fn is_uninstalled(objects: &UpdateObjects) -> Result<bool> {
-    let api = Api::<Deployment>::namespaced(objects.leases.clone().into_client(), NAMESPACE);
-    api.get_metadata(CONTROLLER_DEPLOYMENT)
-        .await
-        .map_or_else(proves_deletion, |_| Ok(false))
-}
-
-fn proves_deletion(error: kube::Error) -> Result<bool> {
-    match error {
-        kube::Error::Api(status) if status.code == 404 => Ok(true),
-        // The Lease alone decides for a user who may not read Deployments.
-        kube::Error::Api(status) if status.code == 403 => Ok(false),
-        other => Err(api_error("cannot read the controller's Deployment", other)),
-    }
 }
 
 fn describe_watch_error(error: &watcher::Error) -> String {
@@ -229,15 +207,6 @@ mod tests {
     fn update(name: &str, at: &str) -> DynamicObject {
         let status = json!({ "reportedAt": at });
         serde_json::from_value(json!({ "metadata": { "name": name }, "status": status })).unwrap()
-    }
-
-    #[test]
-    fn only_a_missing_deployment_counts_as_uninstalled() {
-        for (code, expected) in [(404, Some(true)), (403, Some(false)), (500, None)] {
-            let status = json!({ "status": "Failure", "message": "", "reason": "", "code": code });
-            let error = kube::Error::Api(serde_json::from_value(status).unwrap());
-            assert_eq!(proves_deletion(error).ok(), expected, "{code}");
-        }
     }
 
     #[test]

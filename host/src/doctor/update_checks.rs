@@ -246,6 +246,9 @@ mod tests {
         let verdict = async || check_patching(&api.client(), now).await.unwrap().verdict;
         assert_eq!(verdict().await, Ok);
 
+        let deployment =
+            "/apis/apps/v1/namespaces/vz-maintenance-operator/deployments/smartup-controller";
+        api.put(deployment, serde_json::json!({}));
         for (needs_action, renewed, expected) in [
             (false, "2026-11-21T11:59:50.000000Z", Ok),
             (true, "2026-11-21T11:59:50.000000Z", Fail),
@@ -263,6 +266,10 @@ mod tests {
                 serde_json::json!({ "spec": { "renewTime": renewed } }),
             );
             assert_eq!(verdict().await, expected, "{needs_action} {renewed}");
+
+            api.remove(deployment);
+            assert_eq!(verdict().await, Fail, "the operator is uninstalled");
+            api.put(deployment, serde_json::json!({}));
         }
     }
 }

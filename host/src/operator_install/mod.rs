@@ -19,13 +19,12 @@ mod plans;
 pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates};
 pub use enable::enable_updates;
 pub use enable_result::EnableResult;
-pub use first_verdict::await_verdict;
+pub(crate) use first_verdict::await_verdict;
 pub use installation::{EnablePreview, EnableRequest, preview_updates};
 pub use installed_build::installed_build;
 pub use manifest::OperatorManifest;
 pub use plans::PlansRequest;
 
-use kube::core::GroupVersionKind;
 use system::{Context as _, Machine, Result};
 use updates_api::names;
 use updates_installer::ManifestOptions;
@@ -64,23 +63,6 @@ fn choose_manifest(
         Some(text) => OperatorManifest::parse(&text),
         None => OperatorManifest::parse(&updates_installer::render_manifest(&image()?, options)?),
     }
-}
-
-/// The group, version and kind of the admission policy that restricts an update agent to writing
-/// the data of its own node. Kubernetes 1.30 and later serve this kind.
-const ADMISSION_POLICY: [&str; 3] = [
-    "admissionregistration.k8s.io",
-    "v1",
-    "ValidatingAdmissionPolicy",
-];
-
-/// Returns true if the API serves the kind `ValidatingAdmissionPolicy`.
-async fn has_admission_policies(objects: &api::ApiObjects<'_>) -> Result<bool> {
-    let [group, version, kind] = ADMISSION_POLICY;
-    Ok(objects
-        .served_kind(&GroupVersionKind::gvk(group, version, kind))
-        .await?
-        .is_some())
 }
 
 #[cfg(test)]

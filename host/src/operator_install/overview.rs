@@ -1,6 +1,7 @@
 //! Reads the operator's verdict on the patch status of the cluster.
 
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
@@ -10,6 +11,8 @@ use serde_json::Value;
 use system::{Context as _, Result};
 use updates_api::api::{Overview, UpdateManager, UpdateManagerStatus};
 use updates_api::names::{CONTROLLER_LEASE, INSTANCE, NAMESPACE};
+
+const CONTROLLER_DEPLOYMENT: &str = "smartup-controller";
 
 /// The age of the leader Lease after which the stored status is outdated. A new leader takes over
 /// within a minute. The rest allows for the reboot of a single node, and for a wrong clock.
@@ -26,7 +29,28 @@ pub async fn has_controller(leases: &Api<Lease>, now: Timestamp) -> Result<bool>
         .await
         .map_err(|e| k3s::api_failure("cannot read the controller's Lease", &e))?;
     let renewed = lease.and_then(|lease| lease.spec?.renew_time);
-    Ok(renewed.is_some_and(|at| now.duration_since(at.0) < LEADER_TIMEOUT))
+    let has_leader = renewed.is_some_and(|at| now.duration_since(at.0) < LEADER_TIMEOUT);
+    Ok(has_leader && !is_uninstalled(leases.clone().into_client()).await?)
+}
+
+/// Returns true if the controller's Deployment is known not to exist. The Lease outlives the Deployment.
+async fn is_uninstalled(client: Client) -> Result<bool> {
+    let api = Api::<Deployment>::namespaced(client, NAMESPACE);
+    api.get_metadata(CONTROLLER_DEPLOYMENT)
+        .await
+        .map_or_else(proves_deletion, |_| Ok(false))
+}
+
+fn proves_deletion(error: kube::Error) -> Result<bool> {
+    match error {
+        kube::Error::Api(status) if status.code == 404 => Ok(true),
+        // The Lease alone decides for a user who may not read Deployments.
+        kube::Error::Api(status) if status.code == 403 => Ok(false),
+        other => Err(k3s::api_failure(
+            "cannot read the controller's Deployment",
+            &other,
+        )),
+    }
 }
 
 /// Returns the `UpdateManager`, or `None` if the object or its CRD does not exist.
@@ -81,4 +105,20 @@ pub async fn current_overview(
     } else {
         Overview::without_controller(Some(stored), Time(now))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_missing_deployment_counts_as_uninstalled() {
+        for (code, expected) in [(404, Some(true)), (403, Some(false)), (500, None)] {
+            let status = json!({ "status": "Failure", "message": "", "reason": "", "code": code });
+            let error = kube::Error::Api(serde_json::from_value(status).unwrap());
+            assert_eq!(proves_deletion(error).ok(), expected, "{code}");
+        }
+    }
 }
