@@ -129,8 +129,9 @@ impl PreflightCheck {
                 "Refuses",
             ),
             Self::K3sVersion => (
-                "Checks that an existing node keeps its k3s version, and that a new node's version \
-                 is compatible with the servers. To change versions, run `smartup upgrade`",
+                "Checks that smartup supports the k3s version, that an existing node keeps its version, \
+                 and that a new node's version is compatible with the servers. \
+                 To change versions, run `smartup upgrade`",
                 "Refuses",
             ),
             Self::Cgroups => (

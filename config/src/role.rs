@@ -36,7 +36,7 @@ impl Role {
 
     /// Returns the role of a node, based on its `node-role.kubernetes.io` labels.
     ///
-    /// k3s labels servers with `control-plane`, and old versions use `master`. A server with
+    /// k3s labels servers with `control-plane`. A server with
     /// `--disable-apiserver` has only the label `etcd`.
     pub fn of_node(labels: &BTreeMap<String, String>) -> Self {
         if Self::runs_api(labels) || labels.contains_key("node-role.kubernetes.io/etcd") {
@@ -49,9 +49,7 @@ impl Role {
     /// Returns true if the labels identify a server that runs the Kubernetes API. Returns false for
     /// a witness.
     pub fn runs_api(labels: &BTreeMap<String, String>) -> bool {
-        ["control-plane", "master"]
-            .iter()
-            .any(|role| labels.contains_key(&format!("node-role.kubernetes.io/{role}")))
+        labels.contains_key("node-role.kubernetes.io/control-plane")
     }
 }
 

@@ -122,3 +122,6 @@ pub use upgrade::host_upgrade::{
 pub use upgrade::path::{UpgradeLeg, plan_upgrade_path};
 pub use upgrade::release_channels::ReleaseChannels;
 pub use upgrade::skew::RunningNode;
+pub use upgrade::supported::{
+    OLDEST_KUBERNETES, check_version_supported, require_supported_version,
+};

@@ -59,9 +59,6 @@ pub struct ManifestTemplate<'a> {
     pub pull_policy: &'a str,
     /// True if the manifest is rendered as a template of a Helm chart.
     pub is_chart: bool,
-    /// The section of the operator's manifest that requires `ValidatingAdmissionPolicy` (Kubernetes
-    /// 1.30). `None` omits the section.
-    pub admission_policy: Option<OptionalPart<'a>>,
     /// The section of the operator's manifest that permits the controller to delete pods in
     /// addition to evicting pods. `None` omits the section.
     pub pod_deletion: Option<OptionalPart<'a>>,
@@ -86,6 +83,8 @@ pub struct PlansTemplate<'a> {
 /// The template context of all files in the operator's Helm chart except for the manifest.
 #[derive(Debug, Serialize)]
 pub struct ChartTemplate<'a> {
+    /// The minor version before which Helm refuses the chart, such as `1.34`.
+    pub oldest_kubernetes: &'a str,
     /// The version of smartup, which is also the `version` and the `appVersion` of the Helm chart.
     pub version: &'a str,
     pub namespace: &'a str,
@@ -193,7 +192,6 @@ mod tests {
             image: "registry.example.com/operator:1.2.3",
             pull_policy: "IfNotPresent",
             is_chart: false,
-            admission_policy: Some(OptionalPart::default()),
             pod_deletion: None,
             job_hooks: None,
             plans: None,
@@ -207,16 +205,6 @@ mod tests {
         assert!(
             with_plans.contains("controller, --upgrade-plans=upgrades]")
                 && with_plans.contains("{name: smartup-controller, namespace: upgrades}")
-        );
-        let without = ManifestTemplate {
-            admission_policy: None,
-            ..manifest
-        }
-        .render()
-        .unwrap();
-        assert!(
-            !without.contains("admissionregistration") && !without.contains("\n---\n---"),
-            "{without}"
         );
     }
 }

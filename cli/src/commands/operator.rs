@@ -31,7 +31,7 @@ enum OperatorAction {
     /// Print the Kubernetes manifest of the operator
     #[command(after_help = "\
 Examples:
-  # Install the operator on Kubernetes 1.30 or later
+  # Install the operator
   smartup operator manifest | kubectl apply -f -
 
   # Write a manifest that uses an image from your registry
@@ -41,10 +41,6 @@ Examples:
         /// that smartup installs on each host
         #[arg(long, value_name = "IMAGE")]
         image: Option<ImageReference>,
-        /// Omit the admission policies, and the permissions that they restrict. Required before
-        /// Kubernetes 1.30
-        #[arg(long)]
-        no_admission_policies: bool,
         /// Allow the operator to delete pods. Required for the update setting
         /// `drain.disableEviction`
         #[arg(long)]
@@ -180,14 +176,12 @@ impl OperatorCommand {
         match self.command {
             OperatorAction::Manifest {
                 image,
-                no_admission_policies,
                 pod_deletion,
                 job_hooks,
                 plans,
             } => {
                 let image = image_or_default(image)?;
                 let options = ManifestOptions {
-                    admission_policy: !no_admission_policies,
                     pod_deletion,
                     job_hooks,
                     plans,

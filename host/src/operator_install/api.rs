@@ -563,7 +563,6 @@ mod tests {
     use kube::client::Body;
     use serde_json::json;
 
-    use super::super::ADMISSION_POLICY;
     use super::*;
 
     /// Discovers the kind `ValidatingAdmissionPolicy` from a fake API that responds with `code` and
@@ -579,10 +578,13 @@ mod tests {
                 .body(Body::from(body.to_string().into_bytes()));
             std::future::ready(Ok::<_, Infallible>(response.unwrap()))
         });
-        let [group, version, kind] = ADMISSION_POLICY;
         discover_kind(
             &Client::new(service, "default"),
-            &GroupVersionKind::gvk(group, version, kind),
+            &GroupVersionKind::gvk(
+                "admissionregistration.k8s.io",
+                "v1",
+                "ValidatingAdmissionPolicy",
+            ),
         )
         .await
     }
@@ -630,7 +632,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn detects_admission_policies_through_discovery() {
+    async fn discovery_finds_only_a_kind_that_the_api_serves() {
         let resource = |plural: &str, kind: &str| json!({ "name": plural, "singularName": "", "namespaced": false, "kind": kind, "verbs": ["get"] });
         let list = |more: &[Value]| {
             let hooks = [resource(
@@ -651,7 +653,7 @@ mod tests {
         );
         assert!(
             discover_policy(200, list(&[])).await.unwrap().is_none(),
-            "Kubernetes 1.20 serves the group, but not the kind"
+            "the API serves the group, but not the kind"
         );
         let failure = |code: u16| json!({ "kind": "Status", "metadata": {}, "status": "Failure", "message": "no", "reason": "", "code": code });
         assert!(discover_policy(404, failure(404)).await.unwrap().is_none());

@@ -17,7 +17,6 @@ use updates_api::names;
 use updates_installer::ManifestOptions;
 
 use super::api::ApiObjects;
-use super::has_admission_policies;
 use super::labels::{UpdateLabels, classify_labels};
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::notify_secret::{read_secret, secret_object};
@@ -191,7 +190,6 @@ async fn installed_manifest(
     custom_manifest: Option<&str>,
 ) -> Result<OperatorManifest> {
     let options = ManifestOptions {
-        admission_policy: has_admission_policies(objects).await?,
         // With this option, the manifest includes the controller's permissions for upgrade Plans.
         // The Plans are not deleted.
         plans: current_namespace(objects).await?,

@@ -50,10 +50,7 @@ pub async fn issue_join_token(
 ) -> Result<config::JoinCredentials> {
     let token = match role {
         Role::Server => read_token(k3s, &k3s::paths::node_token(k3s))?,
-        Role::Agent => match k3s::create_bootstrap_token(k3s).await? {
-            Some(token) => token,
-            None => read_token(k3s, &k3s::paths::agent_token(k3s))?,
-        },
+        Role::Agent => k3s::create_bootstrap_token(k3s).await?,
     };
 
     let settings = k3s::effective_settings(k3s, Role::Server)?;

@@ -329,7 +329,19 @@ impl HostSetup {
             cluster_findings,
         ) = tokio::join!(
             k3s::preflight(&self.planned, host, &self.k3s),
-            k3s::check_version_unchanged(&self.planned, self.membership.role, &self.source),
+            async {
+                match k3s::check_version_supported(&self.planned, &self.source).await {
+                    None => {
+                        k3s::check_version_unchanged(
+                            &self.planned,
+                            self.membership.role,
+                            &self.source,
+                        )
+                        .await
+                    }
+                    unsupported => unsupported,
+                }
+            },
             k3s::check_cgroups(&self.planned, &self.k3s, &self.source),
             firewall::preflight(host, &rules),
             async {

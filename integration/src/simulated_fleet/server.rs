@@ -103,7 +103,7 @@ impl<'a> Server<'a> {
         host.write("/root/manager.json", 0o600, manager.to_string())?;
 
         host.sh(&format!(
-            "smartup operator manifest --no-admission-policies --image {IMAGE} > /root/operator.yaml
+            "smartup operator manifest --image {IMAGE} > /root/operator.yaml
             k3s kubectl apply --server-side --force-conflicts -f /root/operator.yaml
             k3s kubectl wait --for=condition=Established crd/updatemanagers.{GROUP} crd/nodeupdates.{GROUP}
             k3s kubectl create -f /root/manager.json

@@ -62,13 +62,7 @@ fn check_package(lab: &Lab, host: &Host, install: &str, remove: &str) -> Result<
     let completed = ". /usr/share/bash-completion/completions/smartup && complete -p smartup";
     host.run(["bash", "-c", completed])?;
     let packaged = documents(&host.read(&format!("{MANIFESTS}/maintenance-operator.yaml"))?)?;
-    ensure!(
-        packaged
-            == documents(&smartup_ok(
-                host,
-                &["operator", "manifest", "--no-admission-policies"]
-            )?)?
-    );
+    ensure!(packaged == documents(&smartup_ok(host, &["operator", "manifest"])?)?);
     if install.starts_with("dpkg") {
         check_apply_unit(lab, host)?;
     }
@@ -189,7 +183,10 @@ fn values_are_rendered(host: &Host) -> Result<()> {
     let proxy = json!({ "name": "HTTPS_PROXY", "value": "http://proxy:3128" });
     values["controller"]["env"] = json!([proxy]);
     host.write("/root/custom.json", 0o600, values.to_string())?;
-    let all = documents(&host.sh("helm template x /root/operator.tgz -f /root/custom.json")?)?;
+    let all = documents(
+        &host
+            .sh("helm template x /root/operator.tgz --kube-version 1.34.0 -f /root/custom.json")?,
+    )?;
     let find = |kind: &str| {
         let found = all.iter().find(|document| document["kind"] == kind);
         found.with_context(|| format!("the chart has no {kind}"))
@@ -248,7 +245,7 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
         ))
     };
 
-    let rendered = helm("template x /root/operator.tgz --include-crds --kube-version 1.30.0")?;
+    let rendered = helm("template x /root/operator.tgz --include-crds --kube-version 1.34.0")?;
     let mut expected = documents(&h1.read("/root/operator.yaml")?)?;
     for job in expected.iter_mut().filter(|d| d["kind"] == "Job") {
         let name = job["metadata"]["name"].as_str().context("no Job name")?;
@@ -259,7 +256,7 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
         documents(&rendered)? == expected,
         "the chart and the manifest are the same, except for the dots in the name of the Job"
     );
-    let typo = helm("template x /root/operator.tgz --set jobhooks=true");
+    let typo = helm("template x /root/operator.tgz --kube-version 1.34.0 --set jobhooks=true");
     ensure!(typo.is_err(), "an unknown value must be rejected");
     values_are_rendered(h1)?;
 

@@ -403,7 +403,7 @@ fn check_upstream_cluster(lab: &Lab, control: &Control<'_>, h1: &Host) -> Result
 /// Installs and uninstalls the operator as sections 7.4.1 and 7.4.7 of Virtuozzo's manual describe.
 fn check_manual_installation(h1: &Host, updater: &Updater<'_>) -> Result<()> {
     h1.sh(&format!(
-        "smartup operator manifest --no-admission-policies > /root/operator.yaml
+        "smartup operator manifest > /root/operator.yaml
          k3s kubectl apply -f /root/operator.yaml
          job=$(grep vz-maintenance-deployment-job-v /root/operator.yaml | awk '{{print $2}}')
          k3s kubectl -n {NAMESPACE} wait --for=condition=Complete job $job --timeout=5m"

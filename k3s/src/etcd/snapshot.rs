@@ -175,14 +175,14 @@ pub async fn save_snapshot(
     let binary = host_binary(k3s)?;
     let binary = binary.to_string_lossy();
 
-    let help = k3s
-        .run(
-            &binary,
-            &["etcd-snapshot", "save", "--help"],
-            Duration::from_secs(20),
-        )
-        .await?;
-    let mut args = save_arguments(&format!("{}{}", help.stdout, help.stderr), name, port);
+    let mut args = vec![
+        "etcd-snapshot".to_owned(),
+        "save".to_owned(),
+        format!("--name={}", name.0),
+        // The server's flags may enable compression, but a restore rejects compressed snapshots.
+        "--snapshot-compress=false".to_owned(),
+        format!("--etcd-server=https://127.0.0.1:{port}"),
+    ];
     args.extend(location_arguments(
         &paths::data(k3s),
         &paths::config_file(k3s),
@@ -222,25 +222,6 @@ fn location_arguments(data_dir: &Path, config_file: &Path) -> Vec<String> {
     let mut args = vec![format!("--data-dir={}", data_dir.display())];
     if config_file != Path::new(paths::DEFAULT_CONFIG) {
         args.push(format!("--config={}", config_file.display()));
-    }
-    args
-}
-
-/// Returns the k3s arguments that save a snapshot. The `help` output shows which syntax the release
-/// supports. The oldest releases (1.20) have no `save` subcommand. Releases from 1.28 send the
-/// request to the server, by default on port 6443.
-fn save_arguments(help: &str, name: &SnapshotName, port: TcpPort) -> Vec<String> {
-    let mut args = vec!["etcd-snapshot".to_owned()];
-    if !help.contains("does not take any arguments") {
-        args.push("save".into());
-    }
-    args.push(format!("--name={}", name.0));
-    if help.contains("--snapshot-compress") {
-        // The server's flags may enable compression, but a restore rejects compressed snapshots.
-        args.push("--snapshot-compress=false".into());
-    }
-    if help.contains("--etcd-server") {
-        args.push(format!("--etcd-server=https://127.0.0.1:{port}"));
     }
     args
 }
@@ -291,24 +272,6 @@ mod tests {
         assert_eq!(
             args("/etc/k3s.yaml"),
             ["--data-dir=/srv/k3s", "--config=/etc/k3s.yaml"]
-        );
-    }
-
-    #[test]
-    fn the_save_arguments_match_the_syntax_of_the_release() {
-        let name = "n".parse().unwrap();
-        let args = |help: &str| save_arguments(help, &name, TcpPort::API).join(" ");
-        assert_eq!(
-            args("level=fatal msg=\"this command does not take any arguments\""),
-            "etcd-snapshot --name=n"
-        );
-        assert_eq!(
-            args("OPTIONS:\n --name value"),
-            "etcd-snapshot save --name=n"
-        );
-        assert_eq!(
-            args("--etcd-server value, -s value"),
-            "etcd-snapshot save --name=n --etcd-server=https://127.0.0.1:9443"
         );
     }
 }

@@ -8,7 +8,7 @@ use system::{Context as _, FileStep, FileSystem, Host, RestoreFileStep, Result, 
 
 use crate::{K3sHost, paths};
 
-/// The kubelet's drop-in directory, relative to the data directory. k3s before 1.32 ignores it.
+/// The kubelet's drop-in directory, relative to the data directory.
 const DIRECTORY: &str = "agent/etc/kubelet.conf.d";
 /// The drop-in with the defaults of k3s, which sets both periods to zero.
 const K3S_DROP_IN: &str = "00-k3s-defaults.conf";

@@ -21,12 +21,11 @@ const LIFETIME: &str = "24h";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates a bootstrap token with the k3s binary of this server, and returns the token in the long
-/// format. Returns `None` if k3s does not support bootstrap tokens (before 1.24.11, 1.25.7 and
-/// 1.26.2).
+/// format.
 ///
 /// # Errors
 /// Fails if k3s cannot be run, or if the API server does not accept the token.
-pub async fn create_bootstrap_token(k3s: &K3sHost) -> Result<Option<JoinToken>> {
+pub async fn create_bootstrap_token(k3s: &K3sHost) -> Result<JoinToken> {
     let binary = host_binary(k3s)?;
 
     let args = [
@@ -42,10 +41,7 @@ pub async fn create_bootstrap_token(k3s: &K3sHost) -> Result<Option<JoinToken>> 
         .await?;
 
     if out.success() {
-        return Ok(Some(JoinToken::parse(&out.stdout)?));
-    }
-    if lacks_token_command(&out.stdout) || lacks_token_command(&out.stderr) {
-        return Ok(None);
+        return Ok(JoinToken::parse(&out.stdout)?);
     }
     Err(Error::failed(format!(
         "cannot create a bootstrap token for agent nodes: {}",
@@ -89,11 +85,6 @@ fn is_created_by_smartup(secret: &Secret) -> bool {
     let description = secret.data.as_ref().and_then(|d| d.get("description"));
     secret.type_.as_deref() == Some(SECRET_TYPE)
         && description.is_some_and(|text| text.0 == DESCRIPTION.as_bytes())
-}
-
-/// Returns true if the output of k3s shows that the `token` subcommand does not exist.
-fn lacks_token_command(output: &str) -> bool {
-    output.contains("No help topic for 'token'")
 }
 
 #[cfg(test)]

@@ -5,3 +5,4 @@ pub(crate) mod path;
 pub(crate) mod release_channels;
 pub(crate) mod removed_arguments;
 pub(crate) mod skew;
+pub(crate) mod supported;

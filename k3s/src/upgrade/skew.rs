@@ -3,7 +3,7 @@
 //!
 //! The Kubernetes version skew policy (kubernetes.io/releases/version-skew-policy) requires that
 //! the API servers are within one minor version of each other. A kubelet must not be newer than the
-//! API servers, and can be at most three minor versions older (two before 1.25). k3s
+//! API servers, and can be at most three minor versions older. k3s
 //! (docs.k3s.io/upgrades/manual) requires upgrading the servers first, one at a time, and then the
 //! agent nodes, without skipping a minor version.
 
@@ -12,6 +12,9 @@ use system::{Error, HostOption, OptionSyntax, Result};
 
 use crate::NodeInfo;
 use crate::etcd::client::MemberState;
+
+/// The number of minor versions by which a kubelet may be older than an API server.
+const MAX_KUBELET_SKEW: u64 = 3;
 
 /// A node with its role and its current k3s version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,8 +96,7 @@ pub fn may_change_server(name: &str, to: &K3sVersion, nodes: &[RunningNode]) -> 
             Role::Agent if !may_keep_agent(to, version) => {
                 return Err(Error::refused(format!(
                     "cannot upgrade to k3s {to}: agent node {node_name} runs {version}, and agent nodes can be \
-                     at most {} minor versions older than the servers",
-                    max_kubelet_skew(version)
+                     at most {MAX_KUBELET_SKEW} minor versions older than the servers"
                 ))
                 .hint(format!(
                     "first run `smartup upgrade --local --to VERSION` on {node_name}, where VERSION is \
@@ -128,9 +130,7 @@ pub fn may_join(
             "a joining server must have the same minor version as the existing servers"
         }
         Role::Agent if newer => "an agent node must not be newer than the servers",
-        Role::Agent
-            if older && cluster.minor_number() > own.minor_number() + max_kubelet_skew(own) =>
-        {
+        Role::Agent if older && cluster.minor_number() > own.minor_number() + MAX_KUBELET_SKEW => {
             "the agent node would be too many minor versions older than the servers"
         }
         Role::Server | Role::Agent => return Ok(()),
@@ -242,13 +242,7 @@ pub(crate) fn needed_before(minor: u64) -> Option<K3sVersion> {
 /// Returns true if a server may upgrade to the version `server` while an agent node runs the
 /// version `agent`.
 pub(crate) fn may_keep_agent(server: &K3sVersion, agent: &K3sVersion) -> bool {
-    server.minor_number() <= agent.minor_number() + max_kubelet_skew(agent)
-}
-
-/// Returns the maximum number of minor versions by which a kubelet may be older than an API server:
-/// 3, or 2 for a kubelet before 1.25.
-fn max_kubelet_skew(kubelet: &K3sVersion) -> u64 {
-    if kubelet.minor_number() < 25 { 2 } else { 3 }
+    server.minor_number() <= agent.minor_number() + MAX_KUBELET_SKEW
 }
 
 /// Checks that the agent node `name` may upgrade from the version `current` to the version `to`.

@@ -6,12 +6,9 @@ use updates_api::{PlanNamespace, api, names, upgrade_plan};
 
 use crate::image::ImageReference;
 
-/// The optional parts of the operator manifest, which not every cluster supports or needs.
+/// The optional parts of the operator manifest, which not every cluster needs.
 #[derive(Debug, Clone, Default)]
 pub struct ManifestOptions {
-    /// True if the cluster supports `ValidatingAdmissionPolicy` in admissionregistration.k8s.io/v1,
-    /// which requires Kubernetes 1.30 or later. Older clusters reject the policies.
-    pub admission_policy: bool,
     /// True if the controller may delete pods, which bypasses PodDisruptionBudgets. Only
     /// `drain.disableEviction` needs this permission.
     pub pod_deletion: bool,
@@ -53,7 +50,6 @@ pub fn render_manifest(image: &ImageReference, options: &ManifestOptions) -> Res
         image: &image.to_string(),
         pull_policy: image.pull_policy(),
         is_chart: false,
-        admission_policy: options.admission_policy.then(OptionalPart::default),
         pod_deletion: (options.pod_deletion || options.plans.is_some()).then(OptionalPart::default),
         job_hooks: options.job_hooks.then(OptionalPart::default),
         plans: options.plans.as_ref().map(PlanNamespace::as_str),
@@ -67,7 +63,9 @@ pub fn render_manifest(image: &ImageReference, options: &ManifestOptions) -> Res
 /// Fails only because of a bug in smartup.
 pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)>> {
     let (repository, tag) = image.repository_and_tag();
+    let (major, minor) = k3s::OLDEST_KUBERNETES;
     let chart = templates::operator::ChartTemplate {
+        oldest_kubernetes: &format!("{major}.{minor}"),
         version: crate::VERSION,
         namespace: names::NAMESPACE,
         group: names::GROUP,
@@ -87,7 +85,6 @@ pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)
         image: IMAGE_BY_VALUE,
         pull_policy: PULL_POLICY_BY_VALUE,
         is_chart: true,
-        admission_policy: Some(OptionalPart::of_chart(IF_ADMISSION_POLICIES)),
         pod_deletion: Some(OptionalPart::of_chart("{{- if .Values.podDeletion }}")),
         job_hooks: Some(OptionalPart::of_chart("{{- if .Values.jobHooks }}")),
         plans: None,
@@ -108,18 +105,12 @@ const IMAGE_BY_VALUE: &str =
 const PULL_POLICY_BY_VALUE: &str = "{{ .Values.image.pullPolicy | default \
     (hasPrefix \"smartup.local/\" .Values.image.repository | ternary \"Never\" \"IfNotPresent\") }}";
 
-/// The Helm condition for the objects that require `ValidatingAdmissionPolicy` support.
-/// `helm template` knows the Kubernetes version, but not the kinds that a cluster serves.
-const IF_ADMISSION_POLICIES: &str =
-    "{{- if semverCompare \">=1.30.0-0\" .Capabilities.KubeVersion.Version }}";
-
 /// The template inputs that differ between variants of the operator manifest.
 struct VariableParts<'a> {
     version: &'a str,
     image: &'a str,
     pull_policy: &'a str,
     is_chart: bool,
-    admission_policy: Option<OptionalPart<'a>>,
     pod_deletion: Option<OptionalPart<'a>>,
     job_hooks: Option<OptionalPart<'a>>,
     plans: Option<&'a str>,
@@ -160,7 +151,6 @@ fn render_documents(parts: &VariableParts<'_>) -> Result<String> {
         image: parts.image,
         pull_policy: parts.pull_policy,
         is_chart: parts.is_chart,
-        admission_policy: parts.admission_policy,
         pod_deletion: parts.pod_deletion,
         job_hooks: parts.job_hooks,
         plans: parts.plans,

@@ -30,18 +30,12 @@ const NODES_PER_REPLICA: usize = 16;
 /// The time for which an evicted pod keeps serving. By default, kube-proxy applies a change of the
 /// endpoints within about 1 s (`minSyncPeriod`).
 const PRE_STOP_SECONDS: i64 = 3;
-/// The first minor version of Kubernetes that enables the `sleep` hook by default. An older kubelet
-/// reports a failed hook, and stops the pod immediately.
-const SLEEP_SINCE: u32 = 30;
 const SAME_NODE: &str = "PreferSameNode";
-/// The first minor version of Kubernetes that enables [`SAME_NODE`] by default.
-const SAME_NODE_SINCE: u32 = 34;
 
 pub(super) struct ClusterDns<'a> {
     /// The setting `scaleDns`.
     pub(super) is_enabled: bool,
     pub(super) nodes: &'a [Arc<Node>],
-    pub(super) minor_version: u32,
     pub(super) deployment: Deployment,
     pub(super) service: Option<Service>,
     /// All PDBs in the namespace of the Deployment.
@@ -146,7 +140,6 @@ impl ClusterDns<'_> {
     fn lacks_hook(&self) -> bool {
         let container = pod_spec(&self.deployment).and_then(|pod| pod.containers.first());
         self.is_enabled
-            && self.minor_version >= SLEEP_SINCE
             && self.desired_replicas() >= 2
             && container.is_some_and(|container| container.lifecycle.is_none())
     }
@@ -226,8 +219,8 @@ impl ClusterDns<'_> {
         let current = service.spec.as_ref()?.traffic_distribution.as_deref();
 
         let (mark, desired) = if self.is_enabled {
-            let is_supported = self.minor_version >= SAME_NODE_SINCE && belongs_to_k3s(metadata);
-            (is_supported && current.is_none()).then_some((Some(SAME_NODE), Some(SAME_NODE)))?
+            (belongs_to_k3s(metadata) && current.is_none())
+                .then_some((Some(SAME_NODE), Some(SAME_NODE)))?
         } else {
             annotation(metadata, TRAFFIC_ANNOTATION)?;
             (None, current.filter(|value| *value != SAME_NODE))

@@ -18,7 +18,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::Client;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::json;
-use system::{Error, Result};
+use system::Result;
 
 use desired::{BUDGET, BudgetChange, ClusterDns};
 pub(crate) use desired::{eligible_nodes, is_scalable};
@@ -80,23 +80,9 @@ async fn observe<'a>(
         .map_err(failure)?
         .items;
 
-    let version = client
-        .apiserver_version()
-        .await
-        .map_err(failure)?
-        .git_version;
-    let minor_version = version
-        .split('.')
-        .nth(1)
-        .and_then(|n| n.parse().ok())
-        .ok_or_else(|| {
-            Error::failed(format!("the API server has the invalid version {version}"))
-        })?;
-
     Ok(Some(ClusterDns {
         is_enabled,
         nodes,
-        minor_version,
         deployment,
         service,
         budgets,

@@ -11,7 +11,7 @@ const PDB: &str = "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets/s
 const HOOK: &str = "/spec/template/spec/containers/0/lifecycle/preStop/sleep/seconds";
 
 /// Returns an API with the cluster DNS as k3s deploys it, and with one available pod.
-fn k3s_api(version: &str) -> FakeApi {
+fn k3s_api() -> FakeApi {
     let metadata = json!({ "annotations": { "objectset.rio.cattle.io/owner-name": "coredns" } });
     let labels = json!({ "k8s-app": "kube-dns" });
     let spec = json!({
@@ -29,7 +29,6 @@ fn k3s_api(version: &str) -> FakeApi {
     });
 
     let api = FakeApi::default();
-    api.put("/version", json!({ "gitVersion": version }));
     api.put(KUBE_DNS, json!({ "metadata": metadata, "spec": {} }));
     api.put(
         COREDNS,
@@ -83,7 +82,7 @@ async fn the_replicas_and_the_budget_follow_the_nodes() {
         (&["gpu"], 1, None),
     ];
 
-    let api = k3s_api("v1.36.3+k3s1");
+    let api = k3s_api();
     for (taints, replicas, min_available) in cases {
         run(&api, taints, true).await;
         assert_eq!(field(&api, COREDNS, "/spec/replicas"), replicas);
@@ -93,7 +92,7 @@ async fn the_replicas_and_the_budget_follow_the_nodes() {
 
 #[tokio::test]
 async fn the_hook_waits_for_a_second_pod_and_disabling_reverts_everything() {
-    let api = k3s_api("v1.36.3+k3s1");
+    let api = k3s_api();
     let state = || {
         [COREDNS, KUBE_DNS, PDB]
             .map(|p| ["/spec", "/metadata/annotations"].map(|f| field(&api, p, f)))
@@ -126,7 +125,7 @@ async fn the_hook_waits_for_a_second_pod_and_disabling_reverts_everything() {
 
 #[tokio::test]
 async fn the_settings_of_a_user_are_kept() {
-    let api = k3s_api("v1.36.3+k3s1");
+    let api = k3s_api();
     run(&api, &[""; 3], true).await;
 
     api.change(COREDNS, |d| d["spec"]["replicas"] = json!(2));
@@ -149,14 +148,15 @@ async fn the_settings_of_a_user_are_kept() {
 }
 
 #[tokio::test]
-async fn an_autoscaler_another_owner_or_an_old_api_prevents_changes() {
-    let autoscaled = k3s_api("v1.33.1+k3s1");
+async fn an_autoscaler_or_another_owner_prevents_changes() {
+    let autoscaled = k3s_api();
+    autoscaled.change(KUBE_DNS, |s| s["metadata"]["annotations"] = json!({}));
     let target = json!({ "kind": "Deployment", "name": "coredns" });
     autoscaled.put(
         "/apis/autoscaling/v1/namespaces/kube-system/horizontalpodautoscalers/dns",
         json!({ "spec": { "maxReplicas": 5, "scaleTargetRef": target } }),
     );
-    let replaced = k3s_api("v1.36.3+k3s1");
+    let replaced = k3s_api();
     replaced.change(COREDNS, |d| d["metadata"]["annotations"] = json!({}));
 
     for api in [autoscaled, replaced, FakeApi::default()] {
@@ -167,7 +167,7 @@ async fn an_autoscaler_another_owner_or_an_old_api_prevents_changes() {
 
 #[tokio::test]
 async fn a_concurrent_change_is_not_overwritten() {
-    let api = k3s_api("v1.36.3+k3s1");
+    let api = k3s_api();
     api.on(|objects, request| {
         if request.method == "PATCH" && request.path == COREDNS {
             objects.change(COREDNS, |d| d["spec"]["replicas"] = json!(5));

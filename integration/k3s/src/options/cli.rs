@@ -182,6 +182,7 @@ const SNAPSHOT: &[Flag] = &[
         value: "",
     },
     default("name", "on-demand"),
+    flag("snapshot-compress", Kind::Bool),
     Flag {
         name: "dir",
         alias: "etcd-snapshot-dir",

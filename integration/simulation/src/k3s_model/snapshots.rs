@@ -23,7 +23,7 @@ const SALT: &str = "salt";
 impl State {
     pub(super) fn save_snapshot(&mut self, host: HostId, flags: &[&str]) -> Result<String, String> {
         let Some(name) = flags.iter().find_map(|flag| flag.strip_prefix("--name=")) else {
-            return Ok("OPTIONS: --etcd-server --snapshot-compress".into());
+            return Err("the snapshot has no name".into());
         };
         if !self.serves_api(host) {
             return Err("connection refused".into());

@@ -6,7 +6,7 @@ use std::fmt;
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube::api::{Api, ListParams};
 use kube::core::{Selector, SelectorExt as _};
 use kube::{Client, ResourceExt as _};
 
@@ -29,10 +29,8 @@ pub(super) struct DisruptionBudget {
 }
 
 impl DisruptionBudget {
-    /// Converts a PDB from the API. Set `empty_selects_all` for `policy/v1`, where an empty
-    /// selector selects all pods in the namespace. In `policy/v1beta1`, an empty selector selects
-    /// no pods.
-    fn from_pdb(pdb: PodDisruptionBudget, empty_selects_all: bool) -> Self {
+    /// Converts a PDB from the API. An empty selector selects all pods in the namespace.
+    fn from_pdb(pdb: PodDisruptionBudget) -> Self {
         let namespace = pdb.namespace().unwrap_or_default();
         let name = pdb.name_any();
         let has_operator = pdb
@@ -46,8 +44,7 @@ impl DisruptionBudget {
         let selector = pdb
             .spec
             .and_then(|s| s.selector)
-            .and_then(|s| Selector::try_from(s).ok())
-            .filter(|s| empty_selects_all || !s.selects_all());
+            .and_then(|s| Selector::try_from(s).ok());
 
         let status = pdb.status.unwrap_or_default();
         let healthy = status.current_healthy;
@@ -194,37 +191,14 @@ pub(super) async fn list_budgets(
     Ok(try_join_all(lists).await?.concat())
 }
 
-/// Lists PDBs in the API version that the server supports: `policy/v1` since Kubernetes 1.21, or
-/// `policy/v1beta1` before 1.25.
 async fn list_in_namespace(
     client: &Client,
     namespace: &str,
 ) -> kube::Result<Vec<DisruptionBudget>> {
-    match list_in_version(client, namespace, "v1").await {
-        Err(kube::Error::Api(status)) if status.code == 404 => {
-            list_in_version(client, namespace, "v1beta1").await
-        }
-        other => other,
-    }
-}
-
-async fn list_in_version(
-    client: &Client,
-    namespace: &str,
-    version: &str,
-) -> kube::Result<Vec<DisruptionBudget>> {
-    let kind = GroupVersionKind::gvk("policy", version, "PodDisruptionBudget");
-    let resource = ApiResource::from_gvk_with_plural(&kind, "poddisruptionbudgets");
-    let found = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &resource)
+    let found = Api::<PodDisruptionBudget>::namespaced(client.clone(), namespace)
         .list(&ListParams::default())
         .await?;
-    // The fields that are read here are the same in both API versions.
-    Ok(found
-        .items
-        .into_iter()
-        .filter_map(|o| o.try_parse::<PodDisruptionBudget>().ok())
-        .map(|pdb| DisruptionBudget::from_pdb(pdb, version == "v1"))
-        .collect())
+    Ok(found.into_iter().map(DisruptionBudget::from_pdb).collect())
 }
 
 #[cfg(test)]
@@ -236,13 +210,13 @@ mod tests {
     use super::super::pod_filter::tests::pod;
     use super::*;
 
-    fn budget(namespace: &str, selector: &Value, allowed: i32, v1: bool) -> DisruptionBudget {
+    fn budget(namespace: &str, selector: &Value, allowed: i32) -> DisruptionBudget {
         let pdb = json!({
             "metadata": { "namespace": namespace, "name": "b" },
             "spec": { "selector": selector, "minAvailable": 2 },
             "status": { "currentHealthy": 2, "desiredHealthy": 2, "disruptionsAllowed": allowed, "expectedPods": 2 },
         });
-        DisruptionBudget::from_pdb(serde_json::from_value(pdb).unwrap(), v1)
+        DisruptionBudget::from_pdb(serde_json::from_value(pdb).unwrap())
     }
 
     fn web() -> Pod {
@@ -253,64 +227,45 @@ mod tests {
 
     #[test]
     fn a_budget_displays_its_pod_counts() {
-        let b = budget("n", &json!({ "matchLabels": { "app": "web" } }), 0, true);
+        let b = budget("n", &json!({ "matchLabels": { "app": "web" } }), 0);
         insta::assert_snapshot!(b, @"PodDisruptionBudget n/b (2 healthy, 2 required, 0 allowed disruptions)");
     }
 
     #[test]
     fn a_budget_covers_the_selected_pods_in_its_namespace() {
-        let covers =
-            |namespace, selector: Value, v1| budget(namespace, &selector, 0, v1).covers(&web());
-        assert!(covers(
-            "n",
-            json!({ "matchLabels": { "app": "web" } }),
-            true
-        ));
-        assert!(!covers(
-            "other",
-            json!({ "matchLabels": { "app": "web" } }),
-            true
-        ));
+        let covers = |namespace, selector: Value| budget(namespace, &selector, 0).covers(&web());
+        assert!(covers("n", json!({ "matchLabels": { "app": "web" } })));
+        assert!(!covers("other", json!({ "matchLabels": { "app": "web" } })));
         assert!(!covers(
             "n",
-            json!({ "matchLabels": { "app": "web", "tier": "back" } }),
-            true
+            json!({ "matchLabels": { "app": "web", "tier": "back" } })
         ));
         let expression = |operator: &str, values: Value| json!({ "matchExpressions": [{ "key": "app", "operator": operator, "values": values }] });
-        assert!(covers("n", expression("In", json!(["api", "web"])), true));
-        assert!(!covers("n", expression("NotIn", json!(["web"])), true));
-        assert!(covers("n", expression("Exists", json!([])), true));
-        assert!(covers("n", json!({}), true), "all pods in policy/v1");
-        assert!(!covers("n", json!({}), false), "none in policy/v1beta1");
-        assert!(!covers("n", Value::Null, true));
+        assert!(covers("n", expression("In", json!(["api", "web"]))));
+        assert!(!covers("n", expression("NotIn", json!(["web"]))));
+        assert!(covers("n", expression("Exists", json!([]))));
+        assert!(covers("n", json!({})));
+        assert!(!covers("n", Value::Null));
     }
 
     #[tokio::test]
-    async fn budgets_are_found_in_the_servers_own_version() {
-        for (version, found) in [("v1", 2), ("v1beta1", 1)] {
-            let api = FakeApi::default();
-            let path = |name: &str| {
-                format!("/apis/policy/{version}/namespaces/n/poddisruptionbudgets/{name}")
-            };
-            api.put(&path("all"), json!({ "spec": { "selector": {} } }));
-            api.put(
-                &path("web"),
-                json!({ "spec": { "selector": { "matchLabels": { "app": "web" } } } }),
-            );
-            api.put("/apis/policy/v1/namespaces/n/others/x", json!({}));
-            api.put(&path("web").replace("/n/", "/unrelated/"), json!({}));
-            let absent = if version == "v1" {
-                "/apis/policy/v1beta1/namespaces/n/poddisruptionbudgets"
-            } else {
-                "/apis/policy/v1/namespaces/n/poddisruptionbudgets"
-            };
-            api.fail("GET", absent, 404);
-            let budgets = list_budgets(&api.client(), &[&web(), &web()])
-                .await
-                .unwrap();
-            assert_eq!(budgets.len(), 2);
-            assert_eq!(blocking_budgets(&web(), &budgets).len(), found, "{version}");
-        }
+    async fn budgets_are_listed_once_for_the_namespace_of_the_pods() {
+        let api = FakeApi::default();
+        let path = |name: &str| format!("/apis/policy/v1/namespaces/n/poddisruptionbudgets/{name}");
+        api.put(&path("all"), json!({ "spec": { "selector": {} } }));
+        api.put(
+            &path("web"),
+            json!({ "spec": { "selector": { "matchLabels": { "app": "web" } } } }),
+        );
+        api.put("/apis/policy/v1/namespaces/n/others/x", json!({}));
+        api.put(&path("web").replace("/n/", "/unrelated/"), json!({}));
+
+        let budgets = list_budgets(&api.client(), &[&web(), &web()])
+            .await
+            .unwrap();
+
+        assert_eq!(budgets.len(), 2);
+        assert_eq!(blocking_budgets(&web(), &budgets).len(), 2);
     }
 
     proptest! {
@@ -319,7 +274,7 @@ mod tests {
         #[test]
         fn only_budgets_that_select_the_pod_block_eviction(budgets in prop::collection::vec((0_usize..2, 0_usize..3, 0_i32..2), 0..5)) {
             let selectors = [json!({ "matchLabels": { "app": "web" } }), json!({ "matchLabels": { "app": "db" } }), json!({})];
-            let all: Vec<DisruptionBudget> = budgets.iter().map(|(n, s, allowed)| budget(["n", "m"][*n], &selectors[*s], *allowed, true)).collect();
+            let all: Vec<DisruptionBudget> = budgets.iter().map(|(n, s, allowed)| budget(["n", "m"][*n], &selectors[*s], *allowed)).collect();
             let covering: Vec<i32> = budgets.iter().filter(|(n, s, _)| *n == 0 && *s != 1).map(|(_, _, allowed)| *allowed).collect();
             let expected = match covering[..] {
                 [] => 0,

@@ -60,8 +60,7 @@ pub async fn request_eviction(client: &Client, pod: &Pod) -> Result<(), String> 
 /// a newer pod with the same name.
 ///
 /// kube's `Api::evict` is not used, because that method sends the delete options under a field name
-/// that the API does not know. The request has no `apiVersion`, so the server chooses
-/// `policy/v1beta1` before Kubernetes 1.22 and `policy/v1` since 1.22.
+/// that the API does not know.
 async fn evict_pod(
     client: &Client,
     pod: &Pod,

@@ -90,13 +90,13 @@ pub(super) fn kubelet(api: &FakeApi, mut refusals: u32, mut after: u32) {
     });
 }
 
-fn budget(api: &FakeApi, version: &str, name: &str) {
+fn budget(api: &FakeApi, name: &str) {
     let pdb = json!({
         "spec": { "selector": { "matchLabels": { "app": "web" } }, "minAvailable": 2 },
         "status": { "currentHealthy": 2, "desiredHealthy": 2, "disruptionsAllowed": 0, "expectedPods": 2 },
     });
     api.put(
-        &format!("/apis/policy/{version}/namespaces/default/poddisruptionbudgets/{name}"),
+        &format!("/apis/policy/v1/namespaces/default/poddisruptionbudgets/{name}"),
         pdb,
     );
 }
@@ -161,7 +161,7 @@ async fn evicts_pods_except_daemonset_and_static_pods() {
 #[tokio::test(start_paused = true)]
 async fn retries_a_blocked_eviction_with_backoff() {
     let api = api();
-    budget(&api, "v1", "web");
+    budget(&api, "web");
     kubelet(&api, 8, 1);
     let started_at = Instant::now();
     let (outcome, messages) = drained(&api, &options()).await;
@@ -213,30 +213,20 @@ async fn confirms_an_empty_cached_pod_list_with_a_fresh_read() {
 
 #[tokio::test(start_paused = true)]
 async fn a_timeout_names_the_blocking_budget_and_uncordons_the_node() {
-    for version in ["v1", "v1beta1"] {
-        let api = api();
-        budget(&api, version, "web");
-        let absent = if version == "v1" {
-            "/apis/policy/v1beta1/namespaces/default/poddisruptionbudgets"
-        } else {
-            "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
-        };
-        api.fail("GET", absent, 404);
-        kubelet(&api, u32::MAX, 1);
-        let e = drained(&api, &options()).await.0.unwrap_err();
-        insta::allow_duplicates! {
-            insta::assert_snapshot!(e.message, @"the drain of h1 did not finish within 60s: eviction of default/web-1 is blocked by PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed disruptions); eviction of default/web-2 is blocked by PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed disruptions)");
-        }
-        assert_eq!(e.kind, ErrorKind::Refused);
-        assert_eq!(cordoned(&api), (false, Value::Null));
-    }
+    let api = api();
+    budget(&api, "web");
+    kubelet(&api, u32::MAX, 1);
+    let e = drained(&api, &options()).await.0.unwrap_err();
+    insta::assert_snapshot!(e.message, @"the drain of h1 did not finish within 60s: eviction of default/web-1 is blocked by PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed disruptions); eviction of default/web-2 is blocked by PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed disruptions)");
+    assert_eq!(e.kind, ErrorKind::Refused);
+    assert_eq!(cordoned(&api), (false, Value::Null));
 }
 
 #[tokio::test(start_paused = true)]
 async fn two_budgets_over_one_pod_are_both_named() {
     let api = api();
-    budget(&api, "v1", "web");
-    budget(&api, "v1", "other");
+    budget(&api, "web");
+    budget(&api, "other");
     api.on(|_, request| {
         request
             .path
@@ -490,7 +480,7 @@ async fn kubectls_options_reach_the_api() {
     );
 
     let api = self::api();
-    budget(&api, "v1", "web");
+    budget(&api, "web");
     kubelet(&api, u32::MAX, 1);
     let rules = DrainRules {
         disable_eviction: true,
@@ -525,7 +515,7 @@ async fn obstacles_are_known_before_anything_is_touched() {
             ..DrainObstacles::default()
         }
     );
-    budget(&api, "v1", "web");
+    budget(&api, "web");
     bare(&api, "bare");
     let found = find_obstacles(&api.client(), "h1", &DrainRules::default())
         .await
@@ -558,7 +548,7 @@ async fn a_dry_run_reports_blocking_budgets_and_evicts_nothing() {
     let api = api();
     kubelet(&api, 0, 99);
     protect(&api, "web-1", "web-2");
-    budget(&api, "v1", "web");
+    budget(&api, "web");
     let dry_run = async |rules: &DrainRules| {
         find_obstacles(&api.client(), "h1", rules)
             .await
@@ -646,7 +636,7 @@ async fn refuses_before_the_cordon_if_no_node_can_run_a_required_replacement() {
     ] {
         let api = api();
         kubelet(&api, 0, 1);
-        budget(&api, "v1", "web");
+        budget(&api, "web");
         api.change(
             "/apis/policy/v1/namespaces/default/poddisruptionbudgets/web",
             |b| {
@@ -743,7 +733,7 @@ pub(super) fn replicas(change: impl Fn(&mut Value)) -> FakeApi {
         json!({ "metadata": { "labels": { "disk": "hdd" } } }),
     );
     kubelet(&api, 0, 1);
-    budget(&api, "v1", "web");
+    budget(&api, "web");
     api.change(
         "/apis/policy/v1/namespaces/default/poddisruptionbudgets/web",
         |b| b["status"]["disruptionsAllowed"] = json!(1),

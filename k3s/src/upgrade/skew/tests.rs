@@ -32,11 +32,11 @@ fn a_refusal_names_the_violated_skew_rule() {
     may_change_server("h1", &v("v1.30.3+k3s1"), &nodes).unwrap();
     may_change_server("h2", &v("v1.30.3+k3s1"), &nodes).unwrap();
     let old = [
-        node("h1", Role::Server, "v1.22.2+k3s1"),
-        node("h4", Role::Agent, "v1.20.1+k3s1"),
+        node("h1", Role::Server, "v1.37.2+k3s1"),
+        node("h4", Role::Agent, "v1.34.1+k3s1"),
     ];
-    let e = may_change_server("h1", &v("v1.23.0+k3s1"), &old).unwrap_err();
-    insta::assert_snapshot!(e.message, @"cannot upgrade to k3s v1.23.0+k3s1: agent node h4 runs v1.20.1+k3s1, and agent nodes can be at most 2 minor versions older than the servers");
+    let e = may_change_server("h1", &v("v1.38.0+k3s1"), &old).unwrap_err();
+    insta::assert_snapshot!(e.message, @"cannot upgrade to k3s v1.38.0+k3s1: agent node h4 runs v1.34.1+k3s1, and agent nodes can be at most 3 minor versions older than the servers");
     let e = may_change_agent(
         "h4",
         &v("v1.29.0+k3s1"),
@@ -121,7 +121,7 @@ fn satisfies_policy(nodes: &[RunningNode]) -> bool {
     newest.minor_number() - oldest.minor_number() <= 1
         && nodes.iter().filter(|n| n.role == Role::Agent).all(|n| {
             n.version <= **oldest
-                && newest.minor_number() - n.version.minor_number() <= max_kubelet_skew(&n.version)
+                && newest.minor_number() - n.version.minor_number() <= MAX_KUBELET_SKEW
         })
 }
 

@@ -81,9 +81,6 @@ use kube::CustomResourceExt as _;
 use crate::schema;
 
 /// Returns the CRDs that the operator manifest includes.
-///
-/// The CRDs contain no CEL rules (`x-kubernetes-validations`). The field does not exist before
-/// Kubernetes 1.23, and older versions of kubectl reject unknown fields.
 pub fn crds() -> [CustomResourceDefinition; 2] {
     [UpdateManager::crd(), NodeUpdate::crd()].map(schema::without_unsigned_formats)
 }

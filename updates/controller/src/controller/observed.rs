@@ -404,7 +404,7 @@ mod tests {
             NodeView::of(&serde_json::from_value::<PartialNode>(node).unwrap())
         };
         let mut node = json!({
-            "metadata": { "name": "h1", "uid": "u", "labels": { "node-role.kubernetes.io/master": "true", "node-role.kubernetes.io/etcd": "true" } },
+            "metadata": { "name": "h1", "uid": "u", "labels": { "node-role.kubernetes.io/control-plane": "true", "node-role.kubernetes.io/etcd": "true" } },
             "spec": { "podCIDR": "10.42.0.0/24" },
             "status": {
                 "conditions": [{ "type": "MemoryPressure", "status": "False" }, { "type": "Ready", "status": "True", "lastTransitionTime": "2026-11-21T11:00:00Z" }],

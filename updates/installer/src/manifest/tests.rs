@@ -4,11 +4,8 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn documents(admission_policy: bool) -> Vec<Value> {
-    documents_with(&ManifestOptions {
-        admission_policy,
-        ..ManifestOptions::default()
-    })
+fn documents() -> Vec<Value> {
+    documents_with(&ManifestOptions::default())
 }
 
 fn documents_with(options: &ManifestOptions) -> Vec<Value> {
@@ -57,7 +54,7 @@ fn the_default_values_of_the_chart_match_the_manifest() {
         values["image"],
         json!({ "repository": "registry.example.com:5000/operator", "tag": "1.20", "pullPolicy": "" })
     );
-    let documents = documents(false);
+    let documents = documents();
     for (kind, key) in [
         ("Deployment", "controller"),
         ("Job", "controller"),
@@ -85,8 +82,14 @@ fn the_default_values_of_the_chart_match_the_manifest() {
 }
 
 #[test]
+fn the_chart_refuses_an_unsupported_kubernetes_version() {
+    let chart: Value = serde_saphyr::from_str(&chart_file("Chart.yaml")).unwrap();
+    assert_eq!(chart["kubeVersion"], ">= 1.34.0-0");
+}
+
+#[test]
 fn the_crds_of_the_chart_are_not_templates() {
-    let mut expected = documents(false);
+    let mut expected = documents();
     expected.retain(|d| d["kind"] == "CustomResourceDefinition");
     let crds: Vec<Value> = serde_saphyr::from_multiple(&chart_file("crds/crds.yaml")).unwrap();
     assert_eq!(crds, expected);
@@ -95,7 +98,7 @@ fn the_crds_of_the_chart_are_not_templates() {
 
 #[test]
 fn the_controller_has_minimal_permissions() {
-    let documents = documents(false);
+    let documents = documents();
     let descriptions = roles(&documents)
         .filter(|d| d["metadata"]["name"] == "smartup-controller")
         .map(|role| {
@@ -171,7 +174,8 @@ fn options_grant_the_controller_additional_permissions() {
             "cronjobs: get",
             "jobs: get,create",
             "pods: list,watch,delete",
-            "pods: get,create,delete"
+            "pods: get,create,delete",
+            "pods: create"
         ]
     );
 }
@@ -205,7 +209,7 @@ fn upgrade_plans_add_a_crd_and_controller_permissions() {
 
 #[test]
 fn the_update_agent_can_only_read_and_report_status() {
-    let documents = documents(true);
+    let documents = documents();
     let bound = |kind: &str| {
         let is_agent_binding =
             |d: &&Value| d["kind"] == kind && d["subjects"][0]["name"] == "smartup-agent";
@@ -246,11 +250,6 @@ fn the_update_agent_can_only_read_and_report_status() {
 #[test]
 fn a_probe_service_cannot_capture_other_traffic() {
     const NAME: &str = "smartup-probe-services";
-    assert!(
-        documents(false)
-            .iter()
-            .all(|d| d["metadata"]["name"] != NAME)
-    );
 
     let user = format!(
         "system:serviceaccount:{}:smartup-controller",
@@ -278,7 +277,7 @@ fn a_probe_service_cannot_capture_other_traffic() {
 #[test]
 fn all_pods_use_the_local_image_and_never_pull() {
     let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
-    for document in documents(false) {
+    for document in documents() {
         *kinds
             .entry(document["kind"].as_str().unwrap().to_owned())
             .or_default() += 1;
@@ -303,16 +302,9 @@ fn all_pods_use_the_local_image_and_never_pull() {
         ),
         (2, 1, 1, 1)
     );
-    assert!(
-        !kinds.contains_key("ValidatingAdmissionPolicy"),
-        "Kubernetes before 1.30 would refuse it"
-    );
-    assert!(
-        documents(true)
-            .iter()
-            .any(|d| d["kind"] == "ValidatingAdmissionPolicyBinding")
-    );
-    let job = documents(false)
+    assert_eq!(kinds["ValidatingAdmissionPolicy"], 5);
+    assert_eq!(kinds["ValidatingAdmissionPolicyBinding"], 5);
+    let job = documents()
         .into_iter()
         .find(|d| d["kind"] == "Job")
         .unwrap();
@@ -331,7 +323,7 @@ struct Policy {
 impl Policy {
     /// Renders the manifest and parses one of its policies. Both are slow in a debug build.
     fn named(name: &str) -> Self {
-        let documents = documents(true);
+        let documents = documents();
         let policy = documents
             .iter()
             .find(|d| d["kind"] == "ValidatingAdmissionPolicy" && d["metadata"]["name"] == name)
@@ -484,9 +476,8 @@ fn the_permission_to_create_pods_follows_the_policy_that_limits_it_to_dry_runs()
             .map(|d| d["kind"].clone())
             .collect::<Vec<_>>()
     };
-    assert!(kinds(documents(false)).is_empty());
     assert_eq!(
-        kinds(documents(true)),
+        kinds(documents()),
         [
             "ValidatingAdmissionPolicy",
             "ValidatingAdmissionPolicyBinding",
@@ -572,7 +563,7 @@ fn an_update_agent_can_only_write_its_own_node_update() {
             "{invalid}"
         );
     }
-    // Older Kubernetes versions do not include the pod's node name in the token.
+    // A token that is not bound to a pod has no node name.
     let mut without = request_from("smartup-agent", Value::Null);
     without["userInfo"].as_object_mut().unwrap().remove("extra");
     assert_eq!(admitted(&without), Some(false));

@@ -183,9 +183,7 @@ fn host_rules(
     rules
 }
 
-/// Value of `spec.check` for a new `NodeUpdate` while no valid `UpdateManager` exists. Strings in
-/// the API are never empty, because a Kubernetes 1.20 API server built with a newer Go treats an
-/// empty string as null (observed in the lab).
+/// Value of `spec.check` for a new `NodeUpdate` while no valid `UpdateManager` exists.
 const INITIAL_CHECK_TOKEN: &str = "none";
 
 /// Returns a token that changes whenever nodes must check for updates immediately. The token

@@ -109,7 +109,7 @@ async fn check_commands(k3s: &K3sHost) -> Result<()> {
 
     let ca = k3s.fs.read(paths::server_ca(k3s)).context("no CA")?;
     let server_token = JoinToken::parse(&k3s.fs.read_text(paths::node_token(k3s))?.unwrap())?;
-    let join_token = k3s::create_bootstrap_token(k3s).await?.unwrap();
+    let join_token = k3s::create_bootstrap_token(k3s).await?;
     assert!(server_token.pinned_ca(&ca).is_some());
     assert!(join_token.pinned_ca(&ca).is_some());
     assert!(join_token.bootstrap_id().is_some());

@@ -220,8 +220,7 @@ impl LeadingController {
     }
 }
 
-/// Builds the Kubernetes Event for a record. Uses the core API, like the kubelet, because
-/// `events.k8s.io` in Kubernetes 1.20 rejects Events for nodes.
+/// Builds the Kubernetes Event for a record. Uses the core API, like the kubelet.
 fn build_event(
     record: &EventRecord,
     cluster: &ObservedCluster,
