@@ -46,6 +46,18 @@ struct Lack<'a> {
     is_acknowledged: bool,
 }
 
+/// Returns true if the fix of an installed package among `listed` requires `build`.
+pub(super) fn is_required_by_fix(
+    build: &AvailableUpdate<PackageName>,
+    listed: &[AvailableUpdate<PackageName>],
+) -> bool {
+    listed.iter().any(|other| {
+        other.installed.is_some()
+            && other.security.is_some()
+            && other.requires.contains(&build.name)
+    })
+}
+
 /// Lists the fixes that `node` lacks. `refused` has only the administrator's own bans.
 fn lacks<'a>(
     node: &NodeInput<'a>,
@@ -88,13 +100,6 @@ fn lacks<'a>(
                     && (other.name.is_kernel() || !build.name.is_kernel())
         })
     };
-    let is_dependency = |build: &AvailableUpdate<PackageName>| {
-        node.listed_packages().iter().any(|other| {
-            other.installed.is_some()
-                && other.security.is_some()
-                && other.requires.contains(&build.name)
-        })
-    };
 
     let mut found = Vec::new();
     for (build, is_installed) in builds {
@@ -104,7 +109,7 @@ fn lacks<'a>(
         let mut versions = vec![format!("before {}", build.name.version())];
         match &build.installed {
             Some(installed) if !is_installed => versions.push(installed.version()),
-            None if !is_installed && is_dependency(build) => continue,
+            None if !is_installed && is_required_by_fix(build, node.listed_packages()) => continue,
             _ if build.name.is_kernel() => versions.push(format!("running {:.64}", status.kernel)),
             _ => {}
         }

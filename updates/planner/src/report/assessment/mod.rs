@@ -201,7 +201,7 @@ impl Assessor<'_> {
             due_fixes: BTreeSet::new(),
             next_update: None,
             drain: self.pending_drain(&builds),
-            can_delay: self.can_delay(),
+            can_delay: false,
             checked_at: self
                 .listing()
                 .and_then(|listing| Some(listing.checked_at.as_ref()?.0)),
@@ -220,9 +220,7 @@ impl Assessor<'_> {
             recovers_by: self.recovery_time(),
             causes: Vec::new(),
         };
-        assessment.can_delay |= self
-            .standing_failure(&assessment)
-            .is_some_and(|standing| standing.failure.reason.blocks_only_drains());
+        assessment.can_delay = self.can_delay(&assessment);
         self.add_outlook(&builds, &mut assessment);
         assessment.causes = self.causes(&builds, &assessment);
         assessment
@@ -263,18 +261,24 @@ impl Assessor<'_> {
     }
 
     /// Returns true if a blocker, a workload that has not recovered, or a rollback can come first.
-    fn can_delay(&self) -> bool {
-        self.node.spec().is_some_and(|spec| {
-            spec.drain_blocker.is_some()
-                || spec
-                    .disrupted
-                    .waits()
-                    .any(|wait| wait.is_overdue(self.rules.now))
-        }) || self
-            .rules
-            .recalls(self.node)
-            .iter()
-            .any(|recall| recall.urgency != Urgency::Never)
+    fn can_delay(&self, assessment: &NodeAssessment) -> bool {
+        let has_blocked_drain = self
+            .standing_failure(assessment)
+            .is_some_and(|standing| standing.failure.reason.blocks_only_drains());
+
+        has_blocked_drain
+            || self.node.spec().is_some_and(|spec| {
+                spec.drain_blocker.is_some()
+                    || spec
+                        .disrupted
+                        .waits()
+                        .any(|wait| wait.is_overdue(self.rules.now))
+            })
+            || self
+                .rules
+                .recalls(self.node)
+                .iter()
+                .any(|recall| recall.urgency != Urgency::Never)
     }
 
     fn fix_report(&self) -> FixReport {

@@ -4,13 +4,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use updates_api::api::{AvailableUpdate, Reason};
-use updates_api::{PackageName, PatchStatus, WindowGate, window_gate};
+use updates_api::api::Reason;
+use updates_api::{PatchStatus, WindowGate, window_gate};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::permission::Permission;
 use crate::node_status::{NodeAssessment, Outlook};
-use crate::report::overdue::LIVE_PATCH;
+use crate::report::overdue::{LIVE_PATCH, is_required_by_fix};
 
 /// The state of the maintenance windows, by group and time. Most nodes wait for the same times.
 #[derive(Default)]
@@ -45,10 +45,13 @@ impl Assessor<'_> {
             *entry = (outlook.max(entry.0), is_due || entry.1);
         };
 
+        let listed = self.listing().map_or(&[][..], |listing| &listing.available);
         for package in packages {
             // A new package, such as a kernel, counts under the package that requires it.
-            let build = package.builds.last().filter(|b| b.installed.is_some());
-            let build = build.or(package.builds.last().filter(|b| !is_required(b, packages)));
+            let build = package
+                .builds
+                .last()
+                .filter(|b| b.installed.is_some() || !is_required_by_fix(b, listed));
             let (Some(permission), Some(build)) = (package.fix, build) else {
                 continue;
             };
@@ -204,11 +207,4 @@ impl Assessor<'_> {
             .entry((group, at))
             .or_insert_with(|| window_gate(self.scope.group.windows, &spec.blackouts, at))
     }
-}
-
-fn is_required(build: &AvailableUpdate<PackageName>, packages: &[PackageBuilds<'_>]) -> bool {
-    let fixes = packages.iter().filter(|package| package.fix.is_some());
-    fixes
-        .flat_map(|package| package.builds)
-        .any(|other| other.installed.is_some() && other.requires.contains(&build.name))
 }
