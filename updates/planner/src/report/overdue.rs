@@ -26,6 +26,8 @@ const MISSED_WINDOWS: usize = 2;
 const MIN_AGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The time for which a rollback continues an exposure that has ended.
 const RETENTION: SignedDuration = SignedDuration::from_hours(35 * 24);
+/// The prefix of the versions whose exposure never continues after its end.
+const UNTIL_REBOOT: &str = "awaiting reboot from ";
 /// Limits the size of the status, because a node can report any number of fixes.
 const MAX_EXPOSURES: usize = 512;
 /// The maximum number of fixes, and of the IDs of each fix, in the message.
@@ -56,6 +58,19 @@ pub(super) fn is_required_by_fix(
             && other.security.is_some()
             && other.requires.contains(&build.name)
     })
+}
+
+/// Returns the values of [`Exposure::version`] for a node that runs the release `running`, and lacks
+/// the kernel `build`.
+fn kernel_versions(build: &PackageName, running: &str) -> Vec<String> {
+    let mut versions = vec![format!("{UNTIL_REBOOT}{running:.64}")];
+
+    // Debian can fix a kernel without changing the release, which then also describes a fixed node.
+    // The name of the package can have a suffix, such as `-unsigned`.
+    if !build.name().contains(running) {
+        versions.push(format!("running {running:.64}"));
+    }
+    versions
 }
 
 /// Lists the fixes that `node` lacks. `refused` has only the administrator's own bans.
@@ -110,7 +125,9 @@ fn lacks<'a>(
         match &build.installed {
             Some(installed) if !is_installed => versions.push(installed.version()),
             None if !is_installed && is_required_by_fix(build, node.listed_packages()) => continue,
-            _ if build.name.is_kernel() => versions.push(format!("running {:.64}", status.kernel)),
+            _ if build.name.is_kernel() => {
+                versions.extend(kernel_versions(&build.name, &status.kernel));
+            }
             _ => {}
         }
         found.push(Lack {
@@ -171,7 +188,10 @@ pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
                 until: None,
                 ..old.clone()
             });
-        } else if !acknowledged.contains(&key) && now < later(until.0, RETENTION) {
+        } else if !acknowledged.contains(&key)
+            && !old.version.starts_with(UNTIL_REBOOT)
+            && now < later(until.0, RETENTION)
+        {
             all.push(Exposure {
                 until: Some(until.clone()),
                 ..old.clone()

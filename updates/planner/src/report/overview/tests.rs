@@ -410,6 +410,31 @@ fn only_an_installation_or_an_acknowledgement_restarts_the_age() {
 }
 
 #[test]
+fn only_a_reboot_restarts_the_age_of_kernel_fixes_that_keep_the_release() {
+    let overdue_day = |pending_build: fn(i64) -> Option<i64>| {
+        let state = |day| {
+            let blocked = pending_build(day).map(|build| {
+                let name = format!("linux-image-6.1-unsigned={build}");
+                let update =
+                    json!({ "name": name, "source": "linux", "since": NOW, "security": {} });
+                json!({ "update": update, "cause": "NotRunning", "message": "m" })
+            });
+            (json!({}), json!({ "blocked": Vec::from_iter(blocked) }))
+        };
+        first_overdue(state).map(|(day, _)| day)
+    };
+
+    assert_eq!(overdue_day(|day| Some(2 + day)), Some(11));
+
+    let after_a_reboot = overdue_day(|day| match day {
+        0..3 => Some(2),
+        3..21 => None,
+        _ => Some(3),
+    });
+    assert_eq!(after_a_reboot, Some(32));
+}
+
+#[test]
 fn the_printed_ban_ends_the_alarm_for_a_held_kernel_with_headers() {
     let bans = ["linux-image-amd64=2", "linux-headers-amd64=2"];
     let held = ["linux-headers-amd64", "linux-image-amd64"]
