@@ -7,7 +7,7 @@ use kube::api::DynamicObject;
 use serde_json::{Value, json};
 use system::{Redactor, Result, StateChange};
 
-use super::api::CHECKSUM;
+use super::applied::CHECKSUM;
 
 /// The maximum total size of the diffs in bytes. The diffs travel in a single protocol message.
 const MAX_TOTAL_SIZE: usize = 1 << 20;

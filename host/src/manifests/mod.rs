@@ -3,8 +3,9 @@
 //! No server stores a manifest. k3s applies the files in its manifests directory at every start, so
 //! a server that had missed a change would revert the change and delete the newer objects.
 
-mod api;
+mod applied;
 mod diff;
+mod inventory;
 #[cfg(test)]
 mod tests;
 
@@ -18,8 +19,12 @@ use serde::{Deserialize, Serialize};
 use system::{Error, Result, StateChange};
 use tokio::time::Instant;
 
-use api::{CHECKSUM, ObjectApi, checksum};
+use crate::object_client::ObjectClient;
+use applied::{CHECKSUM, checksum};
 use diff::DiffRenderer;
+use inventory::Inventory;
+
+const FIELD_MANAGER: &str = "smartup-manifests";
 
 /// The time for which failing objects are retried after the last success. An object can depend on a
 /// CRD or an admission webhook that the same run has created.
@@ -56,14 +61,14 @@ struct Comparison<'a> {
 }
 
 async fn compare<'a>(
-    api: &mut ObjectApi,
+    api: &ObjectClient,
     objects: &'a [ManifestObject],
     inventory: &BTreeSet<ObjectRef>,
 ) -> Result<Comparison<'a>> {
     let mut pending = Vec::new();
     let mut listed_uids = BTreeSet::new();
     for object in objects {
-        let live = api.get(&object.reference).await?;
+        let live = applied::get(api, &object.reference).await?;
         listed_uids.extend(live.iter().filter_map(|live| live.metadata.uid.clone()));
         let applied = live.as_ref().and_then(|l| l.annotations().get(CHECKSUM));
         if applied != Some(&checksum(object)) || !inventory.contains(&object.reference) {
@@ -75,7 +80,7 @@ async fn compare<'a>(
     let mut unlisted = Vec::new();
     for reference in inventory {
         if !objects.iter().any(|o| o.reference.names_same(reference))
-            && let Some(live) = api.get(reference).await?
+            && let Some(live) = applied::get(api, reference).await?
             && live.annotations().contains_key(CHECKSUM)
             && live.uid().is_some_and(|uid| !listed_uids.contains(&uid))
         {
@@ -96,9 +101,9 @@ pub(crate) async fn find_drift(
     objects: &[ManifestObject],
     prune: bool,
 ) -> Result<ManifestDrift> {
-    let mut api = ObjectApi::new(client.clone());
-    let inventory = api.read_inventory().await?;
-    let comparison = compare(&mut api, objects, &inventory.objects).await?;
+    let api = ObjectClient::new(client.clone(), FIELD_MANAGER);
+    let inventory = Inventory::read(client).await?;
+    let comparison = compare(&api, objects, &inventory.objects).await?;
     if prune {
         for (reference, live) in &comparison.unlisted {
             refuse_cascade(reference, live, objects)?;
@@ -111,7 +116,9 @@ pub(crate) async fn find_drift(
         pending.push(match live {
             None => renderer.creation(object),
             // The dry run only provides the diff. It can fail because of another pending object.
-            Some(live) => renderer.update(object, &live, api.apply(object, true).await.ok()),
+            Some(live) => {
+                renderer.update(object, &live, applied::apply(&api, object, true).await.ok())
+            }
         });
     }
 
@@ -162,36 +169,36 @@ pub(crate) async fn apply(
     objects: &[ManifestObject],
     confirmed: &[ObjectRef],
 ) -> Result<()> {
-    let mut api = ObjectApi::new(client.clone());
-    let mut inventory = api.read_inventory().await?;
+    let api = ObjectClient::new(client.clone(), FIELD_MANAGER);
+    let mut inventory = Inventory::read(client).await?;
     let listed = || objects.iter().map(|object| object.reference.clone());
 
     // An object is recorded first, so that it can be pruned after an interrupted run.
     inventory.objects.extend(listed());
-    api.write_inventory(&mut inventory).await?;
-    let before = compare(&mut api, objects, &inventory.objects).await?;
-    apply_pending(&mut api, before.pending.iter().map(|(o, _)| *o).collect()).await?;
+    inventory.write(client).await?;
+    let before = compare(&api, objects, &inventory.objects).await?;
+    apply_pending(&api, before.pending.iter().map(|(o, _)| *o).collect()).await?;
 
-    let after = compare(&mut api, objects, &inventory.objects).await?;
+    let after = compare(&api, objects, &inventory.objects).await?;
     inventory.objects = listed().collect();
     for (reference, live) in after.unlisted {
         if confirmed.contains(&reference) {
-            api.delete(&reference, &live).await?;
+            applied::delete(&api, &reference, &live).await?;
         } else {
             inventory.objects.insert(reference);
         }
     }
 
-    api.write_inventory(&mut inventory).await
+    inventory.write(client).await
 }
 
 /// Applies the objects in order, and retries the failed objects for [`FAILURE_TIMEOUT`].
-async fn apply_pending(api: &mut ObjectApi, mut pending: Vec<&ManifestObject>) -> Result<()> {
+async fn apply_pending(api: &ObjectClient, mut pending: Vec<&ManifestObject>) -> Result<()> {
     let mut last_success = Instant::now();
     loop {
         let mut failures = Vec::new();
         for object in std::mem::take(&mut pending) {
-            match api.apply(object, false).await {
+            match applied::apply(api, object, false).await {
                 Ok(_) => last_success = Instant::now(),
                 Err(error) => {
                     failures.push(error.chain());

@@ -1,4 +1,4 @@
-//! Applies, reads and deletes the objects of a manifest through the Kubernetes API.
+//! Applies and deletes the operator's objects, and waits until each change has taken effect.
 
 use std::time::Duration;
 
@@ -8,8 +8,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroupList;
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::{GroupVersion, GroupVersionKind};
-use kube::discovery::{self, ApiGroup, Scope, pinned_kind, verbs};
-use kube::error::DiscoveryError;
+use kube::discovery::{self, ApiGroup, Scope, verbs};
 use kube::{Client, ResourceExt as _};
 use serde_json::Value;
 use system::{Error, ProbeResult, Result, RetryPolicy, Waiter};
@@ -18,6 +17,7 @@ use updates_api::names;
 
 use super::manifest::ManifestObject;
 use super::ownership::{NamespaceContents, is_foreign};
+use crate::object_client::{ObjectClient, delete_if_present};
 
 /// The time that the API may take to serve a kind after the CRD is established.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,11 +25,12 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// unavailable.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A Kubernetes client for objects of any kind. The client retries requests after transient errors.
+/// The operator's objects in a cluster. Every request is retried after a transient error.
 pub struct ApiObjects<'a> {
     /// The run whose deadline limits the retries, and that reports the progress.
     pub host: &'a Waiter,
     pub client: Client,
+    objects: ObjectClient,
 }
 
 /// The result of applying a Kubernetes object: changed or unchanged.
@@ -53,7 +54,16 @@ pub enum DryRun {
     Unchanged,
 }
 
-impl ApiObjects<'_> {
+impl<'a> ApiObjects<'a> {
+    pub fn new(host: &'a Waiter, client: Client) -> Self {
+        let objects = ObjectClient::new(client.clone(), names::FIELD_MANAGER);
+        Self {
+            host,
+            client,
+            objects,
+        }
+    }
+
     /// Sends an API request, and retries the request after transient errors. `description` describes the
     /// request in error messages.
     ///
@@ -91,30 +101,24 @@ impl ApiObjects<'_> {
         &self,
         gvk: &GroupVersionKind,
     ) -> Result<Option<(ApiResource, Scope)>> {
-        let description = format!("discovering the kind {} in {}", gvk.kind, gvk.api_version());
-        self.retry_request(&description, async || {
-            discover_kind(&self.client, gvk).await
+        self.retry_request(&describe_discovery(gvk), async || {
+            self.objects.served_kind(gvk).await
         })
         .await
     }
 
     /// Returns the client for the kind and the namespace of an object, or `None` if the API does
-    /// not serve the kind. As in kubectl, the namespace defaults to `default`.
+    /// not serve the kind.
     ///
     /// # Errors
     /// Fails if the discovery request fails.
     pub async fn object_api(&self, object: &ManifestObject) -> Result<Option<Api<DynamicObject>>> {
-        Ok(self
-            .served_kind(&object.gvk)
-            .await?
-            .map(|(resource, scope)| match scope {
-                Scope::Cluster => Api::all_with(self.client.clone(), &resource),
-                Scope::Namespaced => Api::namespaced_with(
-                    self.client.clone(),
-                    object.namespace.as_deref().unwrap_or("default"),
-                    &resource,
-                ),
-            }))
+        self.retry_request(&describe_discovery(&object.gvk), async || {
+            self.objects
+                .api(&object.gvk, object.namespace.as_deref())
+                .await
+        })
+        .await
     }
 
     /// Waits until the API serves the kind of an object, and returns the client for that kind and
@@ -192,9 +196,9 @@ impl ApiObjects<'_> {
             })
             .await?;
 
-        let params = PatchParams::apply(names::FIELD_MANAGER).force();
-        let patch = async || match api
-            .patch(&object.name, &params, &Patch::Apply(&object.value))
+        let patch = async || match self
+            .objects
+            .apply(&api, &object.name, &object.value, false)
             .await
         {
             Ok(after) => Ok(Some(after)),
@@ -214,7 +218,8 @@ impl ApiObjects<'_> {
             self.delete(object).await?;
             self.await_deleted(object).await?;
             self.retry_request(&description, async || {
-                api.patch(&object.name, &params, &Patch::Apply(&object.value))
+                self.objects
+                    .apply(&api, &object.name, &object.value, false)
                     .await
             })
             .await?
@@ -238,13 +243,13 @@ impl ApiObjects<'_> {
             return Ok(DryRun::Create);
         };
 
-        let params = PatchParams::apply(names::FIELD_MANAGER).force().dry_run();
         let predict = async || {
             let Some(before) = api.get_opt(&object.name).await? else {
                 return Ok(DryRun::Create);
             };
-            match api
-                .patch(&object.name, &params, &Patch::Apply(&object.value))
+            match self
+                .objects
+                .apply(&api, &object.name, &object.value, true)
                 .await
             {
                 Ok(after) if is_same_content(&before, &after) => Ok(DryRun::Unchanged),
@@ -302,11 +307,7 @@ impl ApiObjects<'_> {
             return Ok(false);
         };
         self.retry_request(&format!("deleting {object}"), async || {
-            match api.delete(&object.name, &DeleteParams::foreground()).await {
-                Ok(_) => Ok(true),
-                Err(kube::Error::Api(status)) if status.code == 404 => Ok(false),
-                Err(e) => Err(e),
-            }
+            delete_if_present(&api, &object.name, &DeleteParams::foreground()).await
         })
         .await
     }
@@ -443,12 +444,8 @@ impl ApiObjects<'_> {
                 _ => all.clone(),
             };
             let name = object.name_any();
-            self.retry_request(&format!("deleting {} {name}", gvk.kind), async || match api
-                .delete(&name, &DeleteParams::default())
-                .await
-            {
-                Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-                other => other.map(drop),
+            self.retry_request(&format!("deleting {} {name}", gvk.kind), async || {
+                delete_if_present(&api, &name, &DeleteParams::default()).await
             })
             .await?;
         }
@@ -473,6 +470,10 @@ impl ApiObjects<'_> {
 
         Ok(found.len())
     }
+}
+
+fn describe_discovery(gvk: &GroupVersionKind) -> String {
+    format!("discovering the kind {} in {}", gvk.kind, gvk.api_version())
 }
 
 /// Returns true if two versions of an object are equal, ignoring `status`, `managedFields` and
@@ -522,22 +523,6 @@ async fn discover_group(client: &Client, version: &GroupVersion) -> kube::Result
         .await
 }
 
-async fn discover_kind(
-    client: &Client,
-    gvk: &GroupVersionKind,
-) -> kube::Result<Option<(ApiResource, Scope)>> {
-    match pinned_kind(client, gvk).await {
-        Ok((resource, capabilities)) => Ok(Some((resource, capabilities.scope))),
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
-        Err(kube::Error::Discovery(
-            DiscoveryError::MissingKind(_)
-            | DiscoveryError::MissingResource(_)
-            | DiscoveryError::EmptyApiGroup(_),
-        )) => Ok(None),
-        Err(e) => Err(e),
-    }
-}
-
 /// Describes a deleted object that still exists. The finalizers that Kubernetes adds during a normal
 /// deletion do not count as blocking.
 fn deletion_state(finalizers: &[String]) -> String {
@@ -557,37 +542,9 @@ fn deletion_state(finalizers: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
-    use http::{Request, Response};
-    use kube::client::Body;
     use serde_json::json;
 
     use super::*;
-
-    /// Discovers the kind `ValidatingAdmissionPolicy` from a fake API that responds with `code` and
-    /// `body` for admissionregistration.k8s.io/v1.
-    async fn discover_policy(code: u16, body: Value) -> kube::Result<Option<(ApiResource, Scope)>> {
-        let service = tower::service_fn(move |request: Request<Body>| {
-            assert_eq!(
-                request.uri().path(),
-                "/apis/admissionregistration.k8s.io/v1"
-            );
-            let response = Response::builder()
-                .status(code)
-                .body(Body::from(body.to_string().into_bytes()));
-            std::future::ready(Ok::<_, Infallible>(response.unwrap()))
-        });
-        discover_kind(
-            &Client::new(service, "default"),
-            &GroupVersionKind::gvk(
-                "admissionregistration.k8s.io",
-                "v1",
-                "ValidatingAdmissionPolicy",
-            ),
-        )
-        .await
-    }
 
     #[tokio::test(start_paused = true)]
     async fn group_discovery_is_retried_for_a_limited_time() {
@@ -629,38 +586,6 @@ mod tests {
         let (served, unavailable) = discover_groups(&fake.client(), &listed).await;
         assert!(served.iter().map(ApiGroup::name).eq(["apps"]));
         assert_eq!(unavailable, ["metrics.k8s.io/v1beta1"]);
-    }
-
-    #[tokio::test]
-    async fn discovery_finds_only_a_kind_that_the_api_serves() {
-        let resource = |plural: &str, kind: &str| json!({ "name": plural, "singularName": "", "namespaced": false, "kind": kind, "verbs": ["get"] });
-        let list = |more: &[Value]| {
-            let hooks = [resource(
-                "validatingwebhookconfigurations",
-                "ValidatingWebhookConfiguration",
-            )];
-            let all: Vec<_> = hooks.iter().chain(more).collect();
-            json!({ "kind": "APIResourceList", "groupVersion": "admissionregistration.k8s.io/v1", "resources": all })
-        };
-        let policies = resource("validatingadmissionpolicies", "ValidatingAdmissionPolicy");
-        let (found, scope) = discover_policy(200, list(&[policies]))
-            .await
-            .unwrap()
-            .unwrap();
-        assert_eq!(
-            (found.plural.as_str(), scope),
-            ("validatingadmissionpolicies", Scope::Cluster)
-        );
-        assert!(
-            discover_policy(200, list(&[])).await.unwrap().is_none(),
-            "the API serves the group, but not the kind"
-        );
-        let failure = |code: u16| json!({ "kind": "Status", "metadata": {}, "status": "Failure", "message": "no", "reason": "", "code": code });
-        assert!(discover_policy(404, failure(404)).await.unwrap().is_none());
-        assert!(
-            discover_policy(503, failure(503)).await.is_err(),
-            "an unavailable API does not mean that the object is absent"
-        );
     }
 
     #[test]

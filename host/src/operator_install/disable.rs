@@ -58,19 +58,12 @@ pub async fn disable_updates(
 
     if !no_wait && !dry_run {
         host.deadline = Instant::now() + UPDATE_FINISH_TIMEOUT;
-        suspend_and_await_updates(&ApiObjects {
-            host,
-            client: client.clone(),
-        })
-        .await?;
+        suspend_and_await_updates(&ApiObjects::new(host, client.clone())).await?;
     }
 
     host.deadline = Instant::now() + DISABLE_TIMEOUT;
     let host = &*host;
-    let objects = ApiObjects {
-        host,
-        client: client.clone(),
-    };
+    let objects = ApiObjects::new(host, client.clone());
     let manifest = installed_manifest(&objects, custom_manifest).await?;
 
     let lease =

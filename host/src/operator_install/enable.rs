@@ -47,10 +47,7 @@ pub async fn enable_updates(
 ) -> Result<EnableResult> {
     check_cluster_health(server, host, &client, resumed, awaits_cni).await?;
 
-    let objects = ApiObjects {
-        host,
-        client: client.clone(),
-    };
+    let objects = ApiObjects::new(host, client.clone());
     let installation = Installation::prepare(&objects, request).await?;
 
     if host.dry_run.is_active() {

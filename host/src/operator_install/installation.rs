@@ -310,7 +310,7 @@ pub async fn preview_updates(
     host: &Waiter,
     request: &EnableRequest,
 ) -> Result<EnablePreview> {
-    let objects = ApiObjects { host, client };
+    let objects = ApiObjects::new(host, client);
     let installation = Installation::prepare(&objects, request).await?;
     compare_with_cluster(&objects, &installation, request).await
 }
