@@ -1,7 +1,15 @@
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use config::{ApiAddress, Role};
 use proptest::prelude::*;
+use system::{ErrorKind, ErrorReason};
 
 use super::*;
-use crate::protocol::{ClusterMember, WireFailure, WireSecret};
+use crate::protocol::{
+    ClusterMember, ClusterNode, HostPlacement, HostState, NodeImpact, SetupSurvey, WireFailure,
+    WireSecret,
+};
 
 fn listed(servers: usize, agents: usize) -> Vec<ListedHost> {
     let host = |n: usize, role| ListedHost {
