@@ -299,20 +299,13 @@ const OUTCOMES: [(&str, &str); 7] = [
     ("unchanged", "unchanged"),
 ];
 
-fn outcome_label(outcome: Option<&HostOutcome>) -> &'static str {
-    let word = outcome.map_or("unknown", outcome_name);
-    OUTCOMES
-        .iter()
-        .find(|(known, _)| *known == word)
-        .map_or(word, |(_, text)| text)
-}
-
 /// Returns a summary line with the total number of hosts and the count for each outcome.
 pub fn summarize_outcomes(results: &RunResults<'_>) -> String {
     let parts: Vec<String> = OUTCOMES
         .iter()
-        .filter(|(_, text)| count_outcome(results, text) > 0)
-        .map(|(_, text)| format!("{} {text}", count_outcome(results, text)))
+        .map(|(name, label)| (count_outcome(results, name), label))
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, label)| format!("{count} {label}"))
         .collect();
     format!(
         "{}: {}",
@@ -321,13 +314,13 @@ pub fn summarize_outcomes(results: &RunResults<'_>) -> String {
     )
 }
 
-/// Returns the number of hosts whose outcome has the label `text`.
-fn count_outcome(results: &RunResults<'_>, text: &str) -> usize {
+/// Returns the number of hosts whose outcome has the machine-readable `name`.
+fn count_outcome(results: &RunResults<'_>, name: &str) -> usize {
     results
         .hosts
         .iter()
         .copied()
-        .filter(|(_, _, outcome)| outcome_label(*outcome) == text)
+        .filter(|(_, _, outcome)| outcome.map_or("unknown", outcome_name) == name)
         .count()
 }
 
