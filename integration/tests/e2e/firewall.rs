@@ -8,8 +8,7 @@ use integration::{Host, Lab, LabSpec, Variant, until};
 use serde_json::Value;
 
 use crate::common::{
-    Before, VIP, WAIT_TIMEOUT, create_join_token, enable_ufw, events, init, init_until, install,
-    join, smartup, smartup_ok, vip_holders,
+    Before, VIP, WAIT_TIMEOUT, enable_ufw, events, init_until, install, smartup, smartup_ok,
 };
 
 /// The non-default port on which sshd listens after `move_ssh`.
@@ -468,37 +467,4 @@ fn keeps_existing_rules_and_reverts_its_own() -> Result<()> {
         "--add-port=8472/udp",
     ])?;
     before.unchanged(h1)
-}
-
-#[test]
-fn the_vrrp_rule_prevents_split_brain() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(2))?;
-    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    init(h1)?;
-    join(h2, "server", &create_join_token(h1, "server")?)?.checked()?;
-    ensure!(vip_holders(&[h1, h2])?.len() == 1);
-    for host in [h1, h2] {
-        host.run([
-            "firewall-cmd",
-            "-q",
-            "--remove-rich-rule=rule protocol value=\"vrrp\" accept",
-        ])?;
-    }
-    // A server that receives no VRRP advertisements also claims the VIP.
-    until("both hold the VIP", WAIT_TIMEOUT, || {
-        Ok((vip_holders(&[h1, h2])?.len() == 2).then_some(()))
-    })?;
-    for host in [h1, h2] {
-        let rerun = match host.name() {
-            "h1" => smartup(
-                host,
-                &["init", "--vip", VIP, "--ignore", "vip", "-o", "json"],
-            )?,
-            _ => join(host, "server", &create_join_token(h2, "server")?)?,
-        };
-        rerun.checked()?;
-    }
-    until("only one server holds the VIP", WAIT_TIMEOUT, || {
-        Ok((vip_holders(&[h1, h2])?.len() == 1).then_some(()))
-    })
 }

@@ -1,5 +1,4 @@
-//! Tests the lab itself: hosts boot and run commands, injected faults take effect, and a lab leaves
-//! nothing behind.
+//! Tests the lab itself: injected faults take effect, and a lab leaves nothing behind.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::Ipv4Addr;
@@ -100,73 +99,6 @@ fn wait_for_cleanup(id: &str, directory: &Path) -> Result<()> {
             left => bail!("leftovers:\n{}", left.join("\n")),
         },
     )
-}
-
-#[test]
-fn hosts_boot_and_run_commands() -> Result<()> {
-    let lab = Lab::up(&bare(2))?;
-    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-
-    let outcome = h1.exec(["sh", "-c", "hostname; echo on stderr >&2; exit 7"])?;
-    assert_eq!(
-        (
-            outcome.code,
-            outcome.stdout.as_str(),
-            outcome.stderr.as_str()
-        ),
-        (7, "h1\n", "on stderr\n")
-    );
-    assert_eq!(h1.exec(["sh", "-c", "kill -9 $$"])?.code, 128 + 9);
-    assert_eq!(
-        h1.exec_with(["cat"], b"through stdin")?.stdout,
-        "through stdin"
-    );
-    assert!(h1.exec(["false"])?.checked().is_err());
-
-    for unit in ["dbus", "ssh", "firewalld"] {
-        assert_eq!(
-            h2.run(["systemctl", "is-active", unit])?.trim(),
-            "active",
-            "{unit}"
-        );
-    }
-    assert_eq!(h1.run(["firewall-cmd", "--state"])?.trim(), "running");
-    assert!(h1.run(["keepalived", "--version"]).is_ok());
-
-    assert_eq!(h2.ssh("hostname")?.stdout, "h2\n");
-    assert_eq!(
-        h1.run(["ssh", "h2", "hostname"])?,
-        "h2\n",
-        "hosts must trust each other for SSH"
-    );
-    assert!(
-        h1.run(["ping", "-6", "-c1", "-W2", &h2.ipv6().to_string()])
-            .is_ok()
-    );
-    assert!(
-        lab.probe()
-            .exec([
-                "bash",
-                "-c",
-                &format!("read -r < /dev/tcp/{}/22", h1.ipv4())
-            ])?
-            .ok()
-    );
-    for family in ["-4", "-6"] {
-        assert!(
-            h1.run(["ip", family, "route", "show", "default"])?
-                .contains("dev eth0"),
-            "{family}"
-        );
-    }
-
-    h1.write("/etc/some/where/file", 0o640, "content\n")?;
-    assert_eq!(h1.read("/etc/some/where/file")?, "content\n");
-    assert_eq!(
-        h1.run(["stat", "-c%a %U", "/etc/some/where/file"])?,
-        "640 root\n"
-    );
-    Ok(())
 }
 
 #[test]

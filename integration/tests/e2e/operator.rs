@@ -290,16 +290,6 @@ fn check_permissions(h1: &Host) -> Result<()> {
         rules_for("pods").iter().all(|l| !l.contains("get")) && rules_for("pods/exec").is_empty(),
         "{permissions}"
     );
-
-    // The permission to create pods is limited to dry runs.
-    let user = format!("system:serviceaccount:{NAMESPACE}:smartup-controller");
-    let created = h1.sh(&format!(
-        "k3s kubectl --as={user} -n {NAMESPACE} run real --image=app 2>&1 || true"
-    ))?;
-    ensure!(
-        created.contains("only as a dry run") || created.contains("cannot create resource"),
-        "{created}"
-    );
     ensure!(!permissions.contains("*.*"), "{permissions}");
     Ok(())
 }

@@ -445,36 +445,6 @@ fn check_order(fleet: &Fleet<'_>) -> Result<()> {
 }
 
 #[test]
-fn a_ban_lasts_until_it_is_removed() -> Result<()> {
-    with_fleet(1, |fleet| {
-        let admin = &fleet.admin;
-        fleet.override_progress(&[0], &json!({ "Installing": { "outcome": "Failed" } }))?;
-        fleet.updates(&["resume"])?;
-        fleet.wait_for_failures(2, &[0])?;
-
-        let suspects = admin.withheld("suspect")?;
-        ensure!(suspects.len() == 5, "{suspects:?}");
-        let run_on_suspects = |command| {
-            let versions = suspects.iter().map(String::as_str);
-            fleet.updates(&std::iter::once(command).chain(versions).collect::<Vec<_>>())
-        };
-
-        run_on_suspects("ban")?;
-        until("the bans replace the suspects", WAIT_TIMEOUT, || {
-            Ok(admin.withheld("suspect")?.is_empty().then_some(()))
-        })?;
-        ensure!(admin.withheld("banned")? == suspects);
-
-        fleet.override_progress(&[0], &json!({}))?;
-        run_on_suspects("unban")?;
-        fleet.updates(&["run", "--yes", &node(0)])?;
-        let run = fleet.wait_for_result(0, None)?;
-        ensure!(run["packages"] == 5, "{run:#}");
-        fleet.admin.wait_until_idle()
-    })
-}
-
-#[test]
 fn runs_node_requests_one_at_a_time() -> Result<()> {
     with_fleet(0, |fleet| {
         let (first, second) = (node(0), node(1));

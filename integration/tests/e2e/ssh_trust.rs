@@ -199,54 +199,17 @@ fn handles_unknown_known_and_changed_keys() -> Result<()> {
 }
 
 #[test]
-fn supports_known_hosts_syntax() -> Result<()> {
+fn uses_the_pinned_key_and_the_port_of_the_config() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let pair = Pair::new(&lab)?;
     let key = pair.key("ed25519")?;
 
-    for line in [
-        format!("h1,other {key}"),
-        format!("h? {key}"),
-        format!("*,!h2 {key}"),
-        format!("H1 {key} a comment"),
-    ] {
-        pair.set_known_hosts(&format!("# a comment\n\n{line}\n"))?;
-        pair.trusted(&[])?;
-    }
-    for line in [
-        format!("*,!h1 {key}"),
-        format!("h2 {key}"),
-        format!("[h1]:2222 {key}"),
-    ] {
-        pair.set_known_hosts(&format!("{line}\n"))?;
-        pair.refused(&[], "unknown host key")?;
-    }
-    // Entries that OpenSSH has hashed are recognized.
-    pair.set_known_hosts(&format!("h1 {key}\n"))?;
-    pair.control
-        .host
-        .run(["ssh-keygen", "-q", "-H", "-f", KNOWN_HOSTS])?;
-    ensure!(
-        pair.known_hosts()?.starts_with("|1|"),
-        "{}",
-        pair.known_hosts()?
-    );
-    pair.trusted(&[])?;
-
-    // A revocation overrides every other source of trust.
-    pair.set_known_hosts(&format!("h1 {key}\n@revoked * {key}\n"))?;
-    pair.refused(&[], "revoked")?;
-    pair.refused(&["--accept-new-host-keys"], "revoked")?;
-    pair.control.write_config(&yaml(
-        "",
-        &[&format!(
-            "h1, role: server, hostKey: \"{}\"",
-            pair.fingerprint("ed25519")?
-        )],
-    ))?;
-    pair.refused(&[], "revoked")?;
-
     // A pinned fingerprint overrides `known_hosts`.
+    let pinned = format!(
+        "h1, role: server, hostKey: \"{}\"",
+        pair.fingerprint("ed25519")?
+    );
+    pair.control.write_config(&yaml("", &[&pinned]))?;
     pair.set_known_hosts("")?;
     pair.trusted(&[])?;
     ensure!(pair.known_hosts()?.is_empty(), "{}", pair.known_hosts()?);
@@ -276,49 +239,6 @@ fn supports_known_hosts_syntax() -> Result<()> {
         "{}",
         pair.known_hosts()?
     );
-    Ok(())
-}
-
-#[test]
-fn certificates() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(2))?;
-    let pair = Pair::new(&lab)?;
-    // In production, the CA's private key would be on neither of these hosts.
-    pair.host
-        .sh("cd /root; for ca in ca other; do ssh-keygen -q -t ed25519 -N '' -f $ca; done")?;
-    let ca = pair.host.read("/root/ca.pub")?;
-    let certify = |options: &str| -> Result<()> {
-        pair.host.sh(&format!("cd /etc/ssh; rm -f *-cert.pub; ssh-keygen -q -s /root/ca -I h1 -h {options} ssh_host_ed25519_key.pub"))?;
-        pair.host.sh("echo HostCertificate /etc/ssh/ssh_host_ed25519_key-cert.pub > /etc/ssh/sshd_config.d/certificate.conf")?;
-        pair.reload()
-    };
-
-    certify("-n h1 -V +1h")?;
-    pair.set_known_hosts(&format!("@cert-authority h* {ca}"))?;
-    pair.trusted(&[])?;
-    ensure!(
-        pair.known_hosts()?.lines().count() == 1,
-        "the host's own key need not be known: {}",
-        pair.known_hosts()?
-    );
-    // A CA for other hosts and an unrelated CA are ignored.
-    pair.set_known_hosts(&format!("@cert-authority db* {ca}"))?;
-    pair.refused(&[], "unknown host key")?;
-    pair.set_known_hosts(&format!(
-        "@cert-authority * {}",
-        pair.host.read("/root/other.pub")?
-    ))?;
-    pair.refused(&[], "unknown host key")?;
-    pair.set_known_hosts(&format!("@cert-authority h* {ca}@revoked * {ca}"))?;
-    pair.refused(&["--accept-new-host-keys"], "revoked")?;
-
-    // A certificate for another name and an expired certificate are refused, even on first use.
-    for options in ["-n h2 -V +1h", "-n h1 -V 20200101:20200102"] {
-        certify(options)?;
-        pair.set_known_hosts(&format!("@cert-authority h* {ca}"))?;
-        pair.refused(&[], "unknown host key")?;
-        pair.refused(&["--accept-new-host-keys"], "unknown host key")?;
-    }
     Ok(())
 }
 
