@@ -61,8 +61,8 @@ fn a_cluster_from_k3s_ansible() -> Result<()> {
         .exec_with(["tar", "-x", "-C", "/root/k3s-ansible"], &checkout)?
         .checked()?;
 
-    let version = laptop.run(["k3s", "--version"])?;
-    let version = version.split_whitespace().nth(2);
+    let output = laptop.run(["k3s", "--version"])?;
+    let version = output.split_whitespace().nth(2);
     let group = |host: &Host| json!({ "hosts": { host.name(): { "ansible_host": host.ipv4() } } });
     let inventory = json!({ "k3s_cluster": {
         "children": { "server": group(server), "agent": group(agent) },
@@ -86,8 +86,9 @@ fn a_cluster_from_k3s_ansible() -> Result<()> {
 }
 
 fn required_path(variable: &str) -> Result<PathBuf> {
-    let value = std::env::var_os(variable).filter(|value| !value.is_empty());
-    let value = value.with_context(|| format!("{variable} is not set"))?;
+    let value = std::env::var_os(variable)
+        .filter(|value| !value.is_empty())
+        .with_context(|| format!("{variable} is not set"))?;
     Ok(value.into())
 }
 

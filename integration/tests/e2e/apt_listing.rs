@@ -89,8 +89,10 @@ fn expect(host: &Host, selection: &str, expected: &str) -> Result<AvailableUpgra
         let requires: Vec<_> = upgrade.requires.iter().map(|r| format!(" +{r}")).collect();
         format!("{}{kind}{}", upgrade.package, requires.concat())
     };
-    let blocked = listing.blocked.iter();
-    let blocked = blocked.map(|b| format!("{} {:?}", describe(&b.upgrade), b.cause));
+    let blocked = listing
+        .blocked
+        .iter()
+        .map(|b| format!("{} {:?}", describe(&b.upgrade), b.cause));
     let found: Vec<_> = listing
         .upgrades
         .iter()

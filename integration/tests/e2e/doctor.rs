@@ -31,10 +31,9 @@ fn problems(output: &Outcome) -> Result<Vec<Problem>> {
         output.stdout
     );
     let text = |f: &Value, key: &str| f[key].as_str().unwrap_or_default().to_owned();
-    let found = list
+    Ok(list
         .iter()
-        .filter(|f| f["verdict"] != "ok" && !MACHINE_CHECKS.contains(&text(f, "check").as_str()));
-    Ok(found
+        .filter(|f| f["verdict"] != "ok" && !MACHINE_CHECKS.contains(&text(f, "check").as_str()))
         .map(|f| {
             (
                 text(f, "verdict"),

@@ -168,8 +168,9 @@ impl Site {
         let node = self.api("", "Node").get(&self.name).await?;
         let is_cordoned = node.data["spec"]["unschedulable"] == true;
         if self.set.contains("waiting") && is_cordoned && !has_users && replaced.insert("waiting") {
-            let budgets = self.api("policy", "PodDisruptionBudget");
-            budgets.delete("waiting", &DeleteParams::default()).await?;
+            self.api("policy", "PodDisruptionBudget")
+                .delete("waiting", &DeleteParams::default())
+                .await?;
         }
         Ok(())
     }
@@ -277,8 +278,8 @@ fn a_drain_never_does_worse_than_kubectl() -> Result<()> {
             drain_all(host, &Client::try_from(config)?).await
         })
     };
-    let outcomes = std::thread::scope(|scope| scope.spawn(drain).join());
-    let outcomes = outcomes.map_err(|_| anyhow::anyhow!("a drain panicked"))??;
+    let outcomes = std::thread::scope(|scope| scope.spawn(drain).join())
+        .map_err(|_| anyhow::anyhow!("a drain panicked"))??;
 
     for (index, (result, running)) in outcomes.into_iter().enumerate() {
         let set = pod_set(index);
@@ -294,9 +295,10 @@ fn a_drain_never_does_worse_than_kubectl() -> Result<()> {
         ensure!(result.is_err() == has_obstacle, "{context}");
         match result {
             Ok(done) => {
-                let mut evicted = done.evicted.iter();
                 ensure!(
-                    evicted.all(|pod| set.contains(pod.name.as_str())),
+                    done.evicted
+                        .iter()
+                        .all(|pod| set.contains(pod.name.as_str())),
                     "{context}"
                 );
             }

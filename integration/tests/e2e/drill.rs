@@ -135,9 +135,11 @@ pub fn check_drills(lab: &Lab) -> Result<()> {
     let fixture = Fixture::on(lab)?;
     let holder = fixture.holder()?;
 
-    let mut servers = fixture.servers.into_iter();
-    let backup = servers.find(|server| server.name() != holder.name());
-    let backup = backup.context("no backup server")?;
+    let backup = fixture
+        .servers
+        .into_iter()
+        .find(|server| server.name() != holder.name())
+        .context("no backup server")?;
     backup.run(["systemctl", "stop", "keepalived"])?;
     fixture.expect_refusal(&format!(
         "{}: keepalived.service is inactive",

@@ -152,8 +152,11 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
         writes.failure_reasons(Duration::ZERO),
     );
     eprintln!("{summary}");
-    let failed_writes = all_writes.iter().filter(|w| !w.request.succeeded);
-    let seconds: BTreeSet<_> = failed_writes.map(|w| w.request.sent_at.as_secs()).collect();
+    let seconds: BTreeSet<_> = all_writes
+        .iter()
+        .filter(|w| !w.request.succeeded)
+        .map(|w| w.request.sent_at.as_secs())
+        .collect();
     eprintln!("writes failed in these seconds of the lab's clock: {seconds:?}");
     let pod_requests = clients.finish()?;
     eprintln!("{pod_requests}");

@@ -130,8 +130,10 @@ fn vip_finding(control: &Control<'_>) -> Result<Value> {
     let doctor = control.run("doctor", &["--checks", "vip", "-o", "json"])?;
     let findings: Vec<Value> =
         serde_json::from_str(&doctor.stdout).with_context(|| format!("{doctor:?}"))?;
-    let finding = findings.into_iter().find(|found| found["check"] == "vip");
-    finding.with_context(|| format!("{doctor:?}"))
+    findings
+        .into_iter()
+        .find(|found| found["check"] == "vip")
+        .with_context(|| format!("{doctor:?}"))
 }
 
 fn an_advertised_default_route_survives(host: &Host, router: &Host) -> Result<()> {

@@ -324,8 +324,10 @@ fn a_dual_stack_server_with_custom_paths_survives_failed_adoptions() -> Result<(
     ensure!(h1.read(drop_in)?.contains(VIP));
     ensure!(vip_holders(&[h1])? == ["h1"]);
     let node = node(h1, "other")?;
-    let addresses = node["status"]["addresses"].as_array();
-    let internal: Vec<&str> = (addresses.into_iter().flatten())
+    let internal: Vec<&str> = node["status"]["addresses"]
+        .as_array()
+        .into_iter()
+        .flatten()
         .filter(|address| address["type"] == "InternalIP")
         .map(|address| text(&address["address"]))
         .collect();

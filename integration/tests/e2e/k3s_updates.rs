@@ -101,8 +101,10 @@ fn check_jobs_succeeded(jobs: &[Value], host: &Host) -> Result<()> {
             annotations["maintenance.virtuozzo.io/node"] == host.name()
                 && name(job).starts_with(&format!("smartup-{when}-"))
         };
-        let job = jobs.iter().find(is_match);
-        let job = job.with_context(|| format!("{}: no {when} Job", host.name()))?;
+        let job = jobs
+            .iter()
+            .find(is_match)
+            .with_context(|| format!("{}: no {when} Job", host.name()))?;
         ensure!(job["status"]["succeeded"] == 1, "{job:#}");
     }
     Ok(())
@@ -113,9 +115,11 @@ fn check_conditions_cleared(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let node = admin.get(&format!("node {}", host.name()))?;
     let conditions = node["status"]["conditions"].as_array();
     for name in ["MaintenanceInProgress", "DrainInProgress", "Drained"] {
-        let mut all = conditions.into_iter().flatten();
-        let condition = all.find(|condition| condition["type"] == name);
-        let condition = condition.with_context(|| format!("{}: no {name}", host.name()))?;
+        let condition = conditions
+            .into_iter()
+            .flatten()
+            .find(|condition| condition["type"] == name)
+            .with_context(|| format!("{}: no {name}", host.name()))?;
         ensure!(
             condition["status"] == "False",
             "{}: {condition:#}",
@@ -243,11 +247,14 @@ fn rolls_back_and_withholds_a_broken_release(
     // A ban needs a second host, and agent nodes are upgraded only after the servers.
     until("the release has failed twice", ROLLOUT_TIMEOUT * 2, || {
         let manager = admin.get("updatemanager default")?;
-        let evidence = manager["status"]["canary"]["evidence"].as_array();
-        let failures = evidence.into_iter().flatten().filter(|period| {
-            let installs = period["change"] == "Install";
-            installs && period["failure"].is_object()
-        });
+        let failures = manager["status"]["canary"]["evidence"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|period| {
+                let installs = period["change"] == "Install";
+                installs && period["failure"].is_object()
+            });
         Ok((failures.count() == 2).then_some(()))
     })
     .with_context(|| admin.state())?;

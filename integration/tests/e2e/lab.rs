@@ -43,8 +43,12 @@ fn gets_arp_reply(from: &Host, address: Ipv4Addr) -> Result<bool> {
 /// the machine.
 fn leftovers(id: &str, directory: &Path) -> Vec<String> {
     let names = |directory: &str| -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).collect()
+        std::fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+            .collect()
     };
     let lines = |file: &Path| std::fs::read_to_string(file).unwrap_or_default();
     let mut left = Vec::new();

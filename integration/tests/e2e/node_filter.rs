@@ -102,8 +102,9 @@ fn apply_repairs_a_flush(lab: &Lab, control: &Control<'_>, agent: &Host) -> Resu
 
     let failures = doctor_failures(control, "node-filter,host-ports")?;
     let failure = |check: &str| {
-        let mut of_agent = failures.iter().filter(|f| f["host"] == agent.name());
-        of_agent
+        failures
+            .iter()
+            .filter(|f| f["host"] == agent.name())
             .find(|finding| finding["check"] == check)
             .map(ToString::to_string)
             .with_context(|| format!("{check} did not fail: {failures:#?}"))

@@ -235,8 +235,8 @@ fn check_queries(node: &Host) -> Result<()> {
             wait_for_data(node, text(&target["expr"]))?;
         }
     }
-    let words = ALERTS.split(|c: char| !c.is_ascii_lowercase() && c != '_');
-    words
+    ALERTS
+        .split(|c: char| !c.is_ascii_lowercase() && c != '_')
         .filter(|word| word.starts_with("smartup_"))
         .try_for_each(|metric| wait_for_data(node, metric))
 }

@@ -130,8 +130,11 @@ fn check_boot_space(tried: &ManagerClient<'_>) -> Result<()> {
     let table = format!("{kernel}|1||\n{kernel}|2||\n");
     packages(tried.host, tried.kind, &table)?;
     tried.upgrades()?;
-    let refused = tried.transaction(&[kernel]).err();
-    let message = refused.map(|e| format!("{e:#}")).unwrap_or_default();
+    let message = tried
+        .transaction(&[kernel])
+        .err()
+        .map(|e| format!("{e:#}"))
+        .unwrap_or_default();
     ensure!(
         message.contains("/boot") && message.contains("MiB"),
         "{message}"
@@ -167,10 +170,12 @@ fn check_reboot_required(tried: &ManagerClient<'_>) -> Result<()> {
 fn check_kept_back(tried: &ManagerClient<'_>) -> Result<()> {
     let expect = |cause: &str, blocks_all: bool| {
         let all = tried.run_json("available", &Value::Null)?;
-        let mut blocked = all["blocked"].as_array().context("no list")?.iter();
+        let blocked = all["blocked"].as_array().context("no list")?;
         let lost = tried.package_id("lab-lost", 2);
         ensure!(
-            blocked.any(|b| b["upgrade"]["package"] == lost && b["cause"] == cause)
+            blocked
+                .iter()
+                .any(|b| b["upgrade"]["package"] == lost && b["cause"] == cause)
                 && (all["upgrades"] == json!([])) == blocks_all,
             "{all:#}"
         );

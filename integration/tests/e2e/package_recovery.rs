@@ -228,8 +228,11 @@ fn verified_version(tried: &ManagerClient<'_>, names: [&str; 2]) -> Result<u8> {
     };
     let audit = tried.host.exec(["sh", "-c", &audit])?;
     ensure!(audit.ok() && audit.stdout.trim().is_empty(), "{audit:?}");
-    let version = tried.host.read(&format!("/usr/share/{app}/version"))?;
-    let version = version.trim().parse()?;
+    let version = tried
+        .host
+        .read(&format!("/usr/share/{app}/version"))?
+        .trim()
+        .parse()?;
     let mut installed = tried.installed()?;
     installed.retain(|build| build.starts_with(app));
     ensure!(

@@ -68,9 +68,11 @@ fn report_of(admin: &Admin<'_>, host: &Host) -> Result<Value> {
 
 /// Returns the entry of `list` that replaces version 1 of `package`, or null.
 fn entry<'a>(list: &'a Value, package: &str) -> &'a Value {
-    let mut entries = list.as_array().into_iter().flatten();
-    let found = entries.find(|entry| entry["from"] == format!("{package}=1"));
-    found.unwrap_or(&Value::Null)
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .find(|entry| entry["from"] == format!("{package}=1"))
+        .unwrap_or(&Value::Null)
 }
 
 fn expect_version(host: &Host, package: &str, expected: u8) -> Result<()> {

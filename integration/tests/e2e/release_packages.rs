@@ -152,8 +152,9 @@ fn documents(text: &str) -> Result<Vec<Value>> {
     let mut all: Vec<Value> = serde_saphyr::from_multiple(text)?;
     all.retain(|document| !document.is_null());
     for document in &mut all {
-        let annotations = document.pointer("/metadata/annotations");
-        let annotations = annotations.and_then(Value::as_object);
+        let annotations = document
+            .pointer("/metadata/annotations")
+            .and_then(Value::as_object);
         let is_for_helm =
             annotations.is_some_and(|all| all.keys().all(|key| key.starts_with("helm.sh/")));
         if is_for_helm && let Some(metadata) = document["metadata"].as_object_mut() {
@@ -188,8 +189,9 @@ fn values_are_rendered(host: &Host) -> Result<()> {
             .sh("helm template x /root/operator.tgz --kube-version 1.34.0 -f /root/custom.json")?,
     )?;
     let find = |kind: &str| {
-        let found = all.iter().find(|document| document["kind"] == kind);
-        found.with_context(|| format!("the chart has no {kind}"))
+        all.iter()
+            .find(|document| document["kind"] == kind)
+            .with_context(|| format!("the chart has no {kind}"))
     };
     for (kind, key) in [
         ("Deployment", "controller"),
@@ -248,8 +250,10 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
     let rendered = helm("template x /root/operator.tgz --include-crds --kube-version 1.34.0")?;
     let mut expected = documents(&h1.read("/root/operator.yaml")?)?;
     for job in expected.iter_mut().filter(|d| d["kind"] == "Job") {
-        let name = job["metadata"]["name"].as_str().context("no Job name")?;
-        let name = name.replace('.', "-");
+        let name = job["metadata"]["name"]
+            .as_str()
+            .context("no Job name")?
+            .replace('.', "-");
         job["metadata"]["name"] = name.into();
     }
     ensure!(

@@ -136,9 +136,12 @@ impl Fleet<'_> {
             WAIT_TIMEOUT,
             || {
                 let manager = self.admin.get("updatemanager default")?;
-                let mut entries = manager["status"]["nodes"].as_array().into_iter().flatten();
-                let entry = entries.find(|entry| entry["id"] == node(index));
-                let entry = entry.context("the node has no status")?;
+                let entry = manager["status"]["nodes"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .find(|entry| entry["id"] == node(index))
+                    .context("the node has no status")?;
                 ensure!(entry["rpmPackages"]["reason"] == reason, "{entry:#}");
                 Ok(Some(()))
             },
@@ -214,8 +217,11 @@ fn is_cordoned(node: &Value) -> bool {
 }
 
 fn is_tainted(node: &Value) -> bool {
-    let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
-    taints.any(|taint| taint["key"] == names::PENDING_TAINT)
+    node["spec"]["taints"].as_array().is_some_and(|taints| {
+        taints
+            .iter()
+            .any(|taint| taint["key"] == names::PENDING_TAINT)
+    })
 }
 
 #[test]

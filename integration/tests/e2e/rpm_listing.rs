@@ -105,8 +105,12 @@ fn expect(
     added: &[&str],
 ) -> Result<AvailableUpgrades> {
     let found = available(tried, selection)?;
-    let kept = LISTING.iter().filter(|line| !removed.contains(line));
-    let expected: BTreeSet<_> = kept.chain(added).map(ToString::to_string).collect();
+    let expected: BTreeSet<_> = LISTING
+        .iter()
+        .filter(|line| !removed.contains(line))
+        .chain(added)
+        .map(ToString::to_string)
+        .collect();
     let actual = lines(&found);
     ensure!(
         actual == expected,
@@ -175,8 +179,10 @@ fn check_missing_advisories(tried: &ManagerClient<'_>) -> Result<()> {
         packages(tried.host, tried.kind, "")?;
 
         let found = available(tried, &json!({ "securityOnly": true }))?;
-        let mut problems = found.unreachable.iter();
-        let is_reported = problems.any(|problem| problem.name == "security advisories");
+        let is_reported = found
+            .unreachable
+            .iter()
+            .any(|problem| problem.name == "security advisories");
         ensure!(is_reported == is_unknown, "{found:#?}");
     }
     Ok(())
@@ -194,11 +200,12 @@ fn compare_with_advisories(tried: &ManagerClient<'_>, found: &AvailableUpgrades)
         .filter(|word| word.starts_with("CVE-"))
         .collect();
 
-    let all = found
+    let names = found
         .upgrades
         .iter()
-        .chain(found.blocked.iter().map(|b| &b.upgrade));
-    let names = all.flat_map(|u| &u.security).flat_map(|fix| &fix.names);
+        .chain(found.blocked.iter().map(|b| &b.upgrade))
+        .flat_map(|u| &u.security)
+        .flat_map(|fix| &fix.names);
     let reported: BTreeSet<_> = names.map(String::as_str).collect();
     ensure!(
         reported == expected && expected.len() == PACKAGES.matches("fixes=").count(),

@@ -52,9 +52,8 @@ pub fn on_a_terminal(
             break;
         }
         output.push_str(&String::from_utf8_lossy(&buffer[..n]));
-        if let Some(input) = inputs
-            .get(typed)
-            .filter(|_| output.matches(prompt).count() > typed)
+        if let Some(input) = inputs.get(typed)
+            && output.matches(prompt).count() > typed
         {
             // Give the progress display time to draw over the prompt, which a later check detects.
             std::thread::sleep(TYPING_DELAY);

@@ -259,9 +259,9 @@ fn prints_each_new_key_in_a_terminal() -> Result<()> {
         shown.contains("hosts finished"),
         "no progress display: {shown:?}"
     );
-    let lines = shown.split(['\r', '\n']);
-    let notices =
-        lines.filter(|line| line.contains("key SHA256:") && !line.contains("hosts finished"));
+    let notices = shown
+        .split(['\r', '\n'])
+        .filter(|line| line.contains("key SHA256:") && !line.contains("hosts finished"));
     ensure!(notices.count() == 2, "{shown:?}");
     ensure!(!shown.contains("remote::ssh"), "a raw log line: {shown:?}");
     Ok(())

@@ -65,17 +65,16 @@ fn check_witness(witness: &Host, server: &Host) -> Result<()> {
     }
     // k3s labels its node shortly after the node becomes Ready.
     until("both hosts report the witness", WAIT_TIMEOUT, || {
-        let reports_witness = |host: &Host| {
-            let nodes = status(host)?["nodes"].as_array().cloned();
-            let mut nodes = nodes.into_iter().flatten();
-            Ok(nodes.any(|node| node["name"] == witness.name() && node["witness"] == true))
-        };
-        let reports = [witness, server].into_iter().map(reports_witness);
-        let all = reports.collect::<Result<Vec<bool>>>()?;
-        Ok(all
-            .iter()
-            .all(|reports_witness| *reports_witness)
-            .then_some(()))
+        for host in [witness, server] {
+            let report = status(host)?;
+            let is_reported = report["nodes"].as_array().is_some_and(|nodes| {
+                nodes
+                    .iter()
+                    .any(|node| node["name"] == witness.name() && node["witness"] == true)
+            });
+            ensure!(is_reported, "{}: {report:#}", host.name());
+        }
+        Ok(Some(()))
     })?;
     ensure!(smartup_ok(witness, &["status"])?.contains("(witness, "));
     let refused = smartup(witness, &["token", "create", "--role", "server"])?;

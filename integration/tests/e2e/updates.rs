@@ -83,8 +83,10 @@ fn json_report(host: &Host, args: &[&str]) -> Result<Value> {
 
 /// Returns true if at least one string in the JSON `array` contains all the `terms`.
 fn has_entry(array: &Value, terms: &[&str]) -> bool {
-    let entries = array.as_array().into_iter().flatten();
-    entries
+    array
+        .as_array()
+        .into_iter()
+        .flatten()
         .filter_map(Value::as_str)
         .any(|entry| terms.iter().all(|term| entry.contains(term)))
 }

@@ -326,8 +326,12 @@ fn check_status(host: &Host) -> Result<()> {
     write_status(host, "updatemanagers/default", &json!({ "nodes": [node] }))?;
     let table = run_updates(host, "status")?;
     // No controller runs, so the stored status no longer applies.
-    let row = table.lines().find(|line| line.starts_with("h1 "));
-    let row: Vec<_> = row.unwrap_or_default().split_whitespace().collect();
+    let row: Vec<_> = table
+        .lines()
+        .find(|line| line.starts_with("h1 "))
+        .unwrap_or_default()
+        .split_whitespace()
+        .collect();
     ensure!(row == ["h1", "Unknown"], "{table}");
     ensure!(
         table.contains("no controller of the operator is running"),

@@ -174,11 +174,12 @@ fn wait_until_complete(admin: &Admin<'_>, namespace: &str, plan: &str) -> Result
         WAIT_TIMEOUT * 2,
         || {
             let status = admin.get(&resource)?["status"].clone();
-            let conditions = status["conditions"].as_array().cloned();
-            let mut conditions = conditions.into_iter().flatten();
-            Ok(conditions
-                .any(|c| c["type"] == "Complete" && c["status"] == "True")
-                .then_some(status))
+            let is_complete = status["conditions"].as_array().is_some_and(|conditions| {
+                conditions
+                    .iter()
+                    .any(|c| c["type"] == "Complete" && c["status"] == "True")
+            });
+            Ok(is_complete.then_some(status))
         },
     )
     .with_context(|| {
