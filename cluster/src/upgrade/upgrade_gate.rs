@@ -17,7 +17,7 @@ use kube::{Api, Client, CustomResourceExt as _, Resource as _, ResourceExt as _}
 use system::{Context as _, Error, Result, RetryPolicy, RunEvent};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use updates_api::Verdict;
+use updates_api::HealthResult;
 use updates_api::api::Baseline;
 use updates_api::api::{UpdateManager, UpdateManagerSpec};
 use updates_api::names::{INSTANCE, NAMESPACE};
@@ -209,15 +209,15 @@ impl UpgradeGate {
             // The host has already uncordoned its node. Nothing protects the workloads during the
             // next upgrade, so their pods on all nodes must recover first.
             match gate.compare(&spec, baseline, Scope::Cluster).await {
-                Verdict::Passed => Round::Done(()),
-                Verdict::Failed(_, checks) | Verdict::Unknown(checks)
+                HealthResult::Passed => Round::Done(()),
+                HealthResult::Failed(_, checks) | HealthResult::Unknown(checks)
                     if Instant::now() >= deadline =>
                 {
                     Round::Fail(unverified_error(node.name, &checks))
                 }
-                Verdict::Failed(_, checks)
-                | Verdict::Unknown(checks)
-                | Verdict::Waiting(checks) => Round::Wait(checks),
+                HealthResult::Failed(_, checks)
+                | HealthResult::Unknown(checks)
+                | HealthResult::Waiting(checks) => Round::Wait(checks),
             }
         };
 

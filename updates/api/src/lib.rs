@@ -8,6 +8,7 @@ mod builds;
 mod dates;
 mod drain;
 pub mod edit;
+mod health_result;
 mod maintenance_window;
 mod merge_patch;
 pub mod names;
@@ -22,7 +23,6 @@ mod stored_spec;
 pub mod time_format;
 pub mod upgrade_plan;
 mod values;
-mod verdict;
 mod wait_reason;
 
 pub use api::disrupted::{
@@ -38,6 +38,7 @@ pub use builds::package::{BannedPackages, PackageName, advisory_name, is_kernel_
 pub use dates::publication_dates::PublicationDates;
 pub use dates::seen::{FoundUpdate, SeenUpdates};
 pub use drain::{DrainObservation, NodeCordon, OtherMaintenance, PodBlocker};
+pub use health_result::{Fault, HealthResult};
 pub use maintenance_window::blackout::{Blackout, describe_blackouts};
 pub use maintenance_window::schedule::CronSchedule;
 pub use maintenance_window::suspension;
@@ -65,5 +66,4 @@ pub use values::pattern_types::{
     ObjectName, PlanNamespace, PodSelector, ServiceName, TransactionId, WebUrl,
 };
 pub use values::wildcard::matches_wildcard;
-pub use verdict::{Fault, Verdict};
 pub use wait_reason::WaitReason;

@@ -32,8 +32,8 @@ use k8s_openapi::api::storage::v1::CSINode;
 use kube::{Api, Client};
 use system::Clock;
 use tokio::time::Instant;
+use updates_api::HealthResult;
 use updates_api::SampleResult;
-use updates_api::Verdict;
 use updates_api::api::UpdateManagerSpec;
 use updates_api::api::{Baseline, Probe};
 
@@ -69,7 +69,7 @@ struct ComparisonProgress {
     comparison: Comparison,
     started_at: Instant,
     observed_at: Instant,
-    verdict: Verdict,
+    result: HealthResult,
     has_outage: bool,
 }
 
@@ -157,13 +157,13 @@ impl HealthGate {
         })
     }
 
-    /// Compares the current state with `baseline`. A failed query gives [`Verdict::Unknown`].
+    /// Compares the current state with `baseline`. A failed query gives [`HealthResult::Unknown`].
     pub async fn compare(
         &mut self,
         spec: &UpdateManagerSpec,
         baseline: &Baseline,
         scope: Scope,
-    ) -> Verdict {
+    ) -> HealthResult {
         self.enter(Some(scope));
         if self
             .progress
@@ -183,13 +183,13 @@ impl HealthGate {
                 .max(INTERVAL_PER_WORKLOAD.saturating_mul(workloads))
                 .clamp(MIN_INTERVAL, MAX_INTERVAL);
             if last.observed_at.elapsed() < interval {
-                return last.verdict.clone();
+                return last.result.clone();
             }
         }
 
         let snapshot = match self.snapshot(spec, Some(baseline)).await {
             Ok(snapshot) => snapshot,
-            Err(message) => return Verdict::Unknown(message),
+            Err(message) => return HealthResult::Unknown(message),
         };
 
         let now = Instant::now();
@@ -201,16 +201,15 @@ impl HealthGate {
             ),
         };
         let elapsed = now - started_at;
-        let verdict =
-            comparison.observe(baseline, &snapshot, &spec.health_checks.excluded, elapsed);
+        let result = comparison.observe(baseline, &snapshot, &spec.health_checks.excluded, elapsed);
         self.progress = Some(ComparisonProgress {
             comparison,
             started_at,
             observed_at: now,
-            verdict: verdict.clone(),
+            result: result.clone(),
             has_outage: snapshot.has_outage(),
         });
-        verdict
+        result
     }
 
     /// Returns true if an application of the node had no ready pod on any node in the last comparison.

@@ -52,8 +52,8 @@ fn probes_report_dns(api: &FakeApi, result: &Value) {
     );
 }
 
-/// Records a baseline, applies `change`, and returns the verdict of a new gate after 90 s.
-async fn verdict_after(change: impl FnOnce(&FakeApi)) -> Verdict {
+/// Records a baseline, applies `change`, and returns the result of a new gate after 90 s.
+async fn result_after(change: impl FnOnce(&FakeApi)) -> HealthResult {
     let api = FakeApi::default();
     api.put(
         "/api/v1/nodes/h1",
@@ -89,19 +89,19 @@ async fn verdict_after(change: impl FnOnce(&FakeApi)) -> Verdict {
         gate.compare(&spec, &baseline, Scope::Workloads).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
-    let verdict = gate.compare(&spec, &baseline, Scope::Workloads).await;
+    let result = gate.compare(&spec, &baseline, Scope::Workloads).await;
 
     gate.close().await;
     assert_eq!(api.get(&format!("{PROBES}/probe")), None);
-    verdict
+    result
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_broken_pod_fails_unless_its_owner_has_changed() {
-    assert_eq!(verdict_after(|_| {}).await, Verdict::Passed);
+    assert_eq!(result_after(|_| {}).await, HealthResult::Passed);
     assert!(matches!(
-        verdict_after(break_pod).await,
-        Verdict::Failed(..)
+        result_after(break_pod).await,
+        HealthResult::Failed(..)
     ));
 
     let changes: [fn(&FakeApi); 3] = [
@@ -110,25 +110,25 @@ async fn a_broken_pod_fails_unless_its_owner_has_changed() {
         |api| api.change(WEB, |web| web["spec"]["template"]["spec"] = json!({})),
     ];
     for change in changes {
-        let verdict = verdict_after(|api| {
+        let result = result_after(|api| {
             break_pod(api);
             change(api);
         });
-        assert_eq!(verdict.await, Verdict::Passed);
+        assert_eq!(result.await, HealthResult::Passed);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_probe_is_named() {
-    let dns = verdict_after(|api| probes_report_dns(api, &json!({ "Failed": "timed out" })));
+    let dns = result_after(|api| probes_report_dns(api, &json!({ "Failed": "timed out" })));
     assert_eq!(
         dns.await,
-        Verdict::Failed(Fault::Network, "network/dns: timed out".into())
+        HealthResult::Failed(Fault::Network, "network/dns: timed out".into())
     );
 
     let stuck = json!({ "waiting": { "reason": "ContainerCreating" } });
-    let verdict = verdict_after(|api| probes_have_state(api, stuck)).await;
-    assert!(matches!(verdict, Verdict::Failed(_, text) if text.starts_with("pod-start: ")));
+    let result = result_after(|api| probes_have_state(api, stuck)).await;
+    assert!(matches!(result, HealthResult::Failed(_, text) if text.starts_with("pod-start: ")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,33 +145,36 @@ async fn every_failed_request_is_unknown() {
         ),
         ("GET", PROBES),
     ] {
-        let verdict = verdict_after(|api| api.fail(method, path, 500)).await;
+        let result = result_after(|api| api.fail(method, path, 500)).await;
         assert!(
-            matches!(verdict, Verdict::Unknown(_)),
-            "{path}: {verdict:?}"
+            matches!(result, HealthResult::Unknown(_)),
+            "{path}: {result:?}"
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_rejected_probe_pod_is_a_failure_unless_the_api_is_unavailable() {
-    let verdict = verdict_after(|api| api.fail("POST", PROBES, 500)).await;
+    let result = result_after(|api| api.fail("POST", PROBES, 500)).await;
     assert!(
-        matches!(verdict, Verdict::Failed(Fault::Component, _)),
-        "{verdict:?}"
+        matches!(result, HealthResult::Failed(Fault::Component, _)),
+        "{result:?}"
     );
 
-    let verdict = verdict_after(|api| api.fail("POST", PROBES, 503)).await;
-    assert!(matches!(verdict, Verdict::Unknown(_)), "{verdict:?}");
+    let result = result_after(|api| api.fail("POST", PROBES, 503)).await;
+    assert!(matches!(result, HealthResult::Unknown(_)), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_workload_that_cannot_be_queried_affects_only_its_own_check() {
-    let verdict = verdict_after(|api| {
+    let result = result_after(|api| {
         api.fail("GET", WEB, 500);
         probes_report_dns(api, &json!({ "Failed": "timed out" }));
     });
-    assert!(matches!(verdict.await, Verdict::Failed(Fault::Network, _)));
+    assert!(matches!(
+        result.await,
+        HealthResult::Failed(Fault::Network, _)
+    ));
 
     let api = FakeApi::default();
     api.put("/api/v1/nodes/h1", json!({ "metadata": { "uid": "u" } }));

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use updates_api::api::{Baseline, Probe, WorkloadBaseline, WorkloadName};
-use updates_api::{CheckPattern, DisruptedResources, Fault, Verdict};
+use updates_api::{CheckPattern, DisruptedResources, Fault, HealthResult};
 
 use super::finding::{self, Finding, Severity};
 use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Workload};
 use super::workloads::{self, PodHistory};
 
-/// Time for which checks must fail before the verdict is a failure. The caller's timeout can expire
+/// Time for which checks must fail before the result is a failure. The caller's timeout can expire
 /// during an API outage or a long wait, and a single bad sample must not fail the update then.
 /// A network probe reports a failure only after several rounds, and needs no further delay.
 const MIN_FAILURE: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ pub enum Scope {
     /// The checks after the uncordon: all node checks, and the pods on the node.
     Workloads,
     /// All checks, including the pods on other nodes and the resource health checks, which never
-    /// give [`Verdict::Failed`]. For a caller that does not protect them during later disruptions.
+    /// give [`HealthResult::Failed`]. For a caller that does not protect them during later disruptions.
     Cluster,
 }
 
@@ -57,7 +57,7 @@ impl Comparison {
         }
     }
 
-    /// Adds a snapshot that was taken `elapsed` after the first snapshot, and returns the verdict.
+    /// Adds a snapshot that was taken `elapsed` after the first snapshot, and returns the result.
     /// Checks that match `excluded` are ignored.
     pub fn observe(
         &mut self,
@@ -65,7 +65,7 @@ impl Comparison {
         snapshot: &Snapshot,
         excluded: &[CheckPattern],
         elapsed: Duration,
-    ) -> Verdict {
+    ) -> HealthResult {
         self.history.observe(&snapshot.workloads, elapsed);
 
         let mut findings = match self.scope {
@@ -83,7 +83,7 @@ impl Comparison {
         }
 
         let Some(severity) = findings.iter().map(|finding| finding.severity).min() else {
-            return Verdict::Passed;
+            return HealthResult::Passed;
         };
         findings.retain(|finding| finding.severity == severity);
         let message = finding::describe(&findings);
@@ -91,10 +91,10 @@ impl Comparison {
             Severity::Failed(fault)
                 if fault == Fault::Network || self.record_failure(elapsed) >= MIN_FAILURE =>
             {
-                Verdict::Failed(fault, message)
+                HealthResult::Failed(fault, message)
             }
-            Severity::Failed(_) | Severity::Waiting => Verdict::Waiting(message),
-            Severity::Unknown => Verdict::Unknown(message),
+            Severity::Failed(_) | Severity::Waiting => HealthResult::Waiting(message),
+            Severity::Unknown => HealthResult::Unknown(message),
         }
     }
 

@@ -10,7 +10,7 @@ const MAX_LISTED_CHECKS: usize = 4;
 /// Maximum length of a message in the API, in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
 
-/// Severity of a finding, from highest to lowest. See [`updates_api::Verdict`] for the meanings.
+/// Severity of a finding, from highest to lowest. See [`updates_api::HealthResult`] for the meanings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
     Failed(Fault),

@@ -1,7 +1,7 @@
 //! Decides whether everything that worked before the disruption of a node still works.
 //!
 //! A [`Snapshot`] from before the disruption becomes the baseline. A [`Comparison`] then turns
-//! later snapshots into a verdict. This module does no I/O and reads no clock.
+//! later snapshots into a result. This module does no I/O and reads no clock.
 
 mod baseline;
 mod comparison;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use updates_api::Verdict;
+use updates_api::HealthResult;
 use updates_api::api::{Probe, WorkloadName};
 
 use super::*;
@@ -82,26 +82,26 @@ fn healthy() -> Snapshot {
     }
 }
 
-/// Returns the first `Passed` with its second, or the verdict after 100 s. `change` receives the
+/// Returns the first `Passed` with its second, or the result after 100 s. `change` receives the
 /// state from before the update and the current second.
 fn outcome(before: &Snapshot, scope: Scope, change: impl Fn(&mut Snapshot, u64)) -> String {
     let excluded = ["taint/excluded-*".parse().unwrap()];
     let baseline = before.to_baseline(&excluded, at(10)).unwrap();
     let baseline = serde_json::from_value(json!(baseline)).unwrap();
 
-    let (mut comparison, mut verdict) = (
+    let (mut comparison, mut result) = (
         Comparison::new(scope, Duration::from_secs(160)),
-        Verdict::Passed,
+        HealthResult::Passed,
     );
     for second in 0..100 {
         let mut now = before.clone();
         change(&mut now, second);
-        verdict = comparison.observe(&baseline, &now, &excluded, Duration::from_secs(second));
-        if verdict == Verdict::Passed {
+        result = comparison.observe(&baseline, &now, &excluded, Duration::from_secs(second));
+        if result == HealthResult::Passed {
             return format!("Passed at {second}");
         }
     }
-    format!("{verdict:?}")
+    format!("{result:?}")
 }
 
 fn set_probe(snapshot: &mut Snapshot, probe: Probe, result: ProbeResult) {
@@ -126,10 +126,10 @@ fn a_node_fault_counts_only_if_it_is_new() {
     ];
     for (check, fault) in faults {
         for scope in [Scope::Node, Scope::Workloads] {
-            let verdict = outcome(&healthy(), scope, |s, _| fault(s));
+            let result = outcome(&healthy(), scope, |s, _| fault(s));
             assert!(
-                verdict.starts_with("Failed") && verdict.contains(&format!("\"{check}: ")),
-                "{verdict}"
+                result.starts_with("Failed") && result.contains(&format!("\"{check}: ")),
+                "{result}"
             );
 
             let mut broken = healthy();
@@ -199,7 +199,7 @@ fn a_standby_is_no_failure_but_does_not_excuse_one() {
     let mut before = healthy();
     before.workloads[0].pods[1] = unready("db-1", Placement::Remote, 0);
 
-    for (standby, verdict) in [
+    for (standby, result) in [
         (pod as fn(&str, Placement, i64) -> PodState, "Passed"),
         (unready, "Failed"),
     ] {
@@ -209,16 +209,16 @@ fn a_standby_is_no_failure_but_does_not_excuse_one() {
                 standby("db-1", Placement::Remote, 0),
             ];
         });
-        assert!(found.starts_with(verdict), "{found}");
+        assert!(found.starts_with(result), "{found}");
     }
 }
 
 #[test]
 fn a_slow_probe_is_watched_for_half_of_the_timeout() {
-    let verdict = outcome(&healthy(), Scope::Workloads, |s, _| {
+    let result = outcome(&healthy(), Scope::Workloads, |s, _| {
         s.workloads[0].pods[0].detection_seconds = 1800;
     });
-    assert_eq!(verdict, "Passed at 80");
+    assert_eq!(result, "Passed at 80");
 }
 
 #[test]
@@ -240,11 +240,11 @@ fn a_rejected_probe_pod_fails_unless_the_drain_has_stopped_a_workload() {
 
 #[test]
 fn a_new_network_policy_makes_a_failed_probe_unknown() {
-    let verdict = outcome(&healthy(), Scope::Node, |s, _| {
+    let result = outcome(&healthy(), Scope::Node, |s, _| {
         s.network_policies = "default-deny".into();
         set_probe(s, Probe::Dns, ProbeResult::Failed("timed out".into()));
     });
-    assert!(verdict.starts_with("Unknown"), "{verdict}");
+    assert!(result.starts_with("Unknown"), "{result}");
 }
 
 #[test]
@@ -261,8 +261,8 @@ fn unrelated_changes_pass() {
         |s| s.node.faults = ["taint/excluded-gpu".into()].into(),
     ];
     for (index, change) in changes.into_iter().enumerate() {
-        let verdict = outcome(&healthy(), Scope::Workloads, |s, _| change(s));
-        assert_eq!(verdict, "Passed at 33", "change {index}");
+        let result = outcome(&healthy(), Scope::Workloads, |s, _| change(s));
+        assert_eq!(result, "Passed at 33", "change {index}");
     }
 }
 
@@ -440,11 +440,11 @@ fn an_unhealthy_resource_is_no_failure() {
 
 #[test]
 fn a_single_bad_sample_is_no_failure() {
-    let verdict = outcome(&healthy(), Scope::Node, |s, second| {
+    let result = outcome(&healthy(), Scope::Node, |s, second| {
         s.probes = None;
         s.workloads[1].pods[0].unready = (second > 95).then(|| "probe".into());
     });
-    assert!(verdict.starts_with("Waiting(\"DaemonSet"), "{verdict}");
+    assert!(result.starts_with("Waiting(\"DaemonSet"), "{result}");
 }
 
 #[test]

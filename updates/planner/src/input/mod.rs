@@ -25,8 +25,8 @@ use updates_api::upgrade_plan::DuePlan;
 use updates_api::{
     DrainObservation, NodeCordon, NodeRequest, OtherMaintenance, SlotLease, UpdateStage,
 };
+use updates_api::{HealthResult, PackageName, TransactionId};
 use updates_api::{MoveObservation, Sample};
-use updates_api::{PackageName, TransactionId, Verdict};
 
 use self::quorum_hold::EtcdState;
 use crate::node_status;
@@ -116,7 +116,7 @@ pub struct NodeInput<'a> {
     /// Baseline that the controller has just recorded, for a transaction that has none.
     pub baseline: Option<&'a Baseline>,
     /// Fresh result of the health checks in the current phase.
-    pub health: Option<&'a Verdict>,
+    pub health: Option<&'a HealthResult>,
     /// True if those checks have found an application of the node without any ready pod.
     pub has_outage: bool,
     pub moves: Option<&'a MoveObservation>,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::WatchStep;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::Verdict;
+use updates_api::HealthResult;
 use updates_api::api::Baseline;
 use updates_api::api::{
     AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, PlannedReboot,
@@ -275,7 +275,7 @@ impl Simulation<'_> {
             .map(|n| NodeInput {
                 drain_observation: self.drain_observations.get(&n.name),
                 baseline: Some(&baseline),
-                health: Some(&Verdict::Passed),
+                health: Some(&HealthResult::Passed),
                 moves: Some(&moves),
                 sample: Some(&sample),
                 job: self.jobs.get(&n.name),

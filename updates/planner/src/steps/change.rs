@@ -5,7 +5,7 @@ use updates_api::api::{
     Change, DrainMode, FailureCause, Outcome, PeriodResult, Phase, PlannedReboot, Reason, Step,
     Tristate, UpdateTransaction, Version, Work,
 };
-use updates_api::{PackageName, Verdict};
+use updates_api::{HealthResult, PackageName};
 
 use super::route::Route;
 use super::{ActiveUpdate, BANNED_KERNEL_MESSAGE, CHECK_HEALTH, SKIPPED_MESSAGE};
@@ -294,7 +294,7 @@ impl ActiveUpdate<'_, '_> {
 
         match self.node.health {
             // Only the guard can roll back without the update agent, but the pods can leave now.
-            Some(Verdict::Failed(_, checks))
+            Some(HealthResult::Failed(_, checks))
                 if self.transaction.phase() == Phase::Installing && self.needs_isolation() =>
             {
                 let route = Route {
@@ -303,15 +303,17 @@ impl ActiveUpdate<'_, '_> {
                 };
                 self.follow(self.failed(Reason::HealthCheckFailed, checks), route)
             }
-            Some(Verdict::Failed(_, checks)) => self.report_wait(checks, CHECK_HEALTH),
-            Some(Verdict::Passed) => self.keep_waiting(),
+            Some(HealthResult::Failed(_, checks)) => self.report_wait(checks, CHECK_HEALTH),
+            Some(HealthResult::Passed) => self.keep_waiting(),
             _ => CHECK_HEALTH,
         }
     }
 
     fn with_failed_checks(&self, message: &str) -> String {
         match self.node.health {
-            Some(Verdict::Failed(_, checks)) if self.node.ready => format!("{message}; {checks}"),
+            Some(HealthResult::Failed(_, checks)) if self.node.ready => {
+                format!("{message}; {checks}")
+            }
             _ => message.to_owned(),
         }
     }

@@ -4,7 +4,7 @@ use updates_api::api::{
     Change, DrainMode, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step, TrialBootState,
     UpdateTransaction,
 };
-use updates_api::{Fault, NodeCordon, Verdict};
+use updates_api::{Fault, HealthResult, NodeCordon};
 
 use super::route::{RETURN_TO_SERVICE, Route};
 use super::timing::{HISTORY_TIMEOUT, settle_time};
@@ -18,22 +18,24 @@ impl ActiveUpdate<'_, '_> {
         let is_lasting = self.is_past_deadline() || self.quiet_time() >= RESTART_TIME;
 
         match (self.node.health, problem) {
-            (Some(Verdict::Passed), None) => self.after_verification(),
+            (Some(HealthResult::Passed), None) => self.after_verification(),
             // A workload is no reason to keep a node out of service.
-            (Some(Verdict::Failed(Fault::DaemonSet, _)), None) if self.transaction.is_broken() => {
+            (Some(HealthResult::Failed(Fault::DaemonSet, _)), None)
+                if self.transaction.is_broken() =>
+            {
                 self.after_verification()
             }
-            (Some(Verdict::Failed(Fault::DaemonSet, _)), Some(problem)) if is_lasting => {
+            (Some(HealthResult::Failed(Fault::DaemonSet, _)), Some(problem)) if is_lasting => {
                 self.on_fault(Fault::Driver, &problem)
             }
-            (Some(Verdict::Failed(fault, checks)), _) => self.on_fault(*fault, checks),
+            (Some(HealthResult::Failed(fault, checks)), _) => self.on_fault(*fault, checks),
             (None, _) => CHECK_HEALTH,
             // `healthCheckCommand` has no baseline, and may wait for a slow start like a driver.
             (_, Some(problem)) if is_lasting && self.node.ready => {
                 self.on_fault(Fault::Driver, &problem)
             }
             (_, Some(problem)) if is_lasting => self.on_fault(Fault::Component, &problem),
-            (Some(Verdict::Passed), Some(problem)) => {
+            (Some(HealthResult::Passed), Some(problem)) => {
                 self.report_wait(&problem, self.keep_waiting())
             }
             _ if self.is_past_deadline() => self
@@ -47,7 +49,7 @@ impl ActiveUpdate<'_, '_> {
     /// deadline. Such a failure never bans a version.
     fn on_missing_result(&self) -> Option<NextStep> {
         match self.node.health? {
-            Verdict::Unknown(checks) if !self.transaction.has_rollback() => self.roll_back(
+            HealthResult::Unknown(checks) if !self.transaction.has_rollback() => self.roll_back(
                 self.failed(Reason::HealthCheckFailed, checks),
                 Change::Rollback,
             ),
@@ -152,17 +154,17 @@ impl ActiveUpdate<'_, '_> {
         };
         match (self.node.health, alert) {
             (None, _) => CHECK_HEALTH,
-            (Some(Verdict::Failed(Fault::DaemonSet, _)), _)
+            (Some(HealthResult::Failed(Fault::DaemonSet, _)), _)
                 if self.result().is_workload_failure() =>
             {
                 self.next_step(t.clone())
             }
-            (Some(Verdict::Failed(fault, checks)), _) if is_changed => {
+            (Some(HealthResult::Failed(fault, checks)), _) if is_changed => {
                 self.on_fault(*fault, checks)
             }
             // The fault is on another node, whose rollback needs this update slot.
-            (Some(Verdict::Failed(Fault::Network, _)), _) => self.next_step(t.clone()),
-            (Some(Verdict::Passed), None) => match t.since.0.checked_add(settle_time(t)) {
+            (Some(HealthResult::Failed(Fault::Network, _)), _) => self.next_step(t.clone()),
+            (Some(HealthResult::Passed), None) => match t.since.0.checked_add(settle_time(t)) {
                 Ok(until) if self.ctx.now < until => self.report_wait(
                     "the end of the delay of the upgrade Plan",
                     wait_until(until),
@@ -177,7 +179,7 @@ impl ActiveUpdate<'_, '_> {
             _ if self.is_past_deadline() => self.on_missing_result().unwrap_or_else(|| {
                 self.next_step(self.with_result(t.clone(), PeriodResult::Incomplete))
             }),
-            (Some(Verdict::Passed), Some((_, alert))) => {
+            (Some(HealthResult::Passed), Some((_, alert))) => {
                 self.report_wait(&alert, self.keep_waiting())
             }
             _ => self.continue_checks(),
@@ -384,10 +386,10 @@ impl ActiveUpdate<'_, '_> {
 
     pub(super) fn pending_checks(&self) -> Option<&str> {
         match self.node.health? {
-            Verdict::Passed => None,
-            Verdict::Waiting(checks) | Verdict::Unknown(checks) | Verdict::Failed(_, checks) => {
-                Some(checks)
-            }
+            HealthResult::Passed => None,
+            HealthResult::Waiting(checks)
+            | HealthResult::Unknown(checks)
+            | HealthResult::Failed(_, checks) => Some(checks),
         }
     }
 

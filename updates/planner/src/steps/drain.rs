@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 use updates_api::api::{DrainMode, Outcome, Reason, Step, UpdateTransaction};
-use updates_api::{Fault, NodeCordon, PodBlocker, Verdict};
+use updates_api::{Fault, HealthResult, NodeCordon, PodBlocker};
 
 use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, truncate_message, wait_until};
 use crate::input::JobState;
@@ -201,7 +201,7 @@ impl ActiveUpdate<'_, '_> {
         match self.node.health {
             _ if !self.transaction.host_modified() || self.time_in_phase() < RESTART_TIME => None,
             None => Some(CHECK_HEALTH),
-            Some(Verdict::Failed(Fault::Network, checks)) => {
+            Some(HealthResult::Failed(Fault::Network, checks)) => {
                 Some(self.abort_update(Reason::DrainFailed, checks))
             }
             Some(_) => None,
@@ -221,11 +221,14 @@ impl ActiveUpdate<'_, '_> {
             let (reason, message) = self.drain_obstacle();
             let is_unserved = !self.node.ready
                 || self.drain_observation().is_some_and(|pods| pods.ready == 0)
-                || matches!(self.node.health, Some(Verdict::Failed(Fault::Network, _)));
+                || matches!(
+                    self.node.health,
+                    Some(HealthResult::Failed(Fault::Network, _))
+                );
             // The only node restarts its remaining pods in place.
             if !is_unserved && !self.ctx.spec.drain.force_reboot && self.ctx.nodes.len() > 1 {
-                let has_verdict = !matches!(self.node.health, None | Some(Verdict::Waiting(_)));
-                return if has_verdict || self.is_overdue_by(OVERRIDE_CHECK_TIME) {
+                let has_result = !matches!(self.node.health, None | Some(HealthResult::Waiting(_)));
+                return if has_result || self.is_overdue_by(OVERRIDE_CHECK_TIME) {
                     self.abandon_reboot(reason, &message)
                 } else {
                     CHECK_HEALTH

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
+use updates_api::HealthResult;
 use updates_api::MoveObservation;
-use updates_api::Verdict;
 use updates_api::api::Baseline;
 use updates_api::api::{
     Change, NodeUpdate, Period, PeriodResult, RolloutStatuses, UpdateManagerSpec, UpdateTransaction,
@@ -50,7 +50,7 @@ struct Host {
     locked: bool,
     drain_observation: Option<DrainObservation>,
     baseline: Option<Baseline>,
-    health: Option<Verdict>,
+    health: Option<HealthResult>,
     sample: Option<updates_api::Sample>,
     job: Option<JobObservation>,
     plan: Option<DuePlan>,
@@ -89,7 +89,7 @@ fn host(name: &'static str, status: &Value) -> Host {
         locked: false,
         drain_observation: None,
         baseline: Some(Baseline::empty(now())),
-        health: Some(Verdict::Passed),
+        health: Some(HealthResult::Passed),
         sample: None,
         job: None,
         plan: None,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use tokio::time::Instant;
-use updates_api::Verdict;
+use updates_api::HealthResult;
 use updates_api::api::{Baseline, Probe, UpdateManagerSpec, UpdateTransaction};
 use updates_api::api::{Watch, Work};
 use updates_health::HealthGate;
@@ -23,7 +23,7 @@ struct NodeCheck {
     gate: HealthGate,
     at: Instant,
     baseline: Option<Baseline>,
-    verdict: Option<Verdict>,
+    result: Option<HealthResult>,
 }
 
 impl HealthChecks {
@@ -31,8 +31,8 @@ impl HealthChecks {
         self.fresh(node)?.baseline.as_ref()
     }
 
-    pub(super) fn verdict(&self, node: &str) -> Option<&Verdict> {
-        self.fresh(node)?.verdict.as_ref()
+    pub(super) fn result(&self, node: &str) -> Option<&HealthResult> {
+        self.fresh(node)?.result.as_ref()
     }
 
     /// Returns true if the latest check has found an application of the node without a ready pod.
@@ -93,7 +93,7 @@ impl HealthChecks {
     fn passed_nodes(&self) -> BTreeSet<String> {
         self.0
             .iter()
-            .filter(|(_, check)| check.verdict == Some(Verdict::Passed))
+            .filter(|(_, check)| check.result == Some(HealthResult::Passed))
             .map(|(node, _)| node.clone())
             .collect()
     }
@@ -127,14 +127,14 @@ async fn observe_node(
         && matches!(transaction.periods.as_slice(), [period] if period.effect_seconds.is_none());
     gate.prefer_uncordon(scope == Scope::Node && is_first_attempt && transaction.failure.is_none());
 
-    let (baseline, verdict) = match &transaction.baseline {
+    let (baseline, result) = match &transaction.baseline {
         Some(baseline) => (None, Some(gate.compare(spec, baseline, scope).await)),
         None => match record_baseline(&mut gate, spec, transaction, watch).await {
             Ok(baseline) => match pod_start_failure(&baseline, spec, transaction) {
-                Some(message) => (None, Some(Verdict::Unknown(message))),
+                Some(message) => (None, Some(HealthResult::Unknown(message))),
                 None => (Some(baseline), None),
             },
-            Err(checks) => (None, Some(Verdict::Unknown(checks))),
+            Err(checks) => (None, Some(HealthResult::Unknown(checks))),
         },
     };
 
@@ -142,7 +142,7 @@ async fn observe_node(
         gate,
         at: Instant::now(),
         baseline,
-        verdict,
+        result,
     }
 }
 
@@ -254,7 +254,7 @@ mod tests {
         }
 
         // The number of passed checks stays the same, because h1 no longer passes. The new scope
-        // discards the cached verdict of h1.
+        // discards the cached result of h1.
         let mut recovering = transaction.clone();
         recovering.step = updates_api::api::Step::Recovering;
         api.fail("GET", "/api/v1/nodes/h1", 500);
@@ -269,6 +269,6 @@ mod tests {
                 )
                 .await
         );
-        assert_ne!(checks.verdict("h1"), Some(&Verdict::Passed));
+        assert_ne!(checks.result("h1"), Some(&HealthResult::Passed));
     }
 }

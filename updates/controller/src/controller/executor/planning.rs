@@ -80,7 +80,7 @@ fn input_nodes<'c>(
         run_requested: node.run_requested,
         drain_observation: executor.drain_observations.get(name),
         baseline: executor.health.baseline(name),
-        health: executor.health.verdict(name),
+        health: executor.health.result(name),
         has_outage: executor.health.has_outage(name),
         moves: executor.moves.observation(name),
         sample: executor.watches.latest(name),

@@ -324,7 +324,7 @@ fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
         let failure = json!({ "reason": reason, "message": "deferred", "at": now() });
         let transaction = json!({ "deadline": now(), "failure": failure });
         let mut h1 = host("h1", &json!({})).in_phase("Verifying", &["a"], &transaction);
-        h1.health = Some(Verdict::Failed(
+        h1.health = Some(HealthResult::Failed(
             updates_api::Fault::Network,
             "network/dns".into(),
         ));

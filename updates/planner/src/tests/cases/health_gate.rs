@@ -1,12 +1,12 @@
-//! Decisions that depend on the baseline and on the verdict of the health checks.
+//! Decisions that depend on the baseline and on the result of the health checks.
 
 use updates_api::Fault;
 use updates_api::api::Work;
 
 use super::*;
 
-/// Returns the decision for an updated node, after the verdict has been published.
-fn decide(phase: &str, health: Option<Verdict>, more: &Value) -> String {
+/// Returns the decision for an updated node, after the result has been published.
+fn decide(phase: &str, health: Option<HealthResult>, more: &Value) -> String {
     let mut fields = json!({ "waitingFor": "check" });
     fields
         .as_object_mut()
@@ -58,9 +58,9 @@ fn every_kind_of_disruption_needs_a_baseline() {
 }
 
 #[test]
-fn every_verdict_has_a_timeout() {
+fn every_result_has_a_timeout() {
     let late = json!({ "deadline": "2026-11-21T11:30:00Z" });
-    let failed = |fault| Some(Verdict::Failed(fault, "check".into()));
+    let failed = |fault| Some(HealthResult::Failed(fault, "check".into()));
 
     for (phase, next, unverified) in [
         ("Verifying", "Recovering", "Broken"),
@@ -71,9 +71,9 @@ fn every_verdict_has_a_timeout() {
             "h1 CheckHealth"
         );
         assert_eq!(decide(phase, None, &late), "h1 CheckHealth");
-        for verdict in [Verdict::Waiting, Verdict::Unknown] {
+        for result in [HealthResult::Waiting, HealthResult::Unknown] {
             assert_eq!(
-                decide(phase, Some(verdict("check".into())), &late),
+                decide(phase, Some(result("check".into())), &late),
                 format!("h1 goes to {unverified} None")
             );
         }
@@ -82,7 +82,7 @@ fn every_verdict_has_a_timeout() {
             "h1 goes to Broken Some(HealthCheckFailed)"
         );
         assert_eq!(
-            decide(phase, Some(Verdict::Passed), &late),
+            decide(phase, Some(HealthResult::Passed), &late),
             format!("h1 goes to {next} None")
         );
     }
@@ -171,7 +171,7 @@ fn failing(fault: Fault, minutes: i64) -> Host {
     let record = json!({ "transaction": "0123456789abcdef", "state": "Available" });
     let h1 = host("h1", &json!({ "rollbacks": [record] })).in_phase("Verifying", &["a"], &fields);
     Host {
-        health: Some(Verdict::Failed(fault, "check".into())),
+        health: Some(HealthResult::Failed(fault, "check".into())),
         ..h1.reports("Done", &json!({}))
     }
 }
@@ -237,7 +237,7 @@ fn a_check_that_passes_after_minutes_needs_a_trial_unless_a_boot_explains_the_de
         h1.update.status.as_mut().unwrap().boot_id =
             "00000000-0000-0000-0000-000000000002".parse().ok();
         decided_with_peer(Host {
-            health: Some(Verdict::Passed),
+            health: Some(HealthResult::Passed),
             ..h1
         })
     };

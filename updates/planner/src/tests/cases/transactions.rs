@@ -143,7 +143,7 @@ impl Host {
         self
     }
 
-    /// Records that a check has failed at once, as the planner does with the first such verdict.
+    /// Records that a check has failed at once, as the planner does with the first such result.
     pub(super) fn with_onset(mut self) -> Self {
         self.transaction().periods[0].effect_seconds = Some(0);
         self

@@ -2,7 +2,7 @@
 
 /// Result of a comparison with the baseline. Each message lists checks as `CHECK: detail`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum HealthResult {
     /// Everything that worked before works again.
     Passed,
     /// The observation needs more time. This state ends by itself.
@@ -14,7 +14,7 @@ pub enum Verdict {
     Failed(Fault, String),
 }
 
-/// The kind of a failed check. If several kinds fail, a verdict names the first kind in this order.
+/// The kind of a failed check. If several kinds fail, a result names the first kind in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// A network probe ran and failed.
