@@ -60,7 +60,7 @@ pub use snapshot_schedule::{BackupTarget, BackupUrl, SnapshotSchedule};
 pub use ssh::{HostKeyFingerprint, SshDestination, SshHost, SshUser};
 pub use text::nearest::nearest_word;
 pub use text::plural::pluralize;
-pub use text::shorten_list::shorten_list;
+pub use text::shorten_list::{shorten_list, shorten_partial_list};
 pub use timeout::Timeout;
 
 /// The error for an input value that fails parsing or validation.

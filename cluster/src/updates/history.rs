@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use config::shorten_partial_list;
 use host::{format_table, table_with_notes};
 use jiff::tz::TimeZone;
 use serde::Serialize;
@@ -80,9 +81,11 @@ impl PastUpdate {
             run.skipped_checks
                 .as_ref()
                 .map(|checks| format!("skipped checks: {checks}")),
-            run.package_names
-                .as_ref()
-                .map(|names| format!("packages: {names}")),
+            (!run.package_names.is_empty()).then(|| {
+                let omitted = run.omitted_package_names.unwrap_or_default();
+                let names = shorten_partial_list(&run.package_names, omitted, usize::MAX, ", ");
+                format!("packages: {names}")
+            }),
         ];
         let details: Vec<_> = details.into_iter().flatten().collect();
 
@@ -263,14 +266,15 @@ mod tests {
     fn packages_are_named() {
         let at = "2026-11-21T01:00:00Z";
         let failed = json!({ "reason": "InstallFailed", "message": "no", "at": at });
-        for (failure, outcome) in [
-            (Value::Null, "packages: bash, curl"),
-            (failed, "no; packages: bash, curl"),
+        for (failure, omitted, outcome) in [
+            (Value::Null, None, "packages: bash, curl"),
+            (Value::Null, Some(5), "packages: bash, curl and 5 more"),
+            (failed, None, "no; packages: bash, curl"),
         ] {
             let run = json!({
                 "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at,
-                "packages": 2, "packageNames": "bash, curl", "patches": 0, "rebooted": false,
-                "failure": failure,
+                "packages": 2, "packageNames": ["bash", "curl"], "patches": 0, "rebooted": false,
+                "omittedPackageNames": omitted, "failure": failure,
             });
             let past = PastUpdate {
                 node: "h1".into(),

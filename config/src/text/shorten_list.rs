@@ -13,6 +13,22 @@ pub fn shorten_list<T: AsRef<str>>(names: &[T], max_shown: usize, separator: &st
     }
 }
 
+/// Works like [`shorten_list`] for a list of which `omitted` further names are not known.
+pub fn shorten_partial_list<T: AsRef<str>>(
+    names: &[T],
+    omitted: u32,
+    max_shown: usize,
+    separator: &str,
+) -> String {
+    if omitted == 0 {
+        return shorten_list(names, max_shown, separator);
+    }
+
+    let (first, rest) = names.split_at(max_shown.min(names.len()));
+    let more = omitted.saturating_add(u32::try_from(rest.len()).unwrap_or(u32::MAX));
+    format!("{} and {more} more", join_names(first, separator))
+}
+
 fn join_names<T: AsRef<str>>(names: &[T], separator: &str) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     names.join(separator)

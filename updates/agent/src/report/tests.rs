@@ -433,8 +433,8 @@ fn history_records_each_run_once_and_drops_the_oldest() {
 }
 
 /// Returns the package names in the history after an update of `count` packages, of which the
-/// first was skipped.
-fn recorded_names(count: usize) -> Option<String> {
+/// first was skipped, and the number of omitted names.
+fn recorded_names(count: usize) -> (Vec<String>, Option<u32>) {
     let mut ended = transaction(Phase::Finalizing);
     ended.packages = (0..count)
         .map(|n| format!("lib{n}=1").parse().unwrap())
@@ -458,14 +458,14 @@ fn recorded_names(count: usize) -> Option<String> {
     object.status = Some(status);
     object.spec.transaction = Some(ended);
     let after = status_due(&object, minimal_input(&host), at(5)).unwrap();
-    after.history[0].package_names.clone()
+    let run = &after.history[0];
+    (run.package_names.clone(), run.omitted_package_names)
 }
 
 #[test]
 fn history_truncates_the_package_names() {
-    assert_eq!(recorded_names(1), None);
-    assert_eq!(recorded_names(3).unwrap(), "lib1, lib2");
-    let many = recorded_names(2000).unwrap();
-    assert!(many.len() <= 256, "{many}");
-    assert!(many.ends_with("lib36 and 1963 more"), "{many}");
+    let up_to = |last| (1..=last).map(|n| format!("lib{n}")).collect();
+    assert_eq!(recorded_names(1), (Vec::new(), None));
+    assert_eq!(recorded_names(3), (up_to(2), None));
+    assert_eq!(recorded_names(2000), (up_to(36), Some(1963)));
 }

@@ -496,10 +496,13 @@ pub struct UpdateRun {
     pub finished_at: Time,
     /// Number of packages in the update.
     pub packages: u32,
-    /// Comma-separated names of the packages, excluding skipped packages. A long list is truncated.
+    /// Names of the packages, excluding skipped packages. A long list is truncated.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 100), inner(length(max = 256)))]
+    pub package_names: Vec<String>,
+    /// Number of names that were cut from `packageNames`. Unset if the list is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 256))]
-    pub package_names: Option<String>,
+    pub omitted_package_names: Option<u32>,
     /// Old and new versions of the packages. A `NodeUpdate` keeps its latest 100 changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 100))]
@@ -544,7 +547,8 @@ impl UpdateRun {
             started_at: transaction.started_at.clone(),
             finished_at: Time(finished_at),
             packages: u32::try_from(transaction.packages.len()).unwrap_or(u32::MAX),
-            package_names: None,
+            package_names: Vec::new(),
+            omitted_package_names: None,
             changes: Vec::new(),
             changes_omitted: false,
             patches: u32::try_from(transaction.patches.len()).unwrap_or(u32::MAX),
@@ -563,13 +567,18 @@ impl UpdateRun {
     }
 
     /// Sets `package_names` of the history entry to as many names from `packages` as fit in 256
-    /// bytes.
+    /// bytes as a sentence, and counts the other names.
     pub fn set_package_names<'a>(&mut self, packages: impl Iterator<Item = &'a PackageName>) {
         let names: Vec<&str> = packages.map(PackageName::name).collect();
-        self.package_names = (1..=names.len())
-            .map(|shown| config::shorten_list(&names, shown, ", "))
-            .take_while(|text| text.len() <= MAX_NAMES_LENGTH)
-            .last();
+        let kept = (1..=names.len())
+            .take_while(|shown| {
+                config::shorten_list(&names, *shown, ", ").len() <= MAX_NAMES_LENGTH
+            })
+            .count();
+        let omitted = u32::try_from(names.len() - kept).unwrap_or(u32::MAX);
+
+        self.package_names = names.into_iter().take(kept).map(str::to_owned).collect();
+        self.omitted_package_names = (omitted > 0).then_some(omitted);
     }
 
     /// Returns true if this entry in the node's update history is the result of `request`, a

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use config::{pluralize, shorten_list};
+use config::{pluralize, shorten_list, shorten_partial_list};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
@@ -327,33 +327,37 @@ fn describe_installations(
         })
     };
 
-    let mut by_node = BTreeMap::<_, (u32, BTreeSet<_>)>::new();
+    let mut by_node = BTreeMap::<_, (u32, BTreeSet<_>, u32)>::new();
     for (node, run) in runs.iter().filter(|(node, run)| has_installed(node, run)) {
-        let (count, names) = by_node.entry(*node).or_default();
+        let (count, names, omitted) = by_node.entry(*node).or_default();
         *count = count
             .saturating_add(run.packages)
             .saturating_add(run.patches);
-        names.extend(run.package_names.iter().flat_map(|names| names.split(", ")));
+        names.extend(&run.package_names);
+        *omitted = omitted.saturating_add(run.omitted_package_names.unwrap_or_default());
     }
 
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for (node, installed) in by_node.into_iter().filter(|(_, (count, _))| *count > 0) {
+    for (node, installed) in by_node.into_iter().filter(|(_, (count, ..))| *count > 0) {
         groups.entry(installed).or_default().push(node);
     }
 
-    let sentences = groups.into_iter().rev().map(|((count, names), nodes)| {
-        let names = shorten_list(&Vec::from_iter(names), MAX_LISTED, ", ");
-        let names = if names.is_empty() {
-            names
-        } else {
-            format!(": {names:.400}")
-        };
-        let nodes = shorten_list(&nodes, MAX_LISTED, ", ");
-        format!(
-            "Installed {} on {nodes}{names}.",
-            pluralize(count, "update")
-        )
-    });
+    let sentences = groups
+        .into_iter()
+        .rev()
+        .map(|((count, names, omitted), nodes)| {
+            let names = if names.is_empty() {
+                String::new()
+            } else {
+                let names = shorten_partial_list(&Vec::from_iter(names), omitted, MAX_LISTED, ", ");
+                format!(": {names:.400}")
+            };
+            let nodes = shorten_list(&nodes, MAX_LISTED, ", ");
+            format!(
+                "Installed {} on {nodes}{names}.",
+                pluralize(count, "update")
+            )
+        });
     let sentences: Vec<_> = sentences.collect();
     (!sentences.is_empty()).then(|| shorten_list(&sentences, MAX_GROUPS, " "))
 }
@@ -375,6 +379,33 @@ mod tests {
         assert_eq!(
             minutes.collect::<Vec<_>>(),
             [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 1023, 1440]
+        );
+    }
+
+    #[test]
+    fn a_summary_counts_the_packages_that_the_history_omits() {
+        let at = "2026-11-21T01:00:00Z";
+        let mut run: UpdateRun = from_value(json!({
+            "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at,
+            "packages": 2000, "patches": 0, "rebooted": false,
+        }))
+        .unwrap();
+        let packages: Vec<_> = (0..2000)
+            .map(|n| format!("lib{n:04}=1").parse().unwrap())
+            .collect();
+        run.set_package_names(packages.iter());
+        let cluster = ObservedCluster {
+            manager: None,
+            nodes: BTreeMap::new(),
+            updates: BTreeMap::new(),
+            plans: BTreeMap::new(),
+            cluster_reports: Vec::new(),
+        };
+
+        assert_eq!(
+            describe_installations(&cluster, &[("h1", &run)]).unwrap(),
+            "Installed 2000 updates on h1: lib0000, lib0001, lib0002, lib0003, lib0004, lib0005, \
+             lib0006, lib0007 and 1992 more."
         );
     }
 
