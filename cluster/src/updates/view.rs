@@ -146,14 +146,16 @@ fn pending_items(node: &NodeStatus) -> Option<&ItemsStatus> {
 /// Returns the reason that the table shows for a node, or `None` if the node is up to date. A node that
 /// is down keeps its last status until its report is outdated.
 fn shown_reason<'a>(node: &'a NodeStatus, findings: &'a [Finding]) -> Option<&'a Reason> {
-    let mut own = findings.iter().filter(|f| f.nodes.contains(&node.id));
-    let urgent = own.find(|f| {
-        f.needs_action
-            || matches!(
-                f.reason,
-                Some(Reason::NodeNotReady | Reason::ClusterUnhealthy)
-            )
-    });
+    let urgent = findings
+        .iter()
+        .filter(|f| f.nodes.contains(&node.id))
+        .find(|f| {
+            f.needs_action
+                || matches!(
+                    f.reason,
+                    Some(Reason::NodeNotReady | Reason::ClusterUnhealthy)
+                )
+        });
     urgent.map_or_else(
         || pending_items(node)?.reason.as_ref(),
         |f| f.reason.as_ref(),

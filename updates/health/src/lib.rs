@@ -257,8 +257,11 @@ impl HealthGate {
         if let Some(baseline) = baseline {
             self.prober.probes.clone_from(&baseline.probes);
         }
-        let mut excluded = spec.health_checks.excluded.iter();
-        let skips_probes = excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
+        let skips_probes = spec
+            .health_checks
+            .excluded
+            .iter()
+            .any(|pattern| pattern.matches(Probe::PodStart.as_str()))
             || self.prober.probes.is_empty();
 
         // While the probes of a baseline or a sample run, the other results would be discarded.

@@ -101,8 +101,10 @@ impl<'a> EarlierDrains<'a> {
 
     /// Returns the cause of the last drain of `node`, if that drain must not be repeated yet.
     pub(crate) fn recent_failure(&self, node: &str, now: Timestamp) -> Option<k3s::DrainFailure> {
-        let mut failed = self.failed.iter();
-        let failed = failed.find(|failed| failed.node == node && failed.is_recent(now))?;
+        let failed = self
+            .failed
+            .iter()
+            .find(|failed| failed.node == node && failed.is_recent(now))?;
         Some(k3s::DrainFailure {
             rejected: failed.rejected.clone(),
             terminating: failed.terminating.clone(),

@@ -111,8 +111,10 @@ impl ServiceManager for Process {
 
     async fn unit_of_process(&self, process: u32) -> Result<Option<String>> {
         let state = self.query("unit of a process")?;
-        let mut units = state.hosts[self.host].machine.units.iter();
-        Ok(units
+        Ok(state.hosts[self.host]
+            .machine
+            .units
+            .iter()
             .find(|(_, unit)| unit.phase.has_process() && unit.pid == process)
             .map(|(name, _)| name.clone()))
     }

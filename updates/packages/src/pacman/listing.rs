@@ -134,8 +134,10 @@ fn deselected(
     }
 
     let patterns = &selection.repositories;
-    let mut used = planned.iter().filter_map(|info| info.get("Repository"));
-    let id = used.find(|id| !patterns.is_empty() && !patterns.iter().any(|p| p.matches(id)))?;
+    let id = planned
+        .iter()
+        .filter_map(|info| info.get("Repository"))
+        .find(|id| !patterns.is_empty() && !patterns.iter().any(|p| p.matches(id)))?;
     let obstacle = format!(
         "the repository {id} is not selected; add the repository to host.packages.repositories"
     );

@@ -112,8 +112,11 @@ pub(crate) struct Outages<'a> {
 
 impl<'a> Outages<'a> {
     pub(crate) fn new(input: &PlanInput<'a>, now: Timestamp) -> Self {
-        let nodes = input.nodes.iter();
-        let all: Vec<_> = nodes.filter_map(|node| Outage::of(node, now)).collect();
+        let all: Vec<_> = input
+            .nodes
+            .iter()
+            .filter_map(|node| Outage::of(node, now))
+            .collect();
 
         let halt = if all.iter().filter(|outage| outage.is_broken).count() > 1 {
             Some("more than one node is Broken")

@@ -27,9 +27,10 @@ impl<'a> RequestedFix<'a> {
             return None;
         }
 
-        let mut available = status.packages.as_ref()?.available.iter();
+        let available = &status.packages.as_ref()?.available;
         let lookup = status.fix.as_ref().filter(|l| l.request == request.at);
-        let may_lack_fix = lookup.is_none_or(|lookup| available.any(|item| lookup.selects(item)));
+        let may_lack_fix =
+            lookup.is_none_or(|lookup| available.iter().any(|item| lookup.selects(item)));
         may_lack_fix.then(|| Self {
             released: if request.install { lookup } else { None },
             holds_others: spec.transaction.is_none(),
