@@ -64,19 +64,7 @@ impl HostSetup {
             cluster_findings,
         ) = tokio::join!(
             k3s::preflight(&self.planned, host, &self.k3s),
-            async {
-                match k3s::check_version_supported(&self.planned, &self.source).await {
-                    None => {
-                        k3s::check_version_unchanged(
-                            &self.planned,
-                            self.membership.role,
-                            &self.source,
-                        )
-                        .await
-                    }
-                    unsupported => unsupported,
-                }
-            },
+            self.check_version(),
             k3s::check_cgroups(&self.planned, &self.k3s, &self.source),
             firewall::preflight(host, &rules),
             async {
@@ -108,13 +96,25 @@ impl HostSetup {
         checks.0.extend(
             k3s_findings?
                 .into_iter()
-                .chain(version_findings)
+                .chain(version_findings?)
                 .chain((!kubelet_runs).then_some(cgroup_finding))
                 .chain(firewall_findings)
                 .chain(keepalived_findings)
                 .chain(cluster_findings),
         );
         Ok(checks)
+    }
+
+    /// Returns a failed check of the k3s version. A member can keep an unsupported version, because
+    /// `apply` runs these checks before it upgrades k3s.
+    async fn check_version(&self) -> Result<Option<PreflightFinding>> {
+        if Membership::load(&self.planned)?.is_none()
+            && let Some(finding) = k3s::check_version_supported(&self.planned, &self.source).await
+        {
+            return Ok(Some(finding));
+        }
+
+        Ok(k3s::check_version_unchanged(&self.planned, self.membership.role, &self.source).await)
     }
 
     /// Returns the binaries and scripts that this setup installs, each with its step.

@@ -166,6 +166,32 @@ fn apply_installs_the_images_before_the_new_k3s_and_keeps_the_old_images() {
 }
 
 #[test]
+fn an_unsupported_version_is_not_installed_but_is_upgraded() {
+    const IGNORE: &str = "ignore: [k3s-version]\n";
+    const OLDEST: &str = "v1.34.3+k3s1";
+    let world = World::empty();
+    let offer = |version| {
+        world
+            .workstation()
+            .write_executable("k3s", k3s_binary(version));
+    };
+
+    offer("v1.33.9+k3s1");
+    let error = world.run(World::apply).unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Refused, "{error}");
+    assert!(world.state().clusters.is_empty());
+
+    world.edit_config(|yaml| format!("{IGNORE}{yaml}"));
+    world.run(World::apply).unwrap();
+    world.edit_config(|yaml| yaml.replace(IGNORE, ""));
+    world.wait(60);
+
+    offer(OLDEST);
+    world.run(World::apply).unwrap();
+    check_version(&world.state(), OLDEST).unwrap();
+}
+
+#[test]
 fn apply_does_not_replace_k3s_if_a_version_is_unknown() {
     for version in ["v1.35.1+k3s1", NEXT_MINOR] {
         for (host, command) in [
