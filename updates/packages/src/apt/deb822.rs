@@ -1,7 +1,5 @@
 //! Reads the deb822 files of apt and dpkg with `deb822_fast`.
 
-use std::borrow::Cow;
-
 use deb822_fast::borrowed::{BorrowedParagraph, iter_paragraphs_borrowed};
 use system::{Context as _, Result};
 
@@ -10,16 +8,27 @@ pub(super) fn map_paragraphs<T>(
     text: &str,
     convert: impl Fn(&BorrowedParagraph<'_>) -> Result<T>,
 ) -> Result<Vec<T>> {
-    // apt accepts and prints CRLF line ends, which the parser rejects between paragraphs.
-    let text = if text.contains('\r') {
-        Cow::Owned(text.replace("\r\n", "\n"))
-    } else {
-        Cow::Borrowed(text)
-    };
-
-    iter_paragraphs_borrowed(without_signature(&text))
+    iter_paragraphs_borrowed(&normalized(without_signature(text)))
         .map(|paragraph| convert(&paragraph.context("cannot parse Debian control data")?))
         .collect()
+}
+
+/// Removes two things that apt accepts and prints, but that the parser rejects: CRLF line ends, and
+/// a line of a paragraph that is neither a field nor indented, as in a vendor's faulty description.
+fn normalized(text: &str) -> String {
+    let mut result = String::with_capacity(text.len());
+    let mut is_in_paragraph = false;
+
+    for line in text.lines() {
+        let is_field = line.find(':').is_some_and(|colon| colon > 0);
+        let is_stray = !is_field && line.starts_with(|c: char| !c.is_whitespace());
+        if !(is_stray && is_in_paragraph) {
+            result.push_str(line);
+            result.push('\n');
+        }
+        is_in_paragraph = !line.is_empty();
+    }
+    result
 }
 
 /// Returns the value of a field as one line. The name is case-insensitive.
@@ -65,6 +74,12 @@ mod tests {
         let text = "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\nKey: a\n\
                     -----BEGIN PGP SIGNATURE-----\n\nabcd\n-----END PGP SIGNATURE-----\n";
         assert_eq!(values(text).unwrap(), ["a"]);
+    }
+
+    #[test]
+    fn a_description_without_indentation_does_not_hide_any_record() {
+        let text = "Description: a\nnot indented\n- nor this\nKey: a\n\nKey: b\n";
+        assert_eq!(values(text).unwrap(), ["a", "b"]);
     }
 
     #[test]
