@@ -213,11 +213,12 @@ impl UpgradeGate {
                 HealthResult::Failed(_, checks) | HealthResult::Unknown(checks)
                     if Instant::now() >= deadline =>
                 {
-                    Round::Fail(unverified_error(node.name, &checks))
+                    Round::Fail(unverified_error(node.name, &checks.message))
                 }
-                HealthResult::Failed(_, checks)
-                | HealthResult::Unknown(checks)
-                | HealthResult::Waiting(checks) => Round::Wait(checks),
+                HealthResult::Failed(_, checks) | HealthResult::Unknown(checks) => {
+                    Round::Wait(checks.message)
+                }
+                HealthResult::Waiting(message) => Round::Wait(message),
             }
         };
 

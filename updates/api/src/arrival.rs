@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 
+use crate::FailedChecks;
 use crate::api::{PodMove, TestedWorkload, WorkloadName};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +79,7 @@ pub enum SampleResult {
     /// The probes prove nothing about the update.
     Unknown(String),
     /// Probes failed in several rounds, and passed on another node at the same time.
-    Failed(String),
+    Failed(FailedChecks),
     /// Probes failed in several rounds, and no node without the update could run them.
-    Uncompared(String),
+    Uncompared(FailedChecks),
 }

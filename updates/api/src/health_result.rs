@@ -8,10 +8,34 @@ pub enum HealthResult {
     /// The observation needs more time. This state ends by itself.
     Waiting(String),
     /// There is no evidence for or against the update, for example because a query failed.
-    Unknown(String),
+    Unknown(FailedChecks),
     /// Something that worked before does not work now. The caller decides how long to wait for a
     /// recovery.
-    Failed(Fault, String),
+    Failed(Fault, FailedChecks),
+}
+
+/// The description of checks that have failed or have no result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedChecks {
+    /// Name of the first check in `message`. `None` if the cause is not a named check.
+    pub check: Option<String>,
+    pub message: String,
+}
+
+impl FailedChecks {
+    pub fn named(check: impl std::fmt::Display, message: impl Into<String>) -> Self {
+        Self {
+            check: Some(check.to_string()),
+            message: message.into(),
+        }
+    }
+
+    pub fn unnamed(message: impl Into<String>) -> Self {
+        Self {
+            check: None,
+            message: message.into(),
+        }
+    }
 }
 
 /// The kind of a failed check. If several kinds fail, a result names the first kind in this order.

@@ -38,7 +38,7 @@ pub use builds::package::{BannedPackages, PackageName, advisory_name, is_kernel_
 pub use dates::publication_dates::PublicationDates;
 pub use dates::seen::{FoundUpdate, SeenUpdates};
 pub use drain::{DrainObservation, NodeCordon, OtherMaintenance, PodBlocker};
-pub use health_result::{Fault, HealthResult};
+pub use health_result::{FailedChecks, Fault, HealthResult};
 pub use maintenance_window::blackout::{Blackout, describe_blackouts};
 pub use maintenance_window::schedule::CronSchedule;
 pub use maintenance_window::suspension;

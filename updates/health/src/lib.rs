@@ -32,10 +32,10 @@ use k8s_openapi::api::storage::v1::CSINode;
 use kube::{Api, Client};
 use system::Clock;
 use tokio::time::Instant;
-use updates_api::HealthResult;
 use updates_api::SampleResult;
 use updates_api::api::UpdateManagerSpec;
 use updates_api::api::{Baseline, Probe};
+use updates_api::{FailedChecks, HealthResult};
 
 pub use self::network_probe::{ProbeRequest, run_probe};
 use self::probe_pods::Prober;
@@ -189,7 +189,7 @@ impl HealthGate {
 
         let snapshot = match self.snapshot(spec, Some(baseline)).await {
             Ok(snapshot) => snapshot,
-            Err(message) => return HealthResult::Unknown(message),
+            Err(message) => return HealthResult::Unknown(FailedChecks::unnamed(message)),
         };
 
         let now = Instant::now();

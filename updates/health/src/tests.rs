@@ -123,12 +123,17 @@ async fn a_failed_probe_is_named() {
     let dns = result_after(|api| probes_report_dns(api, &json!({ "Failed": "timed out" })));
     assert_eq!(
         dns.await,
-        HealthResult::Failed(Fault::Network, "network/dns: timed out".into())
+        HealthResult::Failed(
+            Fault::Network,
+            updates_api::FailedChecks::named("network/dns", "network/dns: timed out")
+        )
     );
 
     let stuck = json!({ "waiting": { "reason": "ContainerCreating" } });
     let result = result_after(|api| probes_have_state(api, stuck)).await;
-    assert!(matches!(result, HealthResult::Failed(_, text) if text.starts_with("pod-start: ")));
+    assert!(
+        matches!(result, HealthResult::Failed(_, checks) if checks.message.starts_with("pod-start: "))
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -178,6 +178,7 @@ fn a_late_failure_replaces_the_success_in_the_history() {
 
     transaction.failure = Some(updates_api::api::UpdateFailure {
         reason: updates_api::api::Reason::RebootFailed,
+        check: None,
         message: "old kernel".into(),
         at: Time(at),
     });
@@ -415,6 +416,7 @@ fn history_records_each_run_once_and_drops_the_oldest() {
         next.id = format!("{number:016x}").parse().unwrap();
         let failure = updates_api::api::UpdateFailure {
             reason: updates_api::api::Reason::CheckFailed,
+            check: None,
             message: "no".into(),
             at: Time(at(6)),
         };

@@ -422,6 +422,7 @@ pub(super) mod tests {
                 due_digest: None,
                 failure: UpdateFailure {
                     reason: Reason::CommandFailed,
+                    check: None,
                     message: String::new(),
                     at: k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(now),
                 },

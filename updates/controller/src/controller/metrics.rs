@@ -63,7 +63,7 @@ impl SuspectLabel {
             node: suspect.node.clone(),
             versions: plain(&updates_api::api::describe_versions(&suspect.versions)),
             reason: suspect.failure.reason.to_string(),
-            check: plain(suspect.failed_check().unwrap_or_default()),
+            check: plain(suspect.failure.check.as_deref().unwrap_or_default()),
             needs_person: suspect.needs_person().to_string(),
         }
     }

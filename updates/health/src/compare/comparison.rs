@@ -86,15 +86,15 @@ impl Comparison {
             return HealthResult::Passed;
         };
         findings.retain(|finding| finding.severity == severity);
-        let message = finding::describe(&findings);
+        let checks = finding::failed_checks(&findings);
         match severity {
             Severity::Failed(fault)
                 if fault == Fault::Network || self.record_failure(elapsed) >= MIN_FAILURE =>
             {
-                HealthResult::Failed(fault, message)
+                HealthResult::Failed(fault, checks)
             }
-            Severity::Failed(_) | Severity::Waiting => HealthResult::Waiting(message),
-            Severity::Unknown => HealthResult::Unknown(message),
+            Severity::Failed(_) | Severity::Waiting => HealthResult::Waiting(checks.message),
+            Severity::Unknown => HealthResult::Unknown(checks),
         }
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use derive_more::Display;
 use updates_api::api::Probe;
-use updates_api::{CheckPattern, Fault};
+use updates_api::{CheckPattern, FailedChecks, Fault};
 
 const MAX_LISTED_CHECKS: usize = 4;
 /// Maximum length of a message in the API, in characters.
@@ -57,6 +57,13 @@ impl Finding {
 
     pub(super) fn is_excluded(&self, excluded: &[CheckPattern]) -> bool {
         excluded.iter().any(|pattern| pattern.matches(&self.check))
+    }
+}
+
+pub(super) fn failed_checks(findings: &[Finding]) -> FailedChecks {
+    FailedChecks {
+        check: findings.first().map(|finding| finding.check.clone()),
+        message: describe(findings),
     }
 }
 

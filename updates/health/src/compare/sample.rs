@@ -75,17 +75,17 @@ pub(crate) fn sample_result(
 
     let describe = |mut findings: Vec<Finding>| {
         findings.retain(|finding| !finding.is_excluded(excluded));
-        (!findings.is_empty()).then(|| finding::describe(&findings))
+        (!findings.is_empty()).then(|| finding::failed_checks(&findings))
     };
     Some(
         match (describe(failed), describe(uncompared), describe(unknown)) {
             (Some(checks), ..) => SampleResult::Failed(checks),
             (None, Some(checks), _) => SampleResult::Uncompared(checks),
             _ if is_retrying => return None,
-            (None, None, Some(checks)) => SampleResult::Unknown(checks),
-            (None, None, None) => {
-                SampleResult::Passed(describe(other_findings(baseline, snapshot)))
-            }
+            (None, None, Some(checks)) => SampleResult::Unknown(checks.message),
+            (None, None, None) => SampleResult::Passed(
+                describe(other_findings(baseline, snapshot)).map(|checks| checks.message),
+            ),
         },
     )
 }

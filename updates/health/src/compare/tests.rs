@@ -128,7 +128,8 @@ fn a_node_fault_counts_only_if_it_is_new() {
         for scope in [Scope::Node, Scope::Workloads] {
             let result = outcome(&healthy(), scope, |s, _| fault(s));
             assert!(
-                result.starts_with("Failed") && result.contains(&format!("\"{check}: ")),
+                result.starts_with("Failed")
+                    && result.contains(&format!("Some({check:?}), message: \"{check}: ")),
                 "{result}"
             );
 
@@ -162,7 +163,7 @@ fn a_workload_must_get_its_pods_back_and_keep_them() {
 
     let crashing = after(|pods, second| pods[0].restarts = i32::try_from(second / 20).unwrap());
     assert!(
-        crashing.ends_with("pod db-0 keeps restarting\")"),
+        crashing.ends_with("pod db-0 keeps restarting\" })"),
         "{crashing}"
     );
 
@@ -190,7 +191,7 @@ fn a_pod_on_another_node_delays_only_the_scope_cluster() {
     assert_eq!(outcome(&healthy(), Scope::Workloads, moved), "Passed at 33");
     assert_eq!(
         outcome(&healthy(), Scope::Cluster, moved),
-        "Unknown(\"StatefulSet/default/db: 1 of 2 pods are ready, and pod db-0 is not ready (broken)\")"
+        "Unknown(FailedChecks { check: Some(\"StatefulSet/default/db\"), message: \"StatefulSet/default/db: 1 of 2 pods are ready, and pod db-0 is not ready (broken)\" })"
     );
 }
 
@@ -228,7 +229,7 @@ fn a_rejected_probe_pod_fails_unless_the_drain_has_stopped_a_workload() {
     };
     assert_eq!(
         outcome(&healthy(), Scope::Node, rejected),
-        "Failed(Component, \"pod-start: webhook\")"
+        "Failed(Component, FailedChecks { check: Some(\"pod-start\"), message: \"pod-start: webhook\" })"
     );
 
     let evicted = outcome(&healthy(), Scope::Node, |s, second| {
@@ -277,7 +278,7 @@ fn checks_that_may_need_an_unscheduled_pod_are_repeated_after_the_uncordon() {
     assert_eq!(outcome(&healthy(), Scope::Node, stranded), "Passed at 90");
     assert!(
         outcome(&healthy(), Scope::Workloads, stranded)
-            .starts_with("Failed(DaemonSet, \"DaemonSet")
+            .starts_with("Failed(DaemonSet, FailedChecks { check: Some(\"DaemonSet")
     );
 
     let with_broken_network = |s: &mut Snapshot, second| {
@@ -320,7 +321,7 @@ fn an_unknown_result_neither_passes_nor_fails() {
     };
     assert_eq!(
         outcome(&healthy(), Scope::Cluster, forbid),
-        "Unknown(\"ceph: forbidden\")"
+        "Unknown(FailedChecks { check: Some(\"ceph\"), message: \"ceph: forbidden\" })"
     );
 
     let mut before = healthy();
@@ -486,7 +487,7 @@ fn a_sample_fails_only_for_a_probe_without_another_explanation() {
     snapshot.probes = Some([(Probe::Dns, failed.clone())].into());
     assert!(matches!(
         sample(&snapshot, &ProbeResult::Passed, 1),
-        Failed(_)
+        Failed(checks) if checks.check.as_deref() == Some("network/dns")
     ));
     assert!(matches!(sample(&snapshot, &failed, 1), Unknown(_)));
     assert!(matches!(sample(&snapshot, &failed, 0), Uncompared(_)));

@@ -436,6 +436,7 @@ mod tests {
         let mut failure = period(1, 0, Change::LateFailure, PeriodResult::FailedInService);
         failure.failure = Some(UpdateFailure {
             reason: Reason::HealthCheckFailed,
+            check: None,
             message: "pod-start: timed out".into(),
             at: failure.since.clone(),
         });

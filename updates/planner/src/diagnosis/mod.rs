@@ -106,7 +106,7 @@ fn new_ban(case: &Case, now: Timestamp) -> Ban {
         _ => "the node failed twice with it, and worked again after each rollback",
     };
     // The history has the remaining lines and checks.
-    let check = failure
+    let summary = failure
         .cause
         .message
         .split(['\n', ';'])
@@ -137,14 +137,13 @@ fn new_ban(case: &Case, now: Timestamp) -> Ban {
             _ if failure.period.booted => Symptom::Boot,
             _ => Symptom::Node,
         },
-        workload: failure.period.result.is_workload_failure().then(|| {
-            check
-                .split_once(": ")
-                .map_or(check, |(name, _)| name)
-                .to_owned()
-        }),
+        workload: if failure.period.result.is_workload_failure() {
+            failure.cause.check.clone()
+        } else {
+            None
+        },
         failed_rollback: None,
-        message: format!("{evidence} ({check:.200})"),
+        message: format!("{evidence} ({summary:.200})"),
     }
 }
 

@@ -276,6 +276,7 @@ pub(super) fn failure(first: &Period, periods: &[Period], aftermath: Aftermath) 
 
     let cause = first.failure.clone().unwrap_or_else(|| UpdateFailure {
         reason: Reason::Broken,
+        check: None,
         message: "the health checks have no result".into(),
         at: periods.last().unwrap_or(first).since.clone(),
     });

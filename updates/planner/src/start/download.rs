@@ -227,6 +227,7 @@ fn fail_download(
     let previous = node.spec().and_then(|spec| spec.retry.as_ref());
     let failure = UpdateFailure {
         reason,
+        check: None,
         message: steps::truncate_message(message),
         at: Time(ctx.now),
     };

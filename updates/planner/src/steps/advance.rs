@@ -1,7 +1,8 @@
 //! Moves a transaction to its next step, or aborts the transaction.
 
 use updates_api::api::{
-    Change, DrainMode, Period, PeriodResult, Phase, Reason, Step, UpdateTransaction, Work,
+    Change, DrainMode, Period, PeriodResult, Phase, Reason, Step, UpdateFailure, UpdateTransaction,
+    Work,
 };
 use updates_api::{NodeCordon, WaitReason};
 
@@ -159,17 +160,21 @@ impl ActiveUpdate<'_, '_> {
     }
 
     pub(super) fn failed(&self, reason: Reason, message: &str) -> UpdateTransaction {
+        self.with_failure(self.new_failure(reason, message))
+    }
+
+    pub(super) fn with_failure(&self, failure: UpdateFailure) -> UpdateTransaction {
         // The first failure is kept, because the first failure is the root cause. A deferred drain
         // or reboot causes no harm, and must not hide the harm of the installation before it. A
         // host that was cut off only appeared not to start the installation.
         let is_superseded = |first: &Reason| {
-            backoff::is_blocker(first) && reason.is_harmful()
-                || *first == Reason::HostProblem && reason == Reason::RolledBack
+            backoff::is_blocker(first) && failure.reason.is_harmful()
+                || *first == Reason::HostProblem && failure.reason == Reason::RolledBack
         };
 
         let mut t = self.transaction.clone();
         if t.failure.as_ref().is_none_or(|f| is_superseded(&f.reason)) {
-            t.failure = Some(self.new_failure(reason, message));
+            t.failure = Some(failure);
             if let Some(period) = t
                 .periods
                 .first_mut()

@@ -141,9 +141,8 @@ impl ActiveUpdate<'_, '_> {
                 let message = self
                     .with_failed_checks("timed out waiting for the host to return from the reboot");
                 let t = self.with_failed_check(
-                    Reason::RebootFailed,
+                    self.new_failure(Reason::RebootFailed, &message),
                     PeriodResult::NodeFailed,
-                    &message,
                 );
                 self.await_repair(t, Route::default())
             }
@@ -301,9 +300,11 @@ impl ActiveUpdate<'_, '_> {
                     drain: Some(DrainMode::Isolation),
                     ..Route::default()
                 };
-                self.follow(self.failed(Reason::HealthCheckFailed, checks), route)
+                self.follow(self.with_failure(self.health_failure(checks)), route)
             }
-            Some(HealthResult::Failed(_, checks)) => self.report_wait(checks, CHECK_HEALTH),
+            Some(HealthResult::Failed(_, checks)) => {
+                self.report_wait(&checks.message, CHECK_HEALTH)
+            }
             Some(HealthResult::Passed) => self.keep_waiting(),
             _ => CHECK_HEALTH,
         }
@@ -312,7 +313,7 @@ impl ActiveUpdate<'_, '_> {
     fn with_failed_checks(&self, message: &str) -> String {
         match self.node.health {
             Some(HealthResult::Failed(_, checks)) if self.node.ready => {
-                format!("{message}; {checks}")
+                format!("{message}; {}", checks.message)
             }
             _ => message.to_owned(),
         }

@@ -2,9 +2,9 @@
 
 use updates_api::api::{
     Change, DrainMode, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step, TrialBootState,
-    UpdateTransaction,
+    UpdateFailure, UpdateTransaction,
 };
-use updates_api::{Fault, HealthResult, NodeCordon};
+use updates_api::{FailedChecks, Fault, HealthResult, NodeCordon};
 
 use super::route::{RETURN_TO_SERVICE, Route};
 use super::timing::{HISTORY_TIMEOUT, settle_time};
@@ -26,15 +26,17 @@ impl ActiveUpdate<'_, '_> {
                 self.after_verification()
             }
             (Some(HealthResult::Failed(Fault::DaemonSet, _)), Some(problem)) if is_lasting => {
-                self.on_fault(Fault::Driver, &problem)
+                self.on_fault(Fault::Driver, &FailedChecks::unnamed(problem))
             }
             (Some(HealthResult::Failed(fault, checks)), _) => self.on_fault(*fault, checks),
             (None, _) => CHECK_HEALTH,
             // `healthCheckCommand` has no baseline, and may wait for a slow start like a driver.
             (_, Some(problem)) if is_lasting && self.node.ready => {
-                self.on_fault(Fault::Driver, &problem)
+                self.on_fault(Fault::Driver, &FailedChecks::unnamed(problem))
             }
-            (_, Some(problem)) if is_lasting => self.on_fault(Fault::Component, &problem),
+            (_, Some(problem)) if is_lasting => {
+                self.on_fault(Fault::Component, &FailedChecks::unnamed(problem))
+            }
             (Some(HealthResult::Passed), Some(problem)) => {
                 self.report_wait(&problem, self.keep_waiting())
             }
@@ -50,7 +52,7 @@ impl ActiveUpdate<'_, '_> {
     fn on_missing_result(&self) -> Option<NextStep> {
         match self.node.health? {
             HealthResult::Unknown(checks) if !self.transaction.has_rollback() => self.roll_back(
-                self.failed(Reason::HealthCheckFailed, checks),
+                self.with_failure(self.health_failure(checks)),
                 Change::Rollback,
             ),
             _ => None,
@@ -188,7 +190,7 @@ impl ActiveUpdate<'_, '_> {
 
     /// Returns the next step for a check that keeps failing. The pods leave the node at once, and
     /// the update fails when the patience ends.
-    fn on_fault(&self, fault: Fault, checks: &str) -> NextStep {
+    fn on_fault(&self, fault: Fault, checks: &FailedChecks) -> NextStep {
         if let Some(t) = self.with_onset() {
             return match ActiveUpdate::new(self.node, &t, self.ctx).on_fault(fault, checks) {
                 step @ NextStep::Act(PlanAction::SetTransaction(_)) => step,
@@ -235,11 +237,11 @@ impl ActiveUpdate<'_, '_> {
             return self.next_step(UpdateTransaction { next, ..t.clone() });
         }
 
-        let failed = self.failed(Reason::HealthCheckFailed, checks);
+        let failed = self.with_failure(self.health_failure(checks));
         if t.is_broken() && failed.failure != t.failure {
             return store(failed);
         }
-        self.report_wait(checks, CHECK_HEALTH)
+        self.report_wait(&checks.message, CHECK_HEALTH)
     }
 
     /// Returns true if the checks may start again after a release of the VIP. The VIP can keep returning, so
@@ -258,7 +260,7 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Fails the update, and starts the rollback if one is possible.
-    pub(super) fn on_failure(&self, fault: Fault, checks: &str) -> NextStep {
+    pub(super) fn on_failure(&self, fault: Fault, checks: &FailedChecks) -> NextStep {
         let result = match fault {
             // The checks that had failed have passed, and the application does not change that.
             Fault::Application
@@ -271,7 +273,7 @@ impl ActiveUpdate<'_, '_> {
             _ if self.transaction.step == Step::Recovering => PeriodResult::FailedInService,
             _ => result_of(fault),
         };
-        let mut t = self.with_failed_check(Reason::HealthCheckFailed, result, checks);
+        let mut t = self.with_failed_check(self.health_failure(checks), result);
 
         if !t.has_rollback() {
             // An unplanned boot can expose a fault too, so the rollback and the trials repeat it.
@@ -361,16 +363,15 @@ impl ActiveUpdate<'_, '_> {
     /// Returns the transaction with a failure that is also the result of its current period.
     pub(super) fn with_failed_check(
         &self,
-        reason: Reason,
+        failure: UpdateFailure,
         result: PeriodResult,
-        message: &str,
     ) -> UpdateTransaction {
-        let mut t = self.with_result(self.failed(reason.clone(), message), result);
+        let mut t = self.with_result(self.with_failure(failure.clone()), result);
         if let Some(period) = t.periods.last_mut()
             && period.change.rolls_back()
             && period.result == result
         {
-            period.failure = Some(self.new_failure(reason, message));
+            period.failure = Some(failure);
         }
         t
     }
@@ -387,9 +388,10 @@ impl ActiveUpdate<'_, '_> {
     pub(super) fn pending_checks(&self) -> Option<&str> {
         match self.node.health? {
             HealthResult::Passed => None,
-            HealthResult::Waiting(checks)
-            | HealthResult::Unknown(checks)
-            | HealthResult::Failed(_, checks) => Some(checks),
+            HealthResult::Waiting(message) => Some(message),
+            HealthResult::Unknown(checks) | HealthResult::Failed(_, checks) => {
+                Some(&checks.message)
+            }
         }
     }
 

@@ -202,7 +202,7 @@ impl ActiveUpdate<'_, '_> {
             _ if !self.transaction.host_modified() || self.time_in_phase() < RESTART_TIME => None,
             None => Some(CHECK_HEALTH),
             Some(HealthResult::Failed(Fault::Network, checks)) => {
-                Some(self.abort_update(Reason::DrainFailed, checks))
+                Some(self.abort_update(Reason::DrainFailed, &checks.message))
             }
             Some(_) => None,
         }

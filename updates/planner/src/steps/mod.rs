@@ -25,7 +25,9 @@ use updates_api::api::{
     AgentProgress, Change, NodeUpdateStatus, Outcome, Period, PlannedReboot, Reason, Step,
     TrialBootState, Tristate, UpdateFailure, UpdateTransaction, Work,
 };
-use updates_api::{BootId, CronJobName, DrainObservation, NodeCordon, SlotLease, WaitReason};
+use updates_api::{
+    BootId, CronJobName, DrainObservation, FailedChecks, NodeCordon, SlotLease, WaitReason,
+};
 
 pub(crate) use self::route::TransactionBuilder;
 pub(crate) use self::timing::start_clock;
@@ -284,8 +286,16 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn new_failure(&self, reason: Reason, message: &str) -> UpdateFailure {
         UpdateFailure {
             reason,
+            check: None,
             message: truncate_message(message),
             at: Time(self.ctx.now),
+        }
+    }
+
+    fn health_failure(&self, checks: &FailedChecks) -> UpdateFailure {
+        UpdateFailure {
+            check: checks.check.as_deref().map(truncate_message),
+            ..self.new_failure(Reason::HealthCheckFailed, &checks.message)
         }
     }
 

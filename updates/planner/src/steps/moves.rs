@@ -11,7 +11,9 @@ use updates_api::api::{
     Change, DrainMode, Period, PeriodResult, PodMove, Reason, TestedWorkload, UpdateTransaction,
     Work, WorkloadName,
 };
-use updates_api::{Arrival, ArrivalState, Fault, MoveObservation, MoveRequest, NodeCordon};
+use updates_api::{
+    Arrival, ArrivalState, FailedChecks, Fault, MoveObservation, MoveRequest, NodeCordon,
+};
 
 use super::route::Route;
 use super::{ActiveUpdate, store};
@@ -376,7 +378,10 @@ impl<'i> ActiveUpdate<'i, '_> {
                     .duration_since(self.transaction.started_at.0)
                     .as_secs()
             }),
-            failure: Some(self.new_failure(Reason::HealthCheckFailed, witness.failure.as_ref()?)),
+            failure: Some(self.health_failure(&FailedChecks::named(
+                &witness.workload.owner,
+                witness.failure.as_ref()?,
+            ))),
             ..Period::new(node.name(), id, Change::LateFailure, self.ctx.now)
         }))))
     }
@@ -397,7 +402,10 @@ impl<'i> ActiveUpdate<'i, '_> {
         };
         ActiveUpdate::new(&node, &t, self.ctx).on_failure(
             Fault::Application,
-            witness.failure.as_deref().unwrap_or_default(),
+            &FailedChecks::named(
+                &witness.workload.owner,
+                witness.failure.as_deref().unwrap_or_default(),
+            ),
         )
     }
 

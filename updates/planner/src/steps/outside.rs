@@ -44,6 +44,7 @@ fn local_rollback(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
         boot_id: node.evidence().last()?.boot_id.clone(),
         failure: Some(UpdateFailure {
             reason: Reason::RolledBack,
+            check: None,
             message: "an administrator rolled back on the host".into(),
             at: Time(now),
         }),
@@ -86,6 +87,7 @@ fn unplanned_boot(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
             period.versions = deferred;
             period.failure = Some(UpdateFailure {
                 reason: Reason::RebootFailed,
+                check: None,
                 message,
                 at: Time(now),
             });

@@ -569,7 +569,10 @@ impl ActiveUpdate<'_, '_> {
     }
 
     fn fail_rollback(&self, reason: Reason, message: &str) -> NextStep {
-        let mut t = self.with_failed_check(reason, PeriodResult::ChangeFailed, message);
+        let mut t = self.with_failed_check(
+            self.new_failure(reason, message),
+            PeriodResult::ChangeFailed,
+        );
         if let Some(period) = t.periods.last_mut() {
             period.booted = false;
         }

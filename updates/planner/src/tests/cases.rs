@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use updates_api::HealthResult;
 use updates_api::MoveObservation;
 use updates_api::api::Baseline;
 use updates_api::api::{
@@ -23,6 +22,7 @@ use updates_api::api::{
 };
 use updates_api::upgrade_plan::{DuePlan, PlanRun};
 use updates_api::{DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
+use updates_api::{FailedChecks, HealthResult};
 
 use self::transactions::Drain;
 use super::describe_action;

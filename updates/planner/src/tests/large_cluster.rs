@@ -320,8 +320,7 @@ fn the_evidence_of_a_point_release_on_5000_nodes_fits_into_etcd() {
             now(),
         )
     };
-    let failure =
-        json!({ "reason": "HealthCheckFailed", "message": "x".repeat(1024), "at": now() });
+    let failure = json!({ "reason": "HealthCheckFailed", "check": "network/dns", "message": "x".repeat(1024), "at": now() });
 
     // Every fiftieth node fails with the whole release, and each other node passes with a part.
     let evidence = &mut cluster.standings.canary.evidence;

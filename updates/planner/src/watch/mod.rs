@@ -11,7 +11,7 @@ use updates_api::api::{
     Change, DrainMode, Period, PeriodResult, Reason, UpdateFailure, Version, Watch, WatchFailure,
     WatchSubject,
 };
-use updates_api::{ArrivalState, Sample, SampleResult};
+use updates_api::{ArrivalState, FailedChecks, Sample, SampleResult};
 
 pub(crate) use self::start::after_transaction;
 use crate::context::PlanContext;
@@ -305,13 +305,15 @@ impl Watched<'_> {
         let sample = self.sample()?;
         let (failure, message) = match &sample.result {
             SampleResult::Passed(message) => (None, message.as_ref()),
-            SampleResult::Failed(checks) => (Some(WatchFailure::Unfit), Some(checks)),
-            SampleResult::Uncompared(checks) if !self.has_faulty_peer() => {
-                (Some(WatchFailure::Uncompared), Some(checks))
+            SampleResult::Failed(checks) => {
+                (Some((WatchFailure::Unfit, checks)), Some(&checks.message))
             }
-            SampleResult::Uncompared(checks) | SampleResult::Unknown(checks) => {
-                (None, Some(checks))
-            }
+            SampleResult::Uncompared(checks) if !self.has_faulty_peer() => (
+                Some((WatchFailure::Uncompared, checks)),
+                Some(&checks.message),
+            ),
+            SampleResult::Uncompared(checks) => (None, Some(&checks.message)),
+            SampleResult::Unknown(message) => (None, Some(message)),
         };
         watch.message = message.cloned();
         let is_early = watch.subject == WatchSubject::Update
@@ -324,7 +326,7 @@ impl Watched<'_> {
             _ => {}
         }
 
-        if let (Some(failure), Some(checks)) = (failure, message) {
+        if let Some((failure, checks)) = failure {
             let since = watch.failing_since.get_or_insert(Time(sample.started_at)).0;
             if sample.finished_at.duration_since(since) >= self.patience(failure, since) {
                 return self.fail(failure, PeriodResult::FailedInService, checks, since);
@@ -400,7 +402,7 @@ impl Watched<'_> {
             _ => self.fail(
                 WatchFailure::Uncompared,
                 PeriodResult::Unsteady,
-                "the checks had no result for a day",
+                &FailedChecks::unnamed("the checks had no result for a day"),
                 self.watch.since.0,
             ),
         }
@@ -411,7 +413,7 @@ impl Watched<'_> {
         &self,
         kind: WatchFailure,
         result: PeriodResult,
-        message: &str,
+        checks: &FailedChecks,
         since: Timestamp,
     ) -> Option<WatchStep> {
         let (own, activations) = (self.period()?, self.activations());
@@ -442,7 +444,8 @@ impl Watched<'_> {
             effect_seconds: Some(since.duration_since(start.0).max(FAILURE_TIME).as_secs()),
             failure: Some(UpdateFailure {
                 reason: Reason::HealthCheckFailed,
-                message: message.to_owned(),
+                check: checks.check.clone(),
+                message: checks.message.clone(),
                 at: Time(self.ctx.now),
             }),
             ..self.new_period(change, versions)

@@ -4,9 +4,8 @@ use crate::due::undo;
 use crate::node_status::{Hold, hold_reasons};
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::NodeCordon;
-use updates_api::SampleResult;
 use updates_api::api::{PeriodResult, Watch, WatchFailure, WatchSubject};
+use updates_api::{FailedChecks, NodeCordon, SampleResult};
 
 use super::{END, Watched, start, store};
 use crate::diagnosis::COMMON_CAUSE_WINDOW;
@@ -134,7 +133,10 @@ impl Watched<'_> {
         self.fail(
             kind,
             PeriodResult::FailedInService,
-            &format!("uptime: {cause}, which is the second outage of its watch"),
+            &FailedChecks::named(
+                "uptime",
+                format!("uptime: {cause}, which is the second outage of its watch"),
+            ),
             now,
         )
     }

@@ -7,7 +7,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::TransactionId;
-use crate::api::reason::Reason;
 use crate::api::transaction::UpdateFailure;
 use crate::api::version::Version;
 use crate::schema;
@@ -51,12 +50,6 @@ impl Suspect {
         self.trial_node
             .as_ref()
             .is_some_and(|node| *node != self.node)
-    }
-
-    /// Returns the name of the first failed health check, or `None` if no named check failed.
-    pub fn failed_check(&self) -> Option<&str> {
-        let (check, _) = self.failure.message.split_once(": ")?;
-        (self.failure.reason == Reason::HealthCheckFailed && !check.contains(' ')).then_some(check)
     }
 
     /// Returns one line that names the versions, the node, the failure and the next step.

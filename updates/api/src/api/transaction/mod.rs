@@ -397,6 +397,10 @@ pub struct UpdateFailure {
     /// Machine-readable reason for the failure, e.g. `InstallFailed`. The values are the same as
     /// for `status.nodes[].rpmPackages.reason` of the `UpdateManager`.
     pub reason: Reason,
+    /// Name of the first health check that failed, e.g. `network/dns`. Unset if no named check failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub check: Option<String>,
     /// Human-readable description of the failure.
     #[schemars(length(max = 1024))]
     pub message: String,

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use tokio::time::Instant;
-use updates_api::HealthResult;
+
 use updates_api::api::{Baseline, Probe, UpdateManagerSpec, UpdateTransaction};
 use updates_api::api::{Watch, Work};
+use updates_api::{FailedChecks, HealthResult};
 use updates_health::HealthGate;
 use updates_health::compare::Scope;
 use updates_runtime::ClusterClients;
@@ -131,10 +132,16 @@ async fn observe_node(
         Some(baseline) => (None, Some(gate.compare(spec, baseline, scope).await)),
         None => match record_baseline(&mut gate, spec, transaction, watch).await {
             Ok(baseline) => match pod_start_failure(&baseline, spec, transaction) {
-                Some(message) => (None, Some(HealthResult::Unknown(message))),
+                Some(message) => (
+                    None,
+                    Some(HealthResult::Unknown(FailedChecks::unnamed(message))),
+                ),
                 None => (Some(baseline), None),
             },
-            Err(checks) => (None, Some(HealthResult::Unknown(checks))),
+            Err(checks) => (
+                None,
+                Some(HealthResult::Unknown(FailedChecks::unnamed(checks))),
+            ),
         },
     };
 

@@ -672,6 +672,7 @@ fn request_download() -> PlanAction {
 fn fail_download(reason: Reason) -> PlanAction {
     let failure = UpdateFailure {
         reason,
+        check: None,
         message: "details".into(),
         at: Time(now()),
     };

@@ -5,6 +5,7 @@ fn delay_doubles_up_to_six_days() {
     let now: Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
     let failure = |reason| UpdateFailure {
         reason,
+        check: None,
         message: "it did".into(),
         at: Time(now),
     };
@@ -37,6 +38,7 @@ fn a_lock_conflict_is_retried_sooner_than_a_full_disk() {
     let minutes = [Reason::PackageManagerLocked, Reason::HostProblem].map(|reason| {
         let failure = UpdateFailure {
             reason,
+            check: None,
             message: String::new(),
             at: Time(now),
         };
@@ -67,6 +69,7 @@ fn deferrals_and_failures_are_counted_separately() {
         backoff_after(
             &UpdateFailure {
                 reason,
+                check: None,
                 message: String::new(),
                 at: Time(now),
             },
@@ -111,6 +114,7 @@ fn a_harmful_failure_stays_on_record_across_deferrals() {
     let mut fail_with = |reason: Reason| {
         let failure = UpdateFailure {
             reason,
+            check: None,
             message: String::new(),
             at: Time(now),
         };
@@ -172,6 +176,7 @@ fn ineffective_reboots_are_retried_with_a_growing_delay() {
             rebooted: *rebooted,
             failure: failed.then(|| UpdateFailure {
                 reason: Reason::DrainFailed,
+                check: None,
                 message: String::new(),
                 at: Time(at(0)),
             }),
@@ -208,6 +213,7 @@ fn failed_downloads_do_not_lengthen_the_delay_after_another_failure() {
     for reason in std::iter::repeat_n(Reason::DownloadFailed, 6).chain([Reason::HostProblem]) {
         let failure = UpdateFailure {
             reason,
+            check: None,
             message: String::new(),
             at: Time(now),
         };

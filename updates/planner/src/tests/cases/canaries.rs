@@ -153,7 +153,8 @@ fn suspended(mut host: Host) -> Host {
 }
 
 fn failure(reason: &str) -> Value {
-    json!({ "reason": reason, "message": "network/dns: timed out", "at": now() })
+    let check = (reason == "HealthCheckFailed").then_some("network/dns");
+    json!({ "reason": reason, "check": check, "message": "network/dns: timed out", "at": now() })
 }
 
 /// Returns the node h1 at the end of an update without a reboot.
@@ -334,7 +335,7 @@ fn a_ban_resolves_only_the_banned_version() {
     assert_eq!(cluster.pass(&[idle("h2")]), "Suspect");
 
     let suspect = &cluster.stored.canary.suspects[0];
-    assert_eq!(suspect.failed_check(), Some("network/dns"));
+    assert_eq!(suspect.failure.check.as_deref(), Some("network/dns"));
     insta::assert_snapshot!(suspect.describe(), @"a-1-1.noarch became suspect after a failure on node h1 (HealthCheckFailed: network/dns: timed out). No automatic rollback has tested the cause. To try again on one node, run `smartup updates unban a-1-1.noarch`. To skip the version, run `smartup updates ban a-1-1.noarch`");
 
     cluster

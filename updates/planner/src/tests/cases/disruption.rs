@@ -326,7 +326,7 @@ fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
         let mut h1 = host("h1", &json!({})).in_phase("Verifying", &["a"], &transaction);
         h1.health = Some(HealthResult::Failed(
             updates_api::Fault::Network,
-            "network/dns".into(),
+            FailedChecks::unnamed("network/dns"),
         ));
 
         assert_eq!(

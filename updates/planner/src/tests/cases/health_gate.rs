@@ -60,7 +60,7 @@ fn every_kind_of_disruption_needs_a_baseline() {
 #[test]
 fn every_result_has_a_timeout() {
     let late = json!({ "deadline": "2026-11-21T11:30:00Z" });
-    let failed = |fault| Some(HealthResult::Failed(fault, "check".into()));
+    let failed = |fault| Some(HealthResult::Failed(fault, FailedChecks::unnamed("check")));
 
     for (phase, next, unverified) in [
         ("Verifying", "Recovering", "Broken"),
@@ -71,9 +71,12 @@ fn every_result_has_a_timeout() {
             "h1 CheckHealth"
         );
         assert_eq!(decide(phase, None, &late), "h1 CheckHealth");
-        for result in [HealthResult::Waiting, HealthResult::Unknown] {
+        for result in [
+            HealthResult::Waiting("check".into()),
+            HealthResult::Unknown(FailedChecks::unnamed("check")),
+        ] {
             assert_eq!(
-                decide(phase, Some(result("check".into())), &late),
+                decide(phase, Some(result), &late),
                 format!("h1 goes to {unverified} None")
             );
         }
@@ -171,7 +174,7 @@ fn failing(fault: Fault, minutes: i64) -> Host {
     let record = json!({ "transaction": "0123456789abcdef", "state": "Available" });
     let h1 = host("h1", &json!({ "rollbacks": [record] })).in_phase("Verifying", &["a"], &fields);
     Host {
-        health: Some(HealthResult::Failed(fault, "check".into())),
+        health: Some(HealthResult::Failed(fault, FailedChecks::unnamed("check"))),
         ..h1.reports("Done", &json!({}))
     }
 }

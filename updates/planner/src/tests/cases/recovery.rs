@@ -21,7 +21,7 @@ fn a_check_that_cannot_run_at_its_deadline_has_failed() {
     let mut h1 = host("h1", &status)
         .in_phase("Verifying", &["a"], &fields)
         .reports("Done", &json!({}));
-    h1.health = Some(HealthResult::Unknown("dns".into()));
+    h1.health = Some(HealthResult::Unknown(FailedChecks::unnamed("dns")));
     assert_eq!(
         decided(&json!({}), &[h1]),
         "h1 goes to RollingBack Some(HealthCheckFailed)"
@@ -100,7 +100,10 @@ fn a_failing_server_releases_the_vip_as_soon_as_another_server_is_ready() {
         &json!({ "since": now() }),
     );
     (h1.server, h1.cordon) = (true, NodeCordon::Ours);
-    h1.health = Some(HealthResult::Failed(Fault::Driver, "csi".into()));
+    h1.health = Some(HealthResult::Failed(
+        Fault::Driver,
+        FailedChecks::unnamed("csi"),
+    ));
 
     for (ready, phase) in [(false, "Verifying"), (true, "ReleasingVip")] {
         let h2 = Host {
@@ -122,7 +125,10 @@ fn a_skipped_probe_moves_no_pod_to_a_peer_that_can_be_the_cause() {
         .in_phase("Verifying", &[], &json!({ "id": "1".repeat(16) }))
         .booted(false);
     h1.update.spec.evidence[0].skipped = vec![Probe::Pods];
-    h1.health = Some(HealthResult::Failed(Fault::Network, "network/pods".into()));
+    h1.health = Some(HealthResult::Failed(
+        Fault::Network,
+        FailedChecks::unnamed("network/pods"),
+    ));
     let t = h1.transaction();
     (t.work, t.periods[0].change, t.remaining_pods) = (Work::Check, Change::Check, None);
     let hosts = [h1, host("h2", &json!({})), host("h3", &json!({}))];

@@ -220,6 +220,7 @@ impl NodeTransition<'_> {
         UpdateBackoff {
             failure: UpdateFailure {
                 reason: Reason::CommandFailed,
+                check: None,
                 message: format!("cannot set the label of the upgrade Plan on the node: {error}"),
                 at: Time(self.now),
             },
