@@ -154,6 +154,13 @@ impl Model {
                 }
                 state.cluster_mut().objects.handle(request)
             }
+            ("PATCH", _) if path.contains("/pods/") && path.ends_with("/status") => {
+                let request = ApiRequest {
+                    path: path.trim_end_matches("/status").to_owned(),
+                    ..request.clone()
+                };
+                state.serve_api(server, 0, &request)
+            }
             ("POST" | "PATCH", _) if path.contains(updates_api::names::GROUP) => {
                 let now = state.now;
                 write_custom_resource(&mut state.cluster_mut().objects, request, now)
