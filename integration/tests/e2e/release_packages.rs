@@ -231,7 +231,7 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
     let directory = tempfile::tempdir()?;
     pack("pack-operator", &[], directory.path())?;
     let version = env!("CARGO_PKG_VERSION");
-    let lab = Lab::up(&LabSpec::hosts(1))?;
+    let lab = Lab::up(&LabSpec::hosts(1).with_fastest_kubernetes())?;
     let h1 = lab.host("h1")?;
     let helm = fs::read(root().join("target/tools/bin/helm"))?;
     h1.write("/usr/local/bin/helm", 0o755, helm)?;

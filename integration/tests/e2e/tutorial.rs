@@ -39,7 +39,7 @@ fn from_nothing_to_a_patched_cluster() -> Result<()> {
 #[test]
 fn the_readme_builds_a_cluster_and_enables_updates() -> Result<()> {
     let [build, disable] = steps(include_str!("../../../README.md"))?;
-    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let lab = Lab::up(&LabSpec::hosts(2).with_fastest_kubernetes())?;
     let [server, agent] = lab.hosts() else {
         bail!("the lab has two hosts")
     };
