@@ -189,7 +189,7 @@ pub async fn check_reset_storage(k3s: &K3sHost) -> Result<()> {
 /// Queries the file system of each directory, if the host has a network file system. The directories
 /// do not have to exist.
 async fn require_response(machine: &Machine, directories: &[PathBuf]) -> Result<()> {
-    let mounts = machine.fs.mounts()?.unwrap_or_default();
+    let mounts = machine.fs.mounts()?;
     let is_remote = |mount: &Mount| {
         REMOTE_TYPES
             .iter()
@@ -272,10 +272,7 @@ pub(crate) fn belongs_to_k3s(path: &Path, data_dir: &Path) -> bool {
 
 /// Returns the mount points of the host, in the order of the mount table.
 fn list_mounts(fs: &FileSystem) -> Result<Vec<String>> {
-    let mounts = fs
-        .mounts()?
-        .ok_or_else(|| Error::failed(format!("{} does not exist", Mount::TABLE)))?;
-    Ok(mounts.into_iter().map(|mount| mount.point).collect())
+    Ok(fs.mounts()?.into_iter().map(|mount| mount.point).collect())
 }
 
 /// Returns the first of the `targets` that is `data_dir` or belongs to k3s, and is not mounted.

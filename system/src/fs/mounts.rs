@@ -18,7 +18,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    pub const TABLE: &str = "/proc/self/mountinfo";
+    const TABLE: &str = "/proc/self/mountinfo";
 
     fn parse(line: &str) -> Result<Self> {
         let info = MountInfo::from_line(line)
@@ -35,14 +35,15 @@ impl Mount {
 }
 
 impl FileSystem {
-    /// Returns the mounts in the order of the mount table, or `None` if the table does not exist.
+    /// Returns the mounts in the order of the mount table.
     ///
     /// # Errors
-    /// Fails if the table cannot be read, is not UTF-8, or has a malformed line.
-    pub fn mounts(&self) -> Result<Option<Vec<Mount>>> {
-        self.read_text(Mount::TABLE)?
-            .map(|table| table.lines().map(Mount::parse).collect())
-            .transpose()
+    /// Fails if the table is missing, cannot be read, is not UTF-8, or has a malformed line.
+    pub fn mounts(&self) -> Result<Vec<Mount>> {
+        let table = self
+            .read_to_string(Mount::TABLE)
+            .context(format_args!("cannot read {}", Mount::TABLE))?;
+        table.lines().map(Mount::parse).collect()
     }
 }
 
@@ -90,7 +91,7 @@ mod tests {
     fn a_missing_or_malformed_table_is_not_an_empty_table() {
         let root = tempfile::tempdir().unwrap();
         let fs = FileSystem::at(root.path());
-        assert_eq!(fs.mounts().unwrap(), None);
+        assert!(fs.mounts().is_err());
 
         fs.create_dir_all("/proc/self").unwrap();
         fs.write(Mount::TABLE, "2 1 8:2 / /data\n").unwrap();

@@ -91,7 +91,7 @@ impl SystemdBoot {
 
 /// Returns the reason why a one-time boot is not possible.
 pub(super) fn obstacle(machine: &Machine) -> Result<Option<String>> {
-    let mounts = machine.fs.mounts()?.unwrap_or_default();
+    let mounts = machine.fs.mounts()?;
     // In a pod, the mount point starts with the directory at which the host is mounted.
     let is_read_only = mounts.iter().any(|mount| {
         mount.point.ends_with(VARIABLES) && mount.fs_type == "efivarfs" && mount.is_read_only

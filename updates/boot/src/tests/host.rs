@@ -127,6 +127,10 @@ impl TestHost {
             "/proc/cmdline",
             &format!("BOOT_IMAGE=/vmlinuz {parameters}"),
         );
+        self.write(
+            "/proc/self/mountinfo",
+            "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n",
+        );
         self.write(BOOT_ID, &(self.read(BOOT_ID) + "1"));
         self.fs.remove_file(crate::record::DISARMED).unwrap();
     }
