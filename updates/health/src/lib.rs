@@ -276,14 +276,16 @@ impl HealthGate {
             return Ok(Snapshot::default());
         }
 
-        let csi = Api::<CSINode>::all(client.clone())
-            .get_opt(&self.node)
-            .await?;
+        // A node can only lose the drivers that it had.
+        let csi = if baseline.is_some_and(|baseline| baseline.capacities.is_empty()) {
+            None
+        } else {
+            Api::<CSINode>::all(client.clone())
+                .get_opt(&self.node)
+                .await?
+        };
         let (now, excluded) = (self.clock.now(), &spec.health_checks.excluded);
-        let (network_policies, local) = tokio::try_join!(
-            queries::network_policies(client),
-            queries::local_pods(client, &self.node, excluded, now),
-        )?;
+        let local = queries::local_pods(client, &self.node, excluded, now).await?;
 
         let mut owners: BTreeSet<_> = match baseline {
             Some(baseline) => baseline.workloads.iter().map(|w| w.owner.clone()).collect(),
@@ -313,7 +315,7 @@ impl HealthGate {
             has_hooks: spec.hooks.post_update_job.is_some()
                 || spec.host.post_update_command.is_some()
                 || !spec.hooks.node_metadata.during.is_empty(),
-            network_policies,
+            network_policies: None,
             workloads,
             failing_pods,
             failed_queries,
@@ -330,6 +332,10 @@ impl HealthGate {
                     .retain(|probe| !probe_pods::SLOW_PROBES.contains(probe));
             }
             snapshot.probes = self.prober.latest_results(&node).await?;
+        }
+
+        if baseline.is_none() || snapshot.has_failed_probe() {
+            snapshot.network_policies = Some(queries::network_policies(client).await?);
         }
         Ok(snapshot)
     }

@@ -9,6 +9,8 @@ use super::*;
 pub(crate) const WEB: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
 const WEB_POD: &str = "/api/v1/namespaces/shop/pods/web-abc-1";
 const PROBES: &str = "/api/v1/namespaces/kube-system/pods";
+const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/kube-system/networkpolicies";
+const CSI_NODE: &str = "/apis/storage.k8s.io/v1/csinodes/h1";
 
 pub(crate) fn owned_pod(
     name: &str,
@@ -59,7 +61,8 @@ async fn result_after(change: impl FnOnce(&FakeApi)) -> HealthResult {
         "/api/v1/nodes/h1",
         json!({ "metadata": { "name": "h1", "uid": "u" } }),
     );
-    api.fail("GET", "/apis/storage.k8s.io/v1/csinodes/h1", 404);
+    let drivers = json!([{ "name": "disk.example.com", "nodeID": "h1" }]);
+    api.put(CSI_NODE, json!({ "spec": { "drivers": drivers } }));
     let web =
         json!({ "replicas": 1, "selector": { "matchLabels": { "app": "web" } }, "template": {} });
     api.put(WEB, json!({ "metadata": { "name": "web" }, "spec": web }));
@@ -143,11 +146,7 @@ async fn every_failed_request_is_unknown() {
         ("GET", "/api/v1/nodes/h1"),
         ("GET", "/api/v1/pods"),
         ("GET", "/api/v1/namespaces/shop/pods"),
-        ("GET", "/apis/storage.k8s.io/v1/csinodes/h1"),
-        (
-            "GET",
-            "/apis/networking.k8s.io/v1/namespaces/kube-system/networkpolicies",
-        ),
+        ("GET", CSI_NODE),
         ("GET", PROBES),
     ] {
         let result = result_after(|api| api.fail(method, path, 500)).await;
@@ -155,6 +154,33 @@ async fn every_failed_request_is_unknown() {
             matches!(result, HealthResult::Unknown(_)),
             "{path}: {result:?}"
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_csi_driver_is_a_failure() {
+    let result = result_after(|api| api.put(CSI_NODE, json!({ "spec": { "drivers": [] } }))).await;
+    assert!(
+        matches!(result, HealthResult::Failed(Fault::Driver, _)),
+        "{result:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_failed_probe_depends_on_the_network_policies() {
+    let changes: [fn(&FakeApi); 2] = [
+        |api| api.fail("GET", POLICIES, 500),
+        |api| api.put(&format!("{POLICIES}/deny"), json!({ "spec": {} })),
+    ];
+    for change in changes {
+        assert_eq!(result_after(change).await, HealthResult::Passed);
+
+        let result = result_after(|api| {
+            change(api);
+            probes_report_dns(api, &json!({ "Failed": "timed out" }));
+        })
+        .await;
+        assert!(matches!(result, HealthResult::Unknown(_)), "{result:?}");
     }
 }
 
@@ -209,7 +235,7 @@ async fn a_workload_that_cannot_be_queried_affects_only_its_own_check() {
 async fn workloads_are_queried_after_the_probes_and_at_a_limited_rate() {
     let api = FakeApi::default();
     api.put("/api/v1/nodes/h1", json!({ "metadata": { "uid": "u" } }));
-    api.fail("GET", "/apis/storage.k8s.io/v1/csinodes/h1", 404);
+    api.fail("GET", CSI_NODE, 404);
     for name in (0..30).map(|n| format!("db{n}")) {
         let pod = owned_pod(&name, ("example.com/v1", "Database", &name), "Always");
         api.put(&format!("/api/v1/namespaces/shop/pods/{name}"), pod);
@@ -235,6 +261,12 @@ async fn workloads_are_queried_after_the_probes_and_at_a_limited_rate() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(snapshots(), 1 + 4, "the baseline, and a snapshot every 3 s");
+
+    // A node without drivers passes its probes, so only the baseline needs these objects.
+    for path in [POLICIES, CSI_NODE] {
+        let reads = api.requests().into_iter().filter(|r| r.ends_with(path));
+        assert_eq!(reads.count(), 1, "{path}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

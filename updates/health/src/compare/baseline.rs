@@ -23,10 +23,9 @@ impl Snapshot {
         excluded: &[CheckPattern],
         now: Timestamp,
     ) -> Result<Baseline, String> {
-        let results = self
-            .probes
-            .as_ref()
-            .ok_or_else(|| Finding::probes_running().to_string())?;
+        let (Some(results), Some(network_policies)) = (&self.probes, &self.network_policies) else {
+            return Err(Finding::probes_running().to_string());
+        };
 
         let mut probes = Vec::new();
         let mut skipped = Vec::new();
@@ -95,7 +94,7 @@ impl Snapshot {
                 matches!(result, ProbeResult::Prevented(_) | ProbeResult::Unknown(_))
             }),
             skipped_checks: (!skipped.is_empty()).then(|| finding::describe(&skipped)),
-            network_policies: self.network_policies.clone(),
+            network_policies: network_policies.clone(),
             faults,
             reboot_blocked: false,
             capacities: self.node.capacities.clone(),

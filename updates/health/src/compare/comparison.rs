@@ -197,7 +197,7 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
         return vec![Finding::probes_running()];
     };
 
-    let has_new_policies = snapshot.network_policies != baseline.network_policies;
+    let has_new_policies = snapshot.may_have_new_policies(baseline);
     // The drain can have evicted the only pod of an admission webhook or of the cluster DNS.
     let has_evicted_service = remaining_workloads(baseline, snapshot)
         .any(|(before, now)| workloads::is_down_after_eviction(before, now));

@@ -29,7 +29,7 @@ pub(crate) fn sample_result(
             probe,
             Probe::PodStart | Probe::PodStop | Probe::SubPath | Probe::HostDns
         );
-        uses_network && snapshot.network_policies != baseline.network_policies
+        uses_network && snapshot.may_have_new_policies(baseline)
             || PRESSURES
                 .iter()
                 .any(|condition| snapshot.node.faults.contains(*condition))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use updates_api::api::{Probe, WorkloadName};
+use updates_api::api::{Baseline, Probe, WorkloadName};
 
 /// One observation of a node and of the workloads that use the node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -12,8 +12,9 @@ pub struct Snapshot {
     pub node: NodeState,
     /// Results of the latest probe pods. `None` until the first probe pods have finished.
     pub probes: Option<ProbeResults>,
-    /// Digest of the `NetworkPolicies` that can affect the probes.
-    pub network_policies: String,
+    /// Digest of the `NetworkPolicies` that can affect the probes. A changed policy only explains a
+    /// failed probe, so the digest is `None` unless a probe has failed or the snapshot is a baseline.
+    pub network_policies: Option<String>,
     /// Workloads that have pods on the node, or had pods there in the baseline. A deleted workload
     /// is absent.
     pub workloads: Vec<Workload>,
@@ -26,6 +27,18 @@ pub struct Snapshot {
     pub has_hooks: bool,
     /// Objects that do not pass a resource health check.
     pub resources: Vec<ResourceFinding>,
+}
+
+impl Snapshot {
+    pub(crate) fn has_failed_probe(&self) -> bool {
+        let mut results = self.probes.iter().flat_map(BTreeMap::values);
+        results.any(|result| matches!(result, ProbeResult::Failed(_)))
+    }
+
+    /// Returns true unless the `NetworkPolicies` are known to equal those of `baseline`.
+    pub(crate) fn may_have_new_policies(&self, baseline: &Baseline) -> bool {
+        self.network_policies.as_ref() != Some(&baseline.network_policies)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -78,6 +78,7 @@ fn healthy() -> Snapshot {
                 vec![pod("logs-a", Placement::Local, 0)],
             ),
         ],
+        network_policies: Some("none".into()),
         ..Snapshot::default()
     }
 }
@@ -242,7 +243,7 @@ fn a_rejected_probe_pod_fails_unless_the_drain_has_stopped_a_workload() {
 #[test]
 fn a_new_network_policy_makes_a_failed_probe_unknown() {
     let result = outcome(&healthy(), Scope::Node, |s, _| {
-        s.network_policies = "default-deny".into();
+        s.network_policies = Some("default-deny".into());
         set_probe(s, Probe::Dns, ProbeResult::Failed("timed out".into()));
     });
     assert!(result.starts_with("Unknown"), "{result}");
@@ -500,7 +501,7 @@ fn a_sample_fails_only_for_a_probe_without_another_explanation() {
         Uncompared(_)
     ));
 
-    snapshot.network_policies = "changed".into();
+    snapshot.network_policies = Some("changed".into());
     assert!(matches!(
         sample(&snapshot, &ProbeResult::Passed, 1),
         Unknown(_)
