@@ -85,6 +85,18 @@ async fn a_pinned_pod_keeps_running_if_another_pod_does_not_terminate() {
     }
 }
 
+#[tokio::test]
+async fn no_node_is_listed_for_a_pod_with_a_node_name() {
+    let api = FakeApi::default();
+    let managed = json!([{ "fieldsV1": { "f:spec": { "f:nodeName": {} } } }]);
+    let pod = json!({ "metadata": { "name": "zigbee", "managedFields": managed } });
+    let pod = serde_json::from_value(pod).unwrap();
+
+    let pinned = placement::pinned_pods(&api.client(), "h1", &[&pod]).await;
+    assert_eq!(pinned.unwrap(), [PodName::of_pod(&pod)].into());
+    assert_eq!(api.requests(), [""; 0]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_pinned_pod_leaves_before_a_pod_that_waits_for_it() {
     let api = with_pinned_pod(select_node);

@@ -97,19 +97,22 @@ pub(super) async fn pinned_pods(
     drained: &str,
     pods: &[&Pod],
 ) -> kube::Result<BTreeSet<PodName>> {
-    let mut items = Vec::new();
+    // No node fits a pod with `nodeName`, so a search for that pod would list all nodes.
+    let (mut pinned, mut items) = (BTreeSet::new(), Vec::new());
     for pod in pods {
-        items.push((*pod, volume_selectors(client, pod).await?));
+        if bypasses_scheduler(pod) {
+            pinned.insert(PodName::of_pod(pod));
+        } else {
+            items.push((*pod, volume_selectors(client, pod).await?));
+        }
     }
 
-    let pinned = without_other_node(client, drained, items, |(pod, volumes), node| {
+    let unplaced = without_other_node(client, drained, items, |(pod, volumes), node| {
         may_run_on(pod, node) && volumes.iter().all(|volume| is_selected(volume, node))
-    });
-    Ok(pinned
-        .await?
-        .into_iter()
-        .map(|(pod, _)| PodName::of_pod(pod))
-        .collect())
+    })
+    .await?;
+    pinned.extend(unplaced.into_iter().map(|(pod, _)| PodName::of_pod(pod)));
+    Ok(pinned)
 }
 
 /// Returns true if the taints and labels of `node` admit `pod` and its bound volumes.
