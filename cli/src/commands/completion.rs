@@ -6,6 +6,7 @@ use clap::{Args, CommandFactory as _};
 use system::Result;
 
 use super::Cli;
+use crate::output;
 
 /// Print a shell completion script
 #[derive(Debug, Args)]
@@ -22,17 +23,11 @@ pub struct CompletionCommand {
 }
 
 impl CompletionCommand {
-    #[expect(
-        clippy::unnecessary_wraps,
-        reason = "all commands have the same return type"
-    )]
     pub fn run(self) -> Result<ExitCode> {
-        clap_complete::generate(
-            self.shell,
-            &mut Cli::command(),
-            "smartup",
-            &mut std::io::stdout(),
-        );
+        // The generator panics if a write fails.
+        let mut script = Vec::new();
+        clap_complete::generate(self.shell, &mut Cli::command(), "smartup", &mut script);
+        output::print_text(&String::from_utf8_lossy(&script))?;
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -86,14 +86,13 @@ impl ConfigCommand {
                 endpoint,
             } => {
                 let api = api_address(vip, endpoint.as_ref());
-                anstream::print!("{}", example(api.as_ref(), &hosts)?);
+                output::print_text(&example(api.as_ref(), &hosts)?)?;
             }
             ConfigAction::Schema => {
-                anstream::println!(
-                    "{}",
+                output::print_line(
                     serde_json::to_string_pretty(&file::json_schema(updates_rules()))
-                        .context("cannot print the schema")?
-                );
+                        .context("cannot print the schema")?,
+                )?;
             }
             ConfigAction::Validate {
                 config,

@@ -13,7 +13,7 @@ use cluster::kubeconfig::{
 use system::{Error, Result};
 
 use super::target::TargetArgs;
-use crate::output::{OutputFormat, print_dry_run};
+use crate::output::{self, OutputFormat, print_dry_run};
 
 /// Print the admin kubeconfig, or merge it into your kubeconfig
 ///
@@ -64,7 +64,7 @@ impl KubeconfigCommand {
         };
 
         if !self.merge {
-            print!("{}", admin.expose()?);
+            output::print_text(&admin.expose()?)?;
             return Ok(ExitCode::SUCCESS);
         }
 
@@ -100,7 +100,7 @@ impl KubeconfigCommand {
         }
 
         let stored = store_kubeconfig(&path, &admin, self.use_context)?;
-        anstream::println!("{}", describe_merge(&stored, &path, &admin.name));
+        output::print_line(describe_merge(&stored, &path, &admin.name))?;
         Ok(ExitCode::SUCCESS)
     }
 }

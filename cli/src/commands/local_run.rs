@@ -12,6 +12,7 @@ use system::{Error, Machine, Result, RunSummary};
 
 use super::args::HostArgs;
 use crate::exit;
+use crate::output;
 
 /// The next steps after `smartup init` has created a cluster at the address of this host.
 const SINGLE_NODE_STEPS: &str = "
@@ -109,7 +110,7 @@ pub fn print_host_done_event(result: Result<RunSummary, &Error>, dry_run: bool) 
             json!({ "event": "host_done", "outcome": "failed", "error": e.chain(), "hint": e.hint })
         }
     };
-    anstream::println!("{event}");
+    output::print_progress(&event.to_string());
 }
 
 fn describe_setup(report: &SetupReport<'_>, next_steps: &str) -> String {

@@ -14,6 +14,7 @@ use updates_installer::ManifestOptions;
 use updates_installer::image::ImageReference;
 use updates_runtime::{ClusterClients, PodContext};
 
+use crate::output;
 use crate::signals::stop_on_signal;
 
 /// Generate the manifest or the Helm chart of the operator
@@ -187,12 +188,10 @@ impl OperatorCommand {
                     plans,
                 };
                 if let Some(namespace) = &options.plans {
-                    anstream::println!(
-                        "{}---",
-                        updates_installer::render_plans_manifest(namespace)?
-                    );
+                    let manifest = updates_installer::render_plans_manifest(namespace)?;
+                    output::print_line(format!("{manifest}---"))?;
                 }
-                anstream::print!("{}", updates_installer::render_manifest(&image, &options)?);
+                output::print_text(&updates_installer::render_manifest(&image, &options)?)?;
             }
             OperatorAction::Chart { directory, image } => {
                 write_chart(&directory, &image_or_default(image)?)?;

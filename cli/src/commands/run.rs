@@ -88,7 +88,7 @@ impl RunCommand {
         let is_table = matches!(self.format.output, OutputFormat::Table);
         let print_result = |host: &HostOutput| {
             if is_table {
-                anstream::println!("{}", describe_host(host));
+                output::print_progress(&describe_host(host));
             }
         };
 

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use system::{Error, Result};
 
 use super::target::TargetArgs;
-use crate::output::Terminal;
+use crate::output::{self, Terminal};
 use crate::signals::stop_on_signal;
 
 /// Create a support bundle with secrets redacted
@@ -71,7 +71,7 @@ impl SupportCommand {
         let summary = Box::pin(bundle).await?;
 
         anstream::eprint!("{summary}");
-        anstream::println!("{}", path.display());
+        output::print_line(path.display())?;
         anstream::eprintln!(
             "Secrets are redacted, but hostnames and IP addresses are not. Review the bundle \
              before you share it."

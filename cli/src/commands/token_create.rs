@@ -12,7 +12,7 @@ use system::{Error, Machine, Result};
 
 use super::args::{DryRunArgs, RoleArg};
 use crate::local::this_host;
-use crate::output::{OutputFormat, print_dry_run};
+use crate::output::{self, OutputFormat, print_dry_run};
 
 /// Create a join token for a new node
 ///
@@ -61,7 +61,7 @@ impl CreateTokenCommand {
         let Some(join_token) = create_join_token(&host, role, &self.node_ip).await? else {
             return print_dry_run(host.planned(), OutputFormat::Table);
         };
-        println!("{}", join_token.expose()?);
+        output::print_line(join_token.expose()?)?;
         anstream::eprintln!("{}", describe_join_token(&join_token));
         Ok(ExitCode::SUCCESS)
     }

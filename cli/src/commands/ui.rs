@@ -8,6 +8,7 @@ use cluster::updates::status_page::{PageProxy, REQUEST_TIMEOUT, listen};
 use system::Result;
 
 use super::api_target::ApiTargetArgs;
+use crate::output;
 use crate::signals::stop_on_signal;
 
 /// Open the status page in a browser (requires the operator)
@@ -41,7 +42,7 @@ impl UiCommand {
         let proxy = PageProxy::connect(self.api.open_client(REQUEST_TIMEOUT).await?).await?;
         let stop = stop_on_signal()?;
         let url = proxy.url(&listener)?;
-        anstream::println!("{url}");
+        output::print_line(&url)?;
         anstream::eprintln!("Serving the status page. Press Ctrl-C to stop.");
         if !self.no_browser {
             open_browser(&url);

@@ -203,7 +203,7 @@ impl UpgradeCommand {
         let is_text =
             self.output.events.is_none() && self.output.format.output == OutputFormat::Table;
         if self.dry_run && is_text {
-            anstream::println!("{}", report.order);
+            output::print_line(&report.order)?;
         }
 
         if report.config_differs && !self.dry_run && code == ExitCode::SUCCESS {

@@ -71,10 +71,9 @@ impl OutputArgs {
                     hint: e.hint.as_deref(),
                 },
             };
-            anstream::println!(
-                "{}",
-                serde_json::to_string(&event).context("cannot serialize the output as JSON")?
-            );
+            super::print_line(
+                serde_json::to_string(&event).context("cannot serialize the output as JSON")?,
+            )?;
             return outcome.map(|_| ());
         }
         super::print_data(&outcome?, self.format.output, to_text)

@@ -21,7 +21,8 @@ pub use progress::ProgressDisplay;
 pub use status_lines::StatusLines;
 pub use terminal::Terminal;
 
-use std::io::{IsTerminal as _, Write as _};
+use std::fmt::Display;
+use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -32,7 +33,7 @@ use system::{Context as _, Error, Result};
 /// Prints data to stdout in the given format. `table` renders the human-readable form.
 ///
 /// # Errors
-/// Fails if the data cannot be serialized as JSON or YAML.
+/// Fails if the data cannot be serialized as JSON or YAML, or cannot be written.
 pub fn print_data<T: Serialize>(
     data: &T,
     format: OutputFormat,
@@ -45,8 +46,34 @@ pub fn print_data<T: Serialize>(
         OutputFormat::Yaml => serde_saphyr::to_string(data)
             .map_err(|e| Error::failed("cannot serialize the output as YAML").because(e))?,
     };
-    anstream::println!("{}", text.trim_end());
-    Ok(())
+    print_line(text.trim_end())
+}
+
+/// Prints a result to stdout. A reader such as `head` may close the pipe early.
+///
+/// # Errors
+/// Fails if stdout cannot be written for another reason, such as a full disk.
+pub fn print_text(text: &str) -> Result<()> {
+    write_text(&mut anstream::stdout().lock(), text)
+}
+
+/// Works like [`print_text`], and ends the line.
+pub fn print_line(line: impl Display) -> Result<()> {
+    print_text(&format!("{line}\n"))
+}
+
+/// Prints a line to stdout during an operation, which a failed write must not interrupt.
+pub fn print_progress(line: &str) {
+    if let Err(error) = print_line(line) {
+        tracing::warn!("{}", error.chain());
+    }
+}
+
+fn write_text(out: &mut impl std::io::Write, text: &str) -> Result<()> {
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        result => result.context("cannot write to stdout"),
+    }
 }
 
 /// Returns whether stderr is a terminal that supports redrawing lines.
@@ -133,5 +160,21 @@ pub fn require_confirmation(target: &str, question: &str) -> Result<()> {
         Ok(())
     } else {
         Err(Error::failed("canceled: nothing was changed"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closed_pipe_ends_the_output_but_a_full_disk_is_an_error() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        drop(reader);
+        write_text(&mut writer, "data").unwrap();
+
+        let mut disk = [0; 2];
+        let error = write_text(&mut disk.as_mut_slice(), "data").unwrap_err();
+        assert!(error.chain().starts_with("cannot write to stdout"));
     }
 }

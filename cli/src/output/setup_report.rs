@@ -59,7 +59,7 @@ pub fn print_report(
         }
         OutputFormat::Table if output.events.is_some() => {}
         OutputFormat::Table => {
-            anstream::println!("{}", format_report(results, hosts, plan, file, verbose));
+            super::print_line(format_report(results, hosts, plan, file, verbose))?;
         }
     }
     Ok(ExitCode::from(exit_code(results)))

@@ -6,7 +6,6 @@ use cluster::updates::client::REQUEST_TIMEOUT;
 use jiff::Zoned;
 use system::Result;
 
-use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;
 
@@ -21,7 +20,7 @@ pub struct BanCommand {
 impl BanCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        ban(&objects, &self.items, print_line).await
+        ban(&objects, &self.items, output::print_progress).await
     }
 }
 
@@ -35,7 +34,7 @@ pub struct UnbanCommand {
 impl UnbanCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        unban(&objects, &self.versions, print_line).await
+        unban(&objects, &self.versions, output::print_progress).await
     }
 }
 

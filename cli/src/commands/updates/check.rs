@@ -5,8 +5,8 @@ use cluster::updates::client::REQUEST_TIMEOUT;
 use cluster::updates::immediate::request_check;
 use system::Result;
 
-use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
+use crate::output;
 
 #[derive(Debug, Args)]
 pub struct CheckCommand {}
@@ -14,9 +14,9 @@ pub struct CheckCommand {}
 impl CheckCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        request_check(&objects, print_line).await?;
+        request_check(&objects, output::print_progress).await?;
         if !objects.dry_run {
-            anstream::println!("Run `smartup updates status --watch` to see the results.");
+            output::print_line("Run `smartup updates status --watch` to see the results.")?;
         }
         Ok(())
     }

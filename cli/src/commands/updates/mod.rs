@@ -324,7 +324,3 @@ impl UpdatesCommand {
 fn parse_argument<T: FromStr<Err = InvalidInput>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|e: InvalidInput| e.reason)
 }
-
-fn print_line(line: &str) {
-    anstream::println!("{line}");
-}

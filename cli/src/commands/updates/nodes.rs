@@ -7,8 +7,8 @@ use jiff::{Span, Timestamp, Unit, Zoned};
 use system::Result;
 use updates_api::edit::{ManagerEdit, NodeEdit};
 
-use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
+use crate::output;
 
 #[derive(Debug, Args)]
 pub struct SuspendCommand {
@@ -79,9 +79,9 @@ async fn edit_cluster_or_nodes(
 ) -> Result<()> {
     let (objects, nodes) = target.open_nodes(nodes).await?;
     if nodes.is_empty() {
-        patch_manager(&objects, &[cluster_edit], print_line).await
+        patch_manager(&objects, &[cluster_edit], output::print_progress).await
     } else {
-        patch_node_labels(&objects, &nodes, node_edit, print_line).await
+        patch_node_labels(&objects, &nodes, node_edit, output::print_progress).await
     }
 }
 

@@ -7,7 +7,6 @@ use cluster::updates::readiness::{check_readiness, format_readiness};
 use jiff::Zoned;
 use system::{ErrorReason, Result};
 
-use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;
 
@@ -47,6 +46,6 @@ impl PlanUpdatesCommand {
 impl ApproveCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        approve_plan(&objects, &self.plan, print_line).await
+        approve_plan(&objects, &self.plan, output::print_progress).await
     }
 }

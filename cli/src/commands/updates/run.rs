@@ -12,10 +12,10 @@ use system::Result;
 use updates_api::api::{FixRequest, FixRollout};
 use updates_api::{CveId, NamePattern};
 
-use super::{parse_argument, print_line};
+use super::parse_argument;
 use crate::commands::api_target::ApiTargetArgs;
 use crate::commands::args::ConfirmArgs;
-use crate::output::{StatusLines, Terminal, require_confirmation};
+use crate::output::{self, StatusLines, Terminal, require_confirmation};
 use crate::signals::stop_on_signal;
 
 #[derive(Debug, Args)]
@@ -47,9 +47,9 @@ impl RunUpdateCommand {
 
         let effect = "This updates these nodes now, without waiting for a maintenance window";
         let confirm = |preview: &str| self.announce(target, &objects, effect, preview);
-        request_update(&objects, &nodes, confirm, print_line).await?;
+        request_update(&objects, &nodes, confirm, output::print_progress).await?;
         if !objects.dry_run {
-            anstream::println!("Run `smartup updates status --watch` to follow the progress.");
+            output::print_line("Run `smartup updates status --watch` to follow the progress.")?;
         }
         Ok(())
     }
@@ -93,12 +93,11 @@ impl RunUpdateCommand {
         let show = move |lines| display.show(lines);
         let outcomes = run_fix(objects, rollout, &stop_on_signal()?, &Terminal, show).await?;
         if objects.dry_run {
-            anstream::println!("requested {targets} (dry run)");
-            return Ok(());
+            return output::print_line(format!("requested {targets} (dry run)"));
         }
 
         for outcome in &outcomes {
-            anstream::println!("{outcome}");
+            output::print_line(outcome)?;
         }
         check_outcomes(&request, &outcomes)
     }
@@ -113,7 +112,7 @@ impl RunUpdateCommand {
     ) -> Result<()> {
         let text = format!("{effect}:\n{preview}\n");
         if objects.dry_run {
-            anstream::print!("{text}");
+            output::print_text(&text)?;
         } else if self.confirm.yes {
             anstream::eprint!("{text}");
         } else {

@@ -5,8 +5,8 @@ use cluster::updates::client::REQUEST_TIMEOUT;
 use cluster::updates::share::share_rollout_status;
 use system::Result;
 
-use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
+use crate::output;
 
 #[derive(Debug, Args)]
 pub struct ShareCommand {}
@@ -14,8 +14,10 @@ pub struct ShareCommand {}
 impl ShareCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let (objects, url) = target.open_shared(REQUEST_TIMEOUT).await?;
-        if let Some(kubeconfig) = share_rollout_status(&objects, &url, print_line).await? {
-            print!("{kubeconfig}");
+        if let Some(kubeconfig) =
+            share_rollout_status(&objects, &url, output::print_progress).await?
+        {
+            output::print_text(&kubeconfig)?;
         }
         Ok(())
     }

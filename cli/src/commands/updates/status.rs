@@ -50,7 +50,7 @@ impl UpdatesStatusCommand {
             // Move the cursor to the top left corner, and clear the screen.
             print!("\x1b[H\x1b[2J");
         } else if self.format.output == OutputFormat::Yaml {
-            println!("---");
+            output::print_progress("---");
         }
     }
 }
