@@ -64,11 +64,12 @@ impl ImageReference {
 impl FromStr for ImageReference {
     type Err = InvalidInput;
 
-    /// Parses an image reference. Only the length and the characters are validated, because the
-    /// kubelet resolves the registry.
+    /// Parses an image reference. Rejects a URL, and otherwise validates only the length and the
+    /// characters, because the kubelet resolves the registry.
     fn from_str(text: &str) -> Result<Self, InvalidInput> {
         if text.len() > 400
             || !text.chars().all(is_reference_char)
+            || text.contains("://")
             || !text.starts_with(|c: char| c.is_ascii_alphanumeric())
             || !text.ends_with(|c: char| c.is_ascii_alphanumeric())
         {
@@ -129,7 +130,16 @@ mod tests {
             ("0.1.0-1a2b3c4d5e6f", VERSION)
         );
         assert_eq!(custom.pull_policy(), "IfNotPresent");
-        for bad in ["", "a b", "a\"b", "a\nb: c", ":x", "x/", "{{ x }}"] {
+        for bad in [
+            "",
+            "a b",
+            "a\"b",
+            "a\nb: c",
+            ":x",
+            "x/",
+            "{{ x }}",
+            "https://a/b",
+        ] {
             assert!(bad.parse::<ImageReference>().is_err(), "{bad}");
         }
     }
