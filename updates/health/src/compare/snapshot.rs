@@ -32,7 +32,7 @@ pub struct Snapshot {
 impl Snapshot {
     pub(crate) fn has_failed_probe(&self) -> bool {
         let mut results = self.probes.iter().flat_map(BTreeMap::values);
-        results.any(|result| matches!(result, ProbeResult::Failed(_)))
+        results.any(|result| matches!(result, ProbeResult::Failed(_) | ProbeResult::Retrying(_)))
     }
 
     /// Returns true unless the `NetworkPolicies` are known to equal those of `baseline`.
