@@ -82,6 +82,12 @@ impl Comparison {
             )];
         }
 
+        // A `Broken` node returns to service despite a failed `DaemonSet`, so all other checks must pass first.
+        let is_other = |finding: &Finding| finding.severity != Severity::Failed(Fault::DaemonSet);
+        if self.scope == Scope::Repair && findings.iter().any(is_other) {
+            findings.retain(is_other);
+        }
+
         let Some(severity) = findings.iter().map(|finding| finding.severity).min() else {
             return HealthResult::Passed;
         };

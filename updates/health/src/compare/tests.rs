@@ -110,6 +110,29 @@ fn set_probe(snapshot: &mut Snapshot, probe: Probe, result: ProbeResult) {
 }
 
 #[test]
+fn a_daemon_set_does_not_hide_an_unconfirmed_probe_of_a_broken_node() {
+    let result_with = |probe: Option<ProbeResult>| {
+        outcome(&healthy(), Scope::Repair, |s, _| {
+            s.workloads[1].pods[0].unready = Some("broken".into());
+            match probe.clone() {
+                Some(result) => set_probe(s, Probe::Pods, result),
+                None => s.probes = None,
+            }
+        })
+    };
+
+    for (probe, expected) in [
+        (None, "Waiting"),
+        (Some(ProbeResult::Retrying("timed out".into())), "Waiting"),
+        (Some(ProbeResult::Unknown("no peer".into())), "Unknown"),
+        (Some(ProbeResult::Passed), "Failed(DaemonSet"),
+    ] {
+        let result = result_with(probe);
+        assert!(result.starts_with(expected), "{result}");
+    }
+}
+
+#[test]
 fn a_node_fault_counts_only_if_it_is_new() {
     type Fault = fn(&mut Snapshot);
     let faults: [(&str, Fault); 5] = [
