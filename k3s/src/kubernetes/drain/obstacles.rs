@@ -9,7 +9,6 @@ use system::{Error, Result};
 
 use super::admission::check_replacements;
 use super::budget::{DisruptionBudget, Relief};
-use super::placement::may_run_on;
 use super::pod_filter::{DrainPlan, DrainRules, PodName, workload_uid};
 use super::progress::{MAX_LISTED_PODS, describe_blocking_budgets, describe_jobs, refuse_blocked};
 use super::session::{DrainSession, PodSource};
@@ -191,9 +190,8 @@ impl DrainSession {
             unplaced.extend(replaced.into_iter().map(|pod| (budget, pod)));
         }
 
-        let fits = |(_, pod): &(_, &Pod), node: &_| may_run_on(pod, node);
         let mut unplaced =
-            placement::without_other_node(&self.client, &self.node, unplaced, fits).await?;
+            placement::without_other_node(&self.client, &self.node, unplaced, |_, _| true).await?;
 
         // Volumes count only if the drain itself would exhaust the PDB. An operator can relax a PDB
         // that allows no disruption after the cordon.

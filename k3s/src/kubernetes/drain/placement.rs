@@ -66,20 +66,26 @@ pub(super) async fn only_node(client: &Client) -> kube::Result<Option<String>> {
     })
 }
 
-/// Returns the `items` that fit on no node except `drained`. Lists only as many nodes as necessary.
-pub(super) async fn without_other_node<T>(
+/// Returns the `pods` that may run on no node except `drained`. Each pod comes with a value, for which
+/// `fits` can rule out more nodes. Lists only as many nodes as necessary.
+pub(super) async fn without_other_node<'p, T>(
     client: &Client,
     drained: &str,
-    mut items: Vec<T>,
+    pods: Vec<(T, &'p Pod)>,
     fits: impl Fn(&T, &Node) -> bool,
-) -> kube::Result<Vec<T>> {
+) -> kube::Result<Vec<(T, &'p Pod)>> {
+    // No node fits a pod with `nodeName`, so a search for that pod would list all nodes.
+    let (mut unplaced, mut items): (Vec<_>, Vec<_>) = pods
+        .into_iter()
+        .partition(|(_, pod)| bypasses_scheduler(pod));
+
     let nodes = Api::<Node>::all(client.clone());
     let mut params = ListParams::default().limit(NODE_PAGE_SIZE);
 
     while !items.is_empty() {
         let page = nodes.list(&params).await?;
         for node in page.iter().filter(|node| node.name_any() != drained) {
-            items.retain(|item| !fits(item, node));
+            items.retain(|(value, pod)| !(may_run_on(pod, node) && fits(value, node)));
         }
 
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
@@ -87,7 +93,9 @@ pub(super) async fn without_other_node<T>(
             break;
         }
     }
-    Ok(items)
+
+    unplaced.extend(items);
+    Ok(unplaced)
 }
 
 /// Returns the *pinned* pods, which are down from their eviction until the uncordon of `drained`.
@@ -97,22 +105,19 @@ pub(super) async fn pinned_pods(
     drained: &str,
     pods: &[&Pod],
 ) -> kube::Result<BTreeSet<PodName>> {
-    // No node fits a pod with `nodeName`, so a search for that pod would list all nodes.
-    let (mut pinned, mut items) = (BTreeSet::new(), Vec::new());
+    let mut items = Vec::new();
     for pod in pods {
-        if bypasses_scheduler(pod) {
-            pinned.insert(PodName::of_pod(pod));
-        } else {
-            items.push((*pod, volume_selectors(client, pod).await?));
-        }
+        items.push((volume_selectors(client, pod).await?, *pod));
     }
 
-    let unplaced = without_other_node(client, drained, items, |(pod, volumes), node| {
-        may_run_on(pod, node) && volumes.iter().all(|volume| is_selected(volume, node))
+    let pinned = without_other_node(client, drained, items, |volumes, node| {
+        volumes.iter().all(|volume| is_selected(volume, node))
     })
     .await?;
-    pinned.extend(unplaced.into_iter().map(|(pod, _)| PodName::of_pod(pod)));
-    Ok(pinned)
+    Ok(pinned
+        .into_iter()
+        .map(|(_, pod)| PodName::of_pod(pod))
+        .collect())
 }
 
 /// Returns true if the taints and labels of `node` admit `pod` and its bound volumes.
