@@ -71,10 +71,10 @@ impl OutputArgs {
                     hint: e.hint.as_deref(),
                 },
             };
-            super::print_line(
-                serde_json::to_string(&event).context("cannot serialize the output as JSON")?,
-            )?;
-            return outcome.map(|_| ());
+            let printed = serde_json::to_string(&event)
+                .context("cannot serialize the output as JSON")
+                .and_then(super::print_line);
+            return outcome.and(printed);
         }
         super::print_data(&outcome?, self.format.output, to_text)
     }

@@ -2,7 +2,6 @@
 //! a terminal, and JSON lines with `--events`.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
 use std::time::Duration;
 
 use cluster::console::{Changes, HostProgress, outcome_name, shorten_names};
@@ -164,9 +163,7 @@ impl MultiHostProgress {
             HostActivity::Ended(outcome) => json!(HostDoneEvent::new(name, outcome)),
         };
 
-        let mut out = std::io::stdout().lock();
-        // Ignore write errors, because a closed pipe must not interrupt the run.
-        let _ = writeln!(out, "{value}").and_then(|()| out.flush());
+        super::print_progress(&value.to_string());
     }
 }
 

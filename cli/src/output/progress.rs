@@ -1,6 +1,5 @@
 //! Shows the progress of a run on this host.
 
-use std::io::Write as _;
 use std::time::Instant;
 
 use rustix::termios::tcgetwinsize;
@@ -92,10 +91,8 @@ impl ProgressScreen {
 
     fn show_event(&mut self, event: &RunEvent) {
         if self.view.events == Some(EventFormat::Json) {
-            // Ignore write errors, because a closed pipe must not interrupt the run.
             if let Ok(line) = serde_json::to_string(&event.for_output()) {
-                let mut out = std::io::stdout().lock();
-                let _ = writeln!(out, "{line}").and_then(|()| out.flush());
+                super::print_progress(&line);
             }
             return;
         }

@@ -96,10 +96,8 @@ impl RunUpdateCommand {
             return output::print_line(format!("requested {targets} (dry run)"));
         }
 
-        for outcome in &outcomes {
-            output::print_line(outcome)?;
-        }
-        check_outcomes(&request, &outcomes)
+        let printed = outcomes.iter().try_for_each(output::print_line);
+        check_outcomes(&request, &outcomes).and(printed)
     }
 
     /// Shows the drains and reboots. Prompts for confirmation, except with `--yes` or `--dry-run`.
