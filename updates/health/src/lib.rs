@@ -334,8 +334,19 @@ impl HealthGate {
             snapshot.probes = self.prober.latest_results(&node).await?;
         }
 
-        if baseline.is_none() || snapshot.has_failed_probe() {
+        if baseline.is_none() {
             snapshot.network_policies = Some(queries::network_policies(client).await?);
+        } else if snapshot.has_failed_probe() {
+            // Without a digest, the probe is unknown. An error would also restart the probes.
+            snapshot.network_policies = queries::network_policies(client)
+                .await
+                .inspect_err(|error| {
+                    tracing::warn!(
+                        "cannot list the NetworkPolicies: {}",
+                        k3s::describe_api_error(error)
+                    )
+                })
+                .ok();
         }
         Ok(snapshot)
     }

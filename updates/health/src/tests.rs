@@ -56,6 +56,11 @@ fn probes_report_dns(api: &FakeApi, result: &Value) {
 
 /// Records a baseline, applies `change`, and returns the result of a new gate after 90 s.
 async fn result_after(change: impl FnOnce(&FakeApi)) -> HealthResult {
+    results_after(change, 1).await.remove(0)
+}
+
+/// Works like [`result_after`], and returns `count` results that are 2 s apart.
+async fn results_after(change: impl FnOnce(&FakeApi), count: usize) -> Vec<HealthResult> {
     let api = FakeApi::default();
     api.put(
         "/api/v1/nodes/h1",
@@ -88,15 +93,15 @@ async fn result_after(change: impl FnOnce(&FakeApi)) -> HealthResult {
 
     change(&api);
     let mut gate = new_gate();
-    for _ in 0..45 {
-        gate.compare(&spec, &baseline, Scope::Workloads).await;
+    let mut results = Vec::new();
+    for _ in 0..45 + count {
+        results.push(gate.compare(&spec, &baseline, Scope::Workloads).await);
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
-    let result = gate.compare(&spec, &baseline, Scope::Workloads).await;
 
     gate.close().await;
     assert_eq!(api.get(&format!("{PROBES}/probe")), None);
-    result
+    results.split_off(45)
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,12 +180,14 @@ async fn only_a_failed_probe_depends_on_the_network_policies() {
     for change in changes {
         assert_eq!(result_after(change).await, HealthResult::Passed);
 
-        let result = result_after(|api| {
+        // The deadline can expire at any time, and only an unknown result then starts a rollback.
+        let with_failed_probe = |api: &FakeApi| {
             change(api);
             probes_report_dns(api, &json!({ "Failed": "timed out" }));
-        })
-        .await;
-        assert!(matches!(result, HealthResult::Unknown(_)), "{result:?}");
+        };
+        for result in results_after(with_failed_probe, 100).await {
+            assert!(matches!(result, HealthResult::Unknown(_)), "{result:?}");
+        }
     }
 }
 

@@ -82,10 +82,15 @@ impl Comparison {
             )];
         }
 
-        // A `Broken` node returns to service despite a failed `DaemonSet`, so all other checks must pass first.
-        let is_other = |finding: &Finding| finding.severity != Severity::Failed(Fault::DaemonSet);
-        if self.scope == Scope::Repair && findings.iter().any(is_other) {
-            findings.retain(is_other);
+        // A node can return to service despite a failed `DaemonSet`, which must therefore hide no other
+        // problem. Only a `Broken` node has no deadline, and can also wait for the checks that still run.
+        let precedes_daemon_sets = |finding: &Finding| match self.scope {
+            Scope::Repair => !finding.is_failed_daemon_set(),
+            Scope::Node => finding.severity == Severity::Unknown,
+            Scope::Workloads | Scope::Cluster => false,
+        };
+        if findings.iter().any(precedes_daemon_sets) {
+            findings.retain(|finding| !finding.is_failed_daemon_set());
         }
 
         let Some(severity) = findings.iter().map(|finding| finding.severity).min() else {
@@ -161,7 +166,8 @@ fn before_uncordon(
     // A pod that can only return to this node may provide DNS, an admission webhook, or a service
     // that a DaemonSet needs. All checks run again after the uncordon.
     let has_stranded_pod = snapshot.has_stranded_pod(baseline);
-    if snapshot.node.cordoned && has_stranded_pod {
+    let may_be_broken = scope == Scope::Repair && snapshot.has_failed_probe();
+    if snapshot.node.cordoned && has_stranded_pod && !may_be_broken {
         findings.retain(|finding| finding.severity != Severity::Unknown);
     }
     if snapshot.node.cordoned
@@ -170,7 +176,7 @@ fn before_uncordon(
     {
         others.retain(|finding| {
             finding.check.starts_with("condition/")
-                || scope == Scope::Repair && finding.severity != Severity::Failed(Fault::DaemonSet)
+                || scope == Scope::Repair && !finding.is_failed_daemon_set()
         });
     }
 
@@ -231,9 +237,10 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
                 {
                     Finding::failed(Fault::Probe, probe, error)
                 }
-                ProbeResult::Failed(error) if has_new_policies => {
-                    Finding::unknown(probe, format!("a NetworkPolicy has changed, and {error}"))
-                }
+                ProbeResult::Failed(error) if has_new_policies => Finding::unknown(
+                    probe,
+                    format!("a NetworkPolicy may have changed, and {error}"),
+                ),
                 ProbeResult::Failed(error)
                     if matches!(probe, Probe::NewService | Probe::UpstreamDns) =>
                 {

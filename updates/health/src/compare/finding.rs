@@ -55,6 +55,10 @@ impl Finding {
         Self::waiting(Probe::PodStart, "the probe pods have not finished")
     }
 
+    pub(super) fn is_failed_daemon_set(&self) -> bool {
+        self.severity == Severity::Failed(Fault::DaemonSet)
+    }
+
     pub(super) fn is_excluded(&self, excluded: &[CheckPattern]) -> bool {
         excluded.iter().any(|pattern| pattern.matches(&self.check))
     }

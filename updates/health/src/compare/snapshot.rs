@@ -14,6 +14,7 @@ pub struct Snapshot {
     pub probes: Option<ProbeResults>,
     /// Digest of the `NetworkPolicies` that can affect the probes. A changed policy only explains a
     /// failed probe, so the digest is `None` unless a probe has failed or the snapshot is a baseline.
+    /// The digest is also `None` if the policies are unreadable.
     pub network_policies: Option<String>,
     /// Workloads that have pods on the node, or had pods there in the baseline. A deleted workload
     /// is absent.
@@ -32,7 +33,7 @@ pub struct Snapshot {
 impl Snapshot {
     pub(crate) fn has_failed_probe(&self) -> bool {
         let mut results = self.probes.iter().flat_map(BTreeMap::values);
-        results.any(|result| matches!(result, ProbeResult::Failed(_) | ProbeResult::Retrying(_)))
+        results.any(|result| matches!(result, ProbeResult::Failed(_)))
     }
 
     /// Returns true unless the `NetworkPolicies` are known to equal those of `baseline`.

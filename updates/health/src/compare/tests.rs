@@ -273,6 +273,35 @@ fn a_new_network_policy_makes_a_failed_probe_unknown() {
 }
 
 #[test]
+fn a_daemon_set_does_not_hide_an_unknown_probe_before_the_uncordon() {
+    let result = outcome(&healthy(), Scope::Node, |s, _| {
+        s.workloads[1].pods[0].unready = Some("broken".into());
+        s.network_policies = Some("changed".into());
+        set_probe(s, Probe::Pods, ProbeResult::Failed("timed out".into()));
+    });
+    assert!(result.starts_with("Unknown"), "{result}");
+}
+
+#[test]
+fn an_unscheduled_pod_does_not_excuse_a_failed_probe_of_a_broken_node() {
+    let result_with = |probe: ProbeResult| {
+        outcome(&healthy(), Scope::Repair, |s, _| {
+            s.node.cordoned = true;
+            s.workloads[0].pods[0] = unready("db-0", Placement::Unscheduled, 20);
+            s.network_policies = Some("changed".into());
+            set_probe(s, Probe::Dns, probe.clone());
+        })
+    };
+
+    let failed = result_with(ProbeResult::Failed("timed out".into()));
+    assert!(failed.starts_with("Unknown"), "{failed}");
+    assert_eq!(
+        result_with(ProbeResult::Unknown("no DNS pod".into())),
+        "Passed at 0"
+    );
+}
+
+#[test]
 fn unrelated_changes_pass() {
     let changes: [fn(&mut Snapshot); 6] = [
         |s| drop(s.workloads.remove(0)),
