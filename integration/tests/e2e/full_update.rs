@@ -60,8 +60,13 @@ fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
     wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     let admin = Admin::enable_with_workload(control, APPLICATION)?;
     let mirror = Mirror::serve(lab.probe(), &packages)?;
+    admin.updates(&["suspend"])?;
+    // `smartup doctor` fails for a host without a repository. The mirror has the installed versions.
+    for host in [h1, h2, h3, h4] {
+        mirror.use_on(host)?;
+    }
 
-    publish_upgrades(&admin, &mirror, updated)?;
+    publish_upgrades(&admin, updated)?;
     roll_out(&lab, &admin, [h1, h2, h3, h4]).with_context(|| admin.state())?;
     check_host(&admin, updated)?;
     admin.wait_until_idle()?;
@@ -70,11 +75,9 @@ fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
     lab.down()
 }
 
-/// Suspends updates, and waits until `host` lists an upgrade for each installed package.
-fn publish_upgrades(admin: &Admin<'_>, mirror: &Mirror, host: &Host) -> Result<()> {
-    admin.updates(&["suspend"])?;
+/// Makes every package of `host` outdated, and waits until the host lists the upgrades.
+fn publish_upgrades(admin: &Admin<'_>, host: &Host) -> Result<()> {
     host.sh(include_str!("../../fixtures/age-packages.sh"))?;
-    mirror.use_on(host)?;
     admin.updates(&["check"])?;
 
     let count = old_packages(host)?.len();

@@ -6,6 +6,7 @@ use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
 
 use crate::common::agent_driver::kubectl;
+use crate::common::updating::repository;
 use crate::common::{
     Control, MACHINE_CHECKS, SMALL_CLUSTER, WAIT_TIMEOUT, events, status, wait_for_healthy_cluster,
     yaml,
@@ -53,6 +54,11 @@ fn has_no_flannel_rules(host: &Host) -> Result<()> {
 fn a_cni_from_a_manifest_makes_the_nodes_ready() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(3))?;
     let (server, agent) = (lab.host("h1")?, lab.host("h2")?);
+
+    // `smartup doctor` fails for a host without a repository.
+    for host in [server, agent] {
+        repository(host)?;
+    }
 
     // The agent node finishes its start only if smartup disables the network policy controller.
     let control = Control::on(&lab, "h3", &config("k3sArgs: [--flannel-backend=none]"))?;
