@@ -19,9 +19,7 @@ package main login-server 3
 package main weekly 2
 package main weekly 3
 package main library 2
-mkdir -p build/usr/share/doc/urgent
-printf 'urgent (2) stable; urgency=high\n\n  * Fix CVE-2026-10001.\n' | gzip > build/usr/share/doc/urgent/changelog.gz
-package security urgent 2 'Depends: library (>= 2)'
+CHANGE='Fix CVE-2026-10001.' package security urgent 2 'Depends: library (>= 2)'
 publish
 apt-mark hold held
 echo 'APT::Periodic::Unattended-Upgrade "1"; Unattended-Upgrade::Package-Blacklist { "driver"; };' > /etc/apt/apt.conf.d/99policy
