@@ -344,7 +344,7 @@ impl HealthGate {
                     tracing::warn!(
                         "cannot list the NetworkPolicies: {}",
                         k3s::describe_api_error(error)
-                    )
+                    );
                 })
                 .ok();
         }
