@@ -373,8 +373,10 @@ pub fn node_status(
             .ok()
             .filter(|n| *n > 0),
         next_update: assessment.next_update.and_then(whole_seconds),
+        // A watch pauses during an update, which can outlast the planned end of the watch.
         watched_until: node
             .update
+            .filter(|update| update.spec.transaction.is_none())
             .and_then(|update| update.spec.watch.as_ref())
             .filter(|watch| watch.failure.is_none())
             .map(|watch| watch.until.clone()),

@@ -509,3 +509,25 @@ fn a_node_outside_the_pilot_is_reported_but_neither_patched_nor_rebooted() {
         Some(Reason::Queued | Reason::Updating)
     ));
 }
+
+#[test]
+fn a_node_is_not_shown_as_watched_during_an_update() {
+    let until = "2026-11-21T13:00:00Z";
+    let watched = |name, transaction: serde_json::Value| {
+        let mut host = host(name, &[], json!({ "packages": packages(&[]) }));
+        let spec = &mut host.update.as_mut().unwrap().spec;
+        let watch = json!({ "transaction": "0123456789abcdef", "since": NOW, "until": until });
+        spec.watch = serde_json::from_value(watch).unwrap();
+        spec.transaction = serde_json::from_value(transaction).unwrap();
+        host
+    };
+    let update = json!({
+        "id": "fedcba9876543210", "packages": ["bash=5"], "reboot": "never", "startedAt": NOW,
+        "phase": "Checking", "since": NOW, "deadline": "2026-11-21T12:05:00Z",
+    });
+    let hosts = [watched("idle", json!(null)), watched("updating", update)];
+
+    let (found, _) = statuses(Some(&UpdateManagerSpec::default()), &hosts);
+    assert_eq!(found[0].watched_until, Some(Time(until.parse().unwrap())));
+    assert_eq!(found[1].watched_until, None);
+}
