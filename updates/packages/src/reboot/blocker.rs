@@ -239,10 +239,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_kernels_and_their_modules_may_have_two_rpm_builds() {
+    async fn only_install_only_packages_may_have_two_rpm_builds() {
         let root = tempfile::tempdir().unwrap();
         let script = r"
-            for name in bash kernel-core vzkernel drbd-kmp-default kmod-zfs; do
+            case $* in
+              '-q --provides bash') echo 'bash = 1-1'; exit ;;
+              '-q --provides vm-image') printf '%s\n' 'vm-image = 1-1' 'installonlypkg(vm)'; exit ;;
+            esac
+            for name in bash kernel-core vzkernel drbd-kmp-default kmod-zfs vm-image; do
               printf '%s\t0:%s-1\tx86_64\n' $name 1 $name 2
             done
             printf 'glibc\t0:2-1\t%s\n' x86_64 i686

@@ -9,6 +9,15 @@ pub(super) fn name_of(capability: &str) -> &str {
     capability.split(' ').next().unwrap_or_default()
 }
 
+/// Returns true if the builds of a package that provides `capability` are installed side by side.
+/// The capabilities are the defaults of `installonlypkgs` in dnf.conf(5) and of `multiversion` in
+/// zypp.conf.
+pub(super) fn marks_install_only(capability: &str) -> bool {
+    capability.starts_with("installonlypkg(")
+        || capability.starts_with("multiversion(")
+        || name_of(capability) == "kernel"
+}
+
 /// Returns the operator and the version of a capability.
 fn bound_of(capability: &str) -> Option<(&str, &str)> {
     capability.split_once(' ')?.1.split_once(' ')

@@ -113,21 +113,31 @@ pub(crate) fn arch_of(package: &PackageName) -> String {
 }
 
 /// Returns the names of the packages that have several builds of one architecture installed, which
-/// indicates an interrupted transaction. Kernels and kernel modules are exempt.
+/// indicates an interrupted transaction. Kernels, kernel modules and other install-only packages
+/// are exempt.
 pub(crate) async fn unclean_packages(host: &Machine) -> Result<Vec<String>> {
     let installed = installed_packages(host).await?;
-    Ok(by_name(&installed)
-        .into_iter()
-        .filter(|(name, builds)| {
-            let architectures: BTreeSet<_> = builds.iter().copied().map(arch_of).collect();
-            architectures.len() < builds.len() && !allows_several_builds(name)
-        })
-        .map(|(name, _)| name.to_owned())
-        .collect())
+
+    let mut unclean = Vec::new();
+    for (name, builds) in by_name(&installed) {
+        let architectures: BTreeSet<_> = builds.iter().copied().map(arch_of).collect();
+        if architectures.len() < builds.len() && !allows_several_builds(host, name).await? {
+            unclean.push(name.to_owned());
+        }
+    }
+    Ok(unclean)
 }
 
-fn allows_several_builds(name: &str) -> bool {
-    name.contains("kernel") || name.contains("-kmp-") || name.starts_with("kmod-")
+async fn allows_several_builds(host: &Machine, name: &str) -> Result<bool> {
+    if name.contains("kernel") || name.contains("-kmp-") || name.starts_with("kmod-") {
+        return Ok(true);
+    }
+
+    let out = host
+        .run_monitored(&["rpm", "-q", "--provides", name])
+        .await?;
+    check_output("list the capabilities of a package", &out)?;
+    Ok(out.stdout.lines().any(capability::marks_install_only))
 }
 
 /// Returns true if the build `to` would replace an installed build of a different architecture.

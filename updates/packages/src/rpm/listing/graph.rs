@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use updates_api::PackageName;
 
 use crate::rpm::arch_of;
-use crate::rpm::capability::{Dependency, name_of};
+use crate::rpm::capability::{Dependency, marks_install_only, name_of};
 use crate::rpm::catalog::{Builds, Catalog, Metadata};
 
 /// A package change without which a build cannot be installed.
@@ -114,12 +114,7 @@ impl<'a> Graph<'a> {
 
     /// Returns the installed build that `new` removes. Kernels are installed side by side.
     fn removed(&self, (new, build): Build<'a>) -> Option<Build<'a>> {
-        let is_install_only = build.provides.iter().any(|provided| {
-            provided.starts_with("installonlypkg(")
-                || provided.starts_with("multiversion(")
-                || name_of(provided) == "kernel"
-        });
-        if is_install_only {
+        if build.provides.iter().any(|p| marks_install_only(p)) {
             return None;
         }
 
