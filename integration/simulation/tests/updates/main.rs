@@ -254,6 +254,7 @@ scenarios! {
         unban_a_rolled_back_kernel,
         unban_during_a_watch,
         unplanned_boot_exposes_the_fault,
+        unfit_server_while_another_is_off,
         update_between_two_crashes,
         watch_without_a_controller,
         window_closes_before_the_trial,

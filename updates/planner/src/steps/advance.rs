@@ -95,8 +95,10 @@ impl ActiveUpdate<'_, '_> {
 
     /// Returns the reason why the current step of `t` must not disrupt the node now.
     fn disruption_hold(&self, t: &UpdateTransaction) -> Option<(Reason, String)> {
-        // Only a reboot can make a faulty node less available than it already is.
-        let is_faulty = t.is_isolating() || t.last_rollback().is_some();
+        // A faulty node is already unreliable, so only its reboot waits. The rollback that follows
+        // the isolation of an unfit node has no period yet.
+        let is_faulty =
+            t.is_isolating() || self.transaction.is_isolating() || t.last_rollback().is_some();
         if !t.phase().disrupts() || is_faulty && t.phase() != Phase::Rebooting {
             return None;
         }
