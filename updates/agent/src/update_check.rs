@@ -269,7 +269,8 @@ pub(super) async fn query_upgrades(
         .await
 }
 
-/// Returns the package builds that a host lacks. Adds unreachable repositories to `unreachable`.
+/// Returns the package builds that a host lacks. Adds each reason why that list can be incomplete
+/// to `unreachable`.
 pub(super) async fn find_packages(
     host: &K3sHost,
     manager: &dyn PackageManager,
@@ -282,6 +283,20 @@ pub(super) async fn find_packages(
             .iter()
             .map(|repository| shorten_text(&repository.to_string())),
     );
+
+    // A package manager lists no update for a partially installed build, whose fixes may not be in
+    // effect. A failed query must not hide the updates that were found.
+    match manager.unclean_packages(host).await {
+        Ok(names) if names.is_empty() => {}
+        Ok(names) => {
+            let message = format!("partially installed packages: {}", names.join(", "));
+            unreachable.push(shorten_text(&message));
+        }
+        Err(e) => {
+            let e = e.within("cannot check for partially installed packages");
+            unreachable.push(shorten_text(&e.chain()));
+        }
+    }
 
     let mut found: Vec<_> = available.upgrades.into_iter().map(found_update).collect();
     if !manager.supports_partial_upgrades() {

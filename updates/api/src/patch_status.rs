@@ -189,7 +189,7 @@ impl<T> UpdateListing<T> {
         self.unclassified && !self.available.is_empty()
     }
 
-    /// Returns the errors of the check and of each repository.
+    /// Returns the error of the check, and each reason why the listing can be incomplete.
     pub fn errors(&self) -> impl Iterator<Item = &String> {
         self.error.iter().chain(&self.unreachable)
     }

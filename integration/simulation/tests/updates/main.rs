@@ -145,6 +145,7 @@ scenarios! {
         bad_pair,
         bad_pinned_application,
         bad_process,
+        bad_script_on_the_only_node,
         bad_script_without_a_rollback,
         bad_under_load,
         bad_uptime,

@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use super::*;
 
 fn at(minutes: i64) -> Timestamp {
@@ -373,4 +375,34 @@ fn headers_have_the_ids_of_the_kernel_only_next_to_a_kernel() {
         omit_unrelated_kernel_ids(&mut found[..length]);
         assert_eq!(found[0].security.as_ref().unwrap().count, Some(count));
     }
+}
+
+#[tokio::test]
+async fn a_damaged_package_database_leaves_the_listing_incomplete() {
+    const DATABASE: &str = "/var/lib/pacman/local";
+    let root = tempfile::tempdir().unwrap();
+    let host = K3sHost::at(root.path());
+    let mut managers = updates_packages::supported_managers().into_iter();
+    let pacman = managers.find(|m| m.name() == "pacman").unwrap();
+    let first_gap = async |host: &K3sHost| {
+        let mut gaps = Vec::new();
+        find_packages(host, &*pacman, AvailableUpgrades::default(), &mut gaps)
+            .await
+            .unwrap();
+        gaps.remove(0)
+    };
+
+    let entry = format!("{DATABASE}/bash-5.2-1");
+    host.fs.create_dir_all(entry).unwrap();
+    assert_eq!(first_gap(&host).await, "partially installed packages: bash");
+
+    let mut machine = Machine::at(root.path());
+    machine.fs = machine.fs.with_interceptor(Arc::new(|_, path| {
+        if path.starts_with(DATABASE) {
+            return Err(std::io::ErrorKind::PermissionDenied.into());
+        }
+        Ok(())
+    }));
+    let gap = first_gap(&K3sHost::new(machine, Arc::clone(host.connector()))).await;
+    assert!(gap.starts_with("cannot check for partially"), "{gap}");
 }

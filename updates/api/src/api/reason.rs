@@ -208,7 +208,7 @@ impl Reason {
                 "Check the update agent on {node} with `kubectl -n {NAMESPACE} get pods -o wide`."
             ),
             Self::CheckFailed => format!(
-                "Repair the package repositories of {node}, then run `smartup updates check`."
+                "Repair the packages or repositories of {node}, then run `smartup updates check`."
             ),
             Self::BlockedOnHost => {
                 format!("Remove the cause on {node}, then run `smartup updates check`.")
