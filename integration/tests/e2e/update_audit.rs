@@ -105,6 +105,8 @@ fn reports_fixes_and_history_without_a_cluster() -> Result<()> {
     }
 
     host.sh("rm /srv/fail && dpkg --configure -a")?;
+    // `dpkg --audit` lists a package without checksums, although the package is fully installed.
+    host.sh("rm /var/lib/dpkg/info/lab-good.md5sums && dpkg --audit | grep lab-good")?;
     let report = updates(host, &["report", LOCAL, "--exit-code"], 0)?;
     ensure!(report["nodes"][0]["missingCount"] == 0, "{report:#}");
 

@@ -413,31 +413,30 @@ fn without_version(text: &str) -> String {
         .to_owned()
 }
 
-/// Returns the names of the packages that `dpkg --audit` reports.
+/// Returns the names of the packages whose installation or removal is incomplete. `dpkg --audit` also
+/// lists working packages, such as those without an `md5sums` file.
 async fn unclean_packages(host: &Machine) -> Result<Vec<String>> {
-    let out = host.run_monitored(&["dpkg", "--audit"]).await?;
-    let names: BTreeSet<_> = half_installed(&out.stdout).collect();
-    if names.is_empty() {
-        check_output("audit the package database", &out)?;
-    }
+    let format = "${Package} ${db:Status-Eflag} ${db:Status-Status}\\n";
+    let action = "audit the package database";
+    let states = query(host, action, &["dpkg-query", "-W", "-f"], [format]).await?;
+
+    // dpkg(1), "Information about packages", defines the flags and the states.
+    let complete = ["ok installed", "ok config-files", "ok not-installed"];
+    let names: BTreeSet<_> = states
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .filter(|(_, state)| !complete.contains(state))
+        .map(|(name, _)| name)
+        .collect();
     Ok(names.into_iter().map(str::to_owned).collect())
 }
 
-/// Returns the package names in the output of `dpkg --audit`. The line of a package starts with a
-/// space and its name.
-fn half_installed(audit: &str) -> impl Iterator<Item = &str> {
-    audit
-        .lines()
-        .filter(|line| line.starts_with(' '))
-        .filter_map(|line| line.split_whitespace().next()?.split(':').next())
-}
-
 async fn recover_dpkg(host: &Machine, interrupted: Option<&PackageTransaction>) -> Result<()> {
-    let audit = host.run_monitored(&["dpkg", "--audit"]).await?;
-    // `dpkg --audit` does not report updates that a killed dpkg has not merged into the status
-    // database. `apt-get check` detects such updates.
+    let unclean = unclean_packages(host).await;
+    // The package states do not show that a killed dpkg has left updates that it has not merged into
+    // the status database. `apt-get check` detects such updates.
     let check = host.run_monitored(&apt_command(&["check"], [])).await?;
-    if audit.success() && audit.stdout.trim().is_empty() && check.success() {
+    if unclean.is_ok_and(|names| names.is_empty()) && check.success() {
         return Ok(());
     }
 
@@ -717,15 +716,6 @@ mod tests {
     }
 
     #[test]
-    fn parses_package_names_from_dpkg_audit() {
-        let audit = "The following packages are only half configured, probably due to problems\nconfiguring them the first time.  The \
-                     configuration should be retried using\ndpkg --configure <package> or the configure menu option in dselect:\n bad\n \
-                     libc6:i386           GNU C Library\n\n";
-        assert_eq!(half_installed(audit).collect::<Vec<_>>(), ["bad", "libc6"]);
-        assert_eq!(half_installed("").count(), 0);
-    }
-
-    #[test]
     fn explains_why_a_transaction_is_rejected() {
         let unmet = rejection_reason(
             include_str!("../../fixtures/apt-impossible.txt"),
@@ -794,13 +784,10 @@ mod tests {
         ] {
             let root = tempfile::tempdir().unwrap();
             let script = format!("echo 'uncommitted changes' >&2; {effect}; exit 100");
+            let states = "test -e complete || echo 'bash ok unpacked'";
             let host = crate::scripted::scripted(
                 root.path(),
-                &[
-                    ("apt-get", &script),
-                    ("dpkg-query", "true"),
-                    ("dpkg", "test -e complete"),
-                ],
+                &[("apt-get", &script), ("dpkg-query", states)],
             );
             host.fs.create_dir_all(JOURNAL).unwrap();
 

@@ -215,12 +215,21 @@ mod tests {
     async fn dpkg_reports_unclean_packages_or_fails() {
         let blocker = async |script: &str| {
             let root = tempfile::tempdir().unwrap();
-            let host = scripted(root.path(), &[("dpkg", script)]);
+            let host = scripted(root.path(), &[("dpkg-query", script)]);
             reboot_blocker(&host, Some(&Apt), &[]).await
         };
-        assert_eq!(blocker("exit 0").await.unwrap(), None);
-        let unclean = blocker("echo ' lab-half  A package'; exit 1").await;
-        assert!(unclean.unwrap().unwrap().contains("lab-half"));
+        for state in ["ok installed", "ok config-files", "ok not-installed"] {
+            let found = blocker(&format!("echo 'lab-app {state}'")).await;
+            assert_eq!(found.unwrap(), None, "{state}");
+        }
+        for state in [
+            "ok half-configured",
+            "ok triggers-pending",
+            "reinstreq installed",
+        ] {
+            let found = blocker(&format!("echo 'lab-app {state}'")).await;
+            assert!(found.unwrap().unwrap().contains("lab-app"), "{state}");
+        }
         assert!(blocker("exit 2").await.is_err());
     }
 
