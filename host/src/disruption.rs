@@ -186,8 +186,9 @@ async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<
             server.name
         ))
         .hint(
-            "wait until `smartup updates status` shows that the update has finished, and try \
-             again. To prevent further updates from starting, run `smartup updates suspend`",
+            "wait until `smartup updates status` shows that the update has finished, or follow its \
+             advice for that server, and try again. To prevent further updates from starting, run \
+             `smartup updates suspend`",
         )),
         None => Ok(()),
     }

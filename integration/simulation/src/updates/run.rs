@@ -294,10 +294,11 @@ impl Run {
             Command::BreakApp(app, effect) => model.workloads.apps[*app].own_effect = Some(*effect),
             Command::Repair(app) => model.workloads.repair(*app),
             Command::Suspend(host) => model.suspend(&mut state, *host),
-            Command::Cordon(host) => {
+            Command::Cordon(host) | Command::Uncordon(host) => {
+                let cordons = matches!(command, Command::Cordon(_));
                 let path = format!("/api/v1/nodes/{}", state.hosts[*host].name);
                 let objects = &mut state.cluster_mut().objects;
-                objects.change(&path, |node| node["spec"]["unschedulable"] = true.into());
+                objects.change(&path, |node| node["spec"]["unschedulable"] = cordons.into());
             }
             Command::PowerOff(host) => model.cut_power(&mut state, *host),
             Command::PowerOn(host) => model.restore_power(&state, *host),

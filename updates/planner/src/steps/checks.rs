@@ -72,6 +72,11 @@ impl ActiveUpdate<'_, '_> {
             return self.report_wait(&message, self.keep_waiting());
         }
 
+        // A fault can be intermittent, so the checks do not replace the reboot of a rollback.
+        if self.awaits_postponed_reboot() {
+            return self.keep_waiting();
+        }
+
         // An administrator may have repaired the node, so only a trial can clear the versions.
         if self.result() == PeriodResult::Unsteady && !self.has_harmed() {
             let message = "a check failed for minutes, and then passed without a rollback";

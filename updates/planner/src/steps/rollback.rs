@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use crate::due::undo;
 use crate::input::activation;
 use jiff::SignedDuration;
-use updates_api::TransactionId;
 use updates_api::api::{
     Change, DrainMode, Outcome, Period, PeriodResult, Phase, Reason, Reboots, RecordState,
     RollbackOutcome, RollbackTrigger, Rollbacks, Step, TrialBootState, UpdateTransaction, Version,
     Work,
 };
+use updates_api::{NodeCordon, TransactionId};
 
 use super::route::Route;
 use super::{ActiveUpdate, RESTART_TIME, store, wait_until};
@@ -445,6 +445,10 @@ impl ActiveUpdate<'_, '_> {
 
             period.versions.extend(removed);
             period.booted = has_rebooted;
+            // A boot before the restore has started the update again.
+            if !has_rebooted && runs_update {
+                period.boot_id = self.boot_id().cloned().or(period.boot_id);
+            }
             t.periods.push(period);
         }
 
@@ -562,6 +566,20 @@ impl ActiveUpdate<'_, '_> {
             ));
         }
         self.await_repair(t, Route::reboot(DrainMode::Rollback))
+    }
+
+    /// Returns true if a restored host stays out of service, because it still runs the update and the
+    /// quorum does not allow its reboot. The last node for pods serves without the reboot, as does a
+    /// node that an administrator has uncordoned.
+    pub(super) fn awaits_postponed_reboot(&self) -> bool {
+        let t = self.transaction;
+        let runs_update = t.rebooted() && !self.has_booted_since(t.last_rollback());
+
+        runs_update
+            && t.postponed_reboot().is_some()
+            && self.ctx.quorum_hold(self.node).is_some()
+            && self.node.cordon != NodeCordon::No
+            && self.has_better_node()
     }
 
     pub(super) fn abandon_reboot(&self, reason: Reason, cause: &str) -> NextStep {

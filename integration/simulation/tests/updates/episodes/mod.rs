@@ -180,7 +180,8 @@ mod edge_cases {
 
 #[test]
 fn the_generator_uses_the_whole_language() {
-    // These words control a test. Invariant 5 would attribute a `cordon` to smartup.
+    // These words control a test. Invariant 5 would attribute a `cordon` to smartup, and
+    // `uncordon` undoes a `cordon`.
     let of_tests = [
         "baseline",
         "cordon",
@@ -190,6 +191,7 @@ fn the_generator_uses_the_whole_language() {
         "publish no-changelog",
         "run until",
         "unban",
+        "uncordon",
     ];
     let is_rejected = |word: &str| {
         let line = word

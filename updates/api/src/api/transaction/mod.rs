@@ -288,6 +288,14 @@ impl UpdateTransaction {
             .rfind(|period| period.change.rolls_back())
     }
 
+    /// Returns why the reboot of a rollback has not started, if a `Broken` node waits for that reboot.
+    pub fn postponed_reboot(&self) -> Option<&UpdateFailure> {
+        if !self.is_broken() || !self.has_step(Phase::Rebooting) {
+            return None;
+        }
+        self.last_rollback()?.failure.as_ref()
+    }
+
     /// Returns true if the transaction has or has needed a rollback.
     pub fn has_rollback(&self) -> bool {
         self.rollback_outcome().is_some()

@@ -149,7 +149,10 @@ pub(super) fn health_unknown(
         let checks = failure
             .or(before.waiting_for.as_deref())
             .unwrap_or("no result");
-        let text = format!("the node is Broken, and needs a repair: {checks}");
+        let text = match after.postponed_reboot() {
+            Some(reboot) => format!("the node is Broken, and {}", reboot.message),
+            None => format!("the node is Broken, and needs a repair: {checks}"),
+        };
         return Some(UpdateEvent::warning(node, "UpdateStalled", text));
     }
 

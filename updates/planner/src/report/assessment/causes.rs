@@ -73,8 +73,16 @@ impl Assessor<'_> {
                 } else {
                     ""
                 };
-                let cause = Cause::new(Reason::Broken, &format!("{message}{note}"));
-                causes.push(self.await_recovery(cause, assessment.recovers_by));
+                let message = format!("{message}{note}");
+                causes.push(match t.postponed_reboot() {
+                    Some(reboot) if self.node.server => {
+                        postponed_reboot_cause(self.node.name(), reboot, &message)
+                    }
+                    _ => {
+                        let cause = Cause::new(Reason::Broken, &message);
+                        self.await_recovery(cause, assessment.recovers_by)
+                    }
+                });
                 return causes;
             }
             // The administrator knows about a suspended node that is down.
@@ -453,6 +461,20 @@ impl Assessor<'_> {
             grace_period: has_fix.then_some(grace_period),
             ..Cause::new(Reason::BlockedOnHost, &message)
         })
+    }
+}
+
+/// Describes a `Broken` server whose rollback lacks only its `reboot`. That server needs no repair, and
+/// the unavailable servers have their own causes, which ask for the administrator.
+fn postponed_reboot_cause(node: &str, reboot: &UpdateFailure, failure: &str) -> Cause {
+    let message = format!("{}; the update failed with: {failure}", reboot.message);
+    Cause {
+        remedy: Some(format!(
+            "Make the other servers available, and {node} reboots by itself. If a server is gone \
+             for good, reboot {node} by hand, which can stop the API until {node} returns."
+        )),
+        grace_period: Some(GRACE_PERIOD),
+        ..Cause::new(reboot.reason.clone(), &message)
     }
 }
 
