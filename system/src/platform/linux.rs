@@ -2,9 +2,11 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd as _;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Disables core dumps, and prevents other processes of the same user from reading the memory of
@@ -30,4 +32,10 @@ pub fn open_netfilter_socket() -> io::Result<File> {
     let protocol = Some(netlink::NETFILTER);
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
     Ok(File::from(socket))
+}
+
+/// Moves the calling thread into a network `namespace`, such as `/proc/1/ns/net`.
+pub fn enter_network_namespace(namespace: &File) -> io::Result<()> {
+    let kind = Some(LinkNameSpaceType::Network);
+    Ok(move_into_link_name_space(namespace.as_fd(), kind)?)
 }

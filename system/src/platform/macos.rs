@@ -32,6 +32,11 @@ pub fn open_netfilter_socket() -> io::Result<File> {
     Err(unsupported("opening a netlink socket"))
 }
 
+/// Always fails, because only Linux has network namespaces.
+pub fn enter_network_namespace(_namespace: &File) -> io::Result<()> {
+    Err(unsupported("entering a network namespace"))
+}
+
 /// Always fails, because only Linux has packet sockets.
 pub(crate) fn open_packet_socket(
     _interface: &str,

@@ -18,7 +18,9 @@ pub use packet::{BpfInstruction, PacketFilter, PacketSocket, PacketWork, Receive
 pub(crate) use packet_linux::open_packet_socket;
 #[cfg(not(target_os = "linux"))]
 pub(crate) use system::open_packet_socket;
-pub use system::{open_netfilter_socket, protect_memory, total_memory, uptime};
+pub use system::{
+    enter_network_namespace, open_netfilter_socket, protect_memory, total_memory, uptime,
+};
 
 use crate::{Error, Result};
 

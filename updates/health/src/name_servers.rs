@@ -2,10 +2,8 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::{Deserialize, Serialize};
 use system::FileSystem;
 
@@ -70,10 +68,7 @@ pub(crate) async fn check_host(files: FileSystem) -> HostReport {
 )]
 fn enter_host_network() -> io::Result<()> {
     let namespace = std::fs::File::open("/proc/1/ns/net")?;
-    Ok(move_into_link_name_space(
-        namespace.as_fd(),
-        Some(LinkNameSpaceType::Network),
-    )?)
+    system::platform::enter_network_namespace(&namespace)
 }
 
 fn check_servers(files: &FileSystem) -> io::Result<HostReport> {
