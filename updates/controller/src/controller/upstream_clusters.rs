@@ -231,8 +231,11 @@ mod tests {
         install_provider();
         if std::env::var_os("SMARTUP_TEST_CHILD").is_none() {
             let (proxy, _requests) = serve_responses(vec![(200, String::new())]).await;
-            let mut child = tokio::process::Command::new(std::env::current_exe().unwrap());
+            // Under `make arm64`, the child needs the emulator too.
+            let runner = std::env::var_os("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER");
+            let mut child = tokio::process::Command::new(runner.unwrap_or_else(|| "env".into()));
             child
+                .arg(std::env::current_exe().unwrap())
                 .arg("the_proxy_variables_apply_to_webhooks_but_not_to_kubernetes")
                 .env("SMARTUP_TEST_CHILD", "1")
                 .env("NO_PROXY", ".svc")
