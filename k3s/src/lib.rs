@@ -36,7 +36,9 @@ pub use etcd::client::{
     CLIENT_PORT as ETCD_CLIENT_PORT, EtcdClient, EtcdError, Member, MemberHealth, MemberId,
     MemberRemoval, MemberState, etcd_members, etcd_members_for_display, etcd_members_via,
 };
-pub use etcd::local_member::{may_depart, may_stop_here, quorum_needing_local_member};
+pub use etcd::local_member::{
+    may_depart, may_restart_local_member, may_stop_here, quorum_needing_local_member,
+};
 pub use etcd::quota::no_space_error;
 pub use etcd::snapshot::{
     EtcdSnapshot, SnapshotName, list_snapshots, save_snapshot, snapshot_directory,

@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 
 use config::Role;
+use system::Result;
 
 pub use crate::fixed_paths::{
     DEFAULT_BINARY, DEFAULT_CONFIG, DEFAULT_DATA, KUBECONFIG, KUBELET, REGISTRIES, env,
@@ -38,6 +39,25 @@ pub(crate) const CREATED_BY_K3S: [&str; 16] = [
 pub fn data(k3s: &K3sHost) -> PathBuf {
     k3s.installation()
         .map_or_else(|| DEFAULT_DATA.into(), |own| own.data_dir.clone())
+}
+
+/// Returns the directories whose contents must survive a reboot: the data directory, its parts that
+/// often link to another disk, and the directory of the local-path volumes.
+///
+/// # Errors
+/// Fails if the k3s settings are unreadable or invalid.
+pub fn persistent_directories(k3s: &K3sHost) -> Result<Vec<PathBuf>> {
+    let data = data(k3s);
+    let mut storage = data.join("storage");
+    if let Some(installation) = k3s.installation() {
+        let settings = installation.settings(k3s)?;
+        if let Some(path) = settings.value("default-local-storage-path") {
+            storage = path.into();
+        }
+    }
+
+    let (containerd, database) = (data.join("agent/containerd"), data.join("server/db"));
+    Ok(vec![data, containerd, database, storage])
 }
 
 /// Returns the main config file of k3s. The file is optional.

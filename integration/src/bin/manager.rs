@@ -133,7 +133,7 @@ async fn run() -> Result<String> {
         }
         "installed" => json(&manager.installed(&host).await?),
         "reboot-blocker" => {
-            json(&updates_packages::reboot_blocker(&host, Some(manager), &[]).await?)
+            json(&updates_packages::reboot_blocker(&host, Some(manager), &[], &[]).await?)
         }
         "needs-reboot" => {
             let sentinel = RebootSentinel::File("/var/run/reboot-required".into());

@@ -131,6 +131,27 @@ pub async fn quorum_needing_local_member(k3s: &K3sHost) -> Option<Quorum> {
     }
 }
 
+/// Returns true if this host has no etcd member, or if the member is known to be safe to restart.
+/// Unlike [`quorum_needing_local_member`], does not permit the restart after a failed query.
+pub async fn may_restart_local_member(k3s: &K3sHost) -> bool {
+    if matches!(has_etcd_data(k3s), Ok(false)) {
+        return true;
+    }
+    let Ok(client) = EtcdClient::connect_local(k3s) else {
+        return false;
+    };
+    let (Ok(status), Ok(members)) = (client.local_status().await, client.members_health().await)
+    else {
+        return false;
+    };
+
+    let view = EtcdView::Listed {
+        members: &members,
+        local: Some(status.health.id),
+    };
+    may_stop(view, StopPurpose::Routine).is_ok()
+}
+
 /// Returns false on an agent node, on a server with SQLite, and before the first start of etcd.
 pub(crate) fn has_etcd_data(k3s: &K3sHost) -> Result<bool> {
     k3s.fs.exists(paths::etcd(k3s).join("member"))

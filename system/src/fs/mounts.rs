@@ -13,6 +13,8 @@ pub struct Mount {
     pub point: String,
     /// The type of the file system, for example `ext4` or `fuse.sshfs`.
     pub fs_type: String,
+    /// The device or share, or the name that the creator of a virtual file system has chosen.
+    pub source: String,
     /// True if the mount or its whole file system is read-only.
     pub is_read_only: bool,
 }
@@ -28,6 +30,7 @@ impl Mount {
             // procfs-core does not decode the escapes in this table.
             point: unescape_mount_field(&info.mount_point.to_string_lossy()),
             fs_type: info.fs_type,
+            source: unescape_mount_field(&info.mount_source.unwrap_or_default()),
             is_read_only: info.mount_options.contains_key("ro")
                 || info.super_options.contains_key("ro"),
         })

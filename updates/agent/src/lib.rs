@@ -50,6 +50,7 @@ use self::auto_updates::AutoUpdateHold;
 use self::connection::connect;
 use self::node_agent::{NodeAgent, ReportMetrics};
 use self::pacing::Pause;
+use self::recovery::guard_link;
 use self::state_dir::StateDir;
 
 pub use self::history::{StoredHistory, UpdateRecord};
@@ -188,7 +189,12 @@ pub async fn run_agent(
             heartbeat.set_ready();
         } else {
             let is_updating = node_update.spec.transaction.is_some();
-            pause = Pause::fixed(retry_pause(&pod.node, failures, is_updating));
+            let mut delay = retry_pause(&pod.node, failures, is_updating);
+            // The host guard would mistake a long backoff for a lost connection.
+            if is_updating && guard_link::is_armed(host) {
+                delay = delay.min(guard_link::CONTACT_INTERVAL);
+            }
+            pause = Pause::fixed(delay);
             failures += 1;
         }
     }

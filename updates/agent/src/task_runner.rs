@@ -21,7 +21,7 @@ use self::daemons::keep_daemons;
 use self::install::needs_space_check;
 use crate::history;
 use crate::host_command::run_host_command;
-use crate::recovery::rollback;
+use crate::recovery::{k3s_restart, rollback};
 use crate::state_dir::StateDir;
 use crate::task::{
     HostTask, InstallItems, TaskKind, TaskLog, TaskOutput, TaskResult, TaskUnit, host_uptime,
@@ -291,6 +291,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             }
             TaskKind::RollBack { updates, requested } => {
                 self.record_start(None)?;
+                let had_routes = k3s_restart::has_pod_routes(&self.host);
                 let trigger = RollbackTrigger::Controller;
                 rollback::roll_back(
                     &self.host,
@@ -308,9 +309,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                         target.package.as_ref(),
                     )?;
                 }
-                Ok(TaskOutput::RebootChecked {
-                    reboot: self.reboot_need(rules).await,
-                })
+                let reboot = self.reboot_need(rules).await;
+                k3s_restart::restore_routes(&self.host, updates, had_routes).await;
+                Ok(TaskOutput::RebootChecked { reboot })
             }
             TaskKind::SettleBoot => {
                 self.record_start(None)?;

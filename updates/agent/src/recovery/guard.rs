@@ -1,5 +1,6 @@
 //! The host guard, a systemd service that rolls back an unverified update if the host receives no
-//! heartbeat from the controller.
+//! heartbeat from the controller. If the update appears to have deleted only the rules or routes of
+//! k3s, the guard first restarts k3s.
 //!
 //! The guard needs neither k3s nor the network. The rollback runs in the guard's own process,
 //! because the update may also have broken D-Bus.
@@ -14,16 +15,23 @@ use system::{Error, Machine, Result};
 use tokio::time::Instant;
 use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger, TrialBootState};
 use updates_api::{BootId, TransactionId};
+use updates_packages::FindManager;
 use updates_packages::rollback::boot_id;
-use updates_packages::{FindManager, reboot_blocker};
 
 use super::guard_link::{CONTACT_INTERVAL, Contact, GuardOrders};
+use super::k3s_restart::{self, RestartCause};
 use super::{kernel, rollback};
 use crate::connection::reconnect;
 use crate::host::{observe_tasks, stop_task};
 use crate::host_command::{REBOOT_TIMEOUT, run_host_command};
 use crate::state_dir::StateDir;
 use crate::task::{TaskUnit, host_uptime};
+
+/// The time for which k3s can restore its rules and routes before the guard restarts k3s. The value
+/// is below the shortest `timeouts.verify`.
+const RESTART_DELAY_SECONDS: u32 = 30;
+/// The time after a restart of k3s in which the update agent can reconnect, and no rollback starts.
+const RECONNECT_TIMEOUT: SignedDuration = SignedDuration::from_secs(90);
 
 /// The state of the node, as the kubelet's credentials show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +52,12 @@ struct Situation {
     node: NodeState,
     /// The last state of the node that was not `Unknown`.
     last_known_node: NodeState,
+    /// The time since which `node` has always been known. `None` if `node` is `Unknown`.
+    node_known_since: Option<SignedDuration>,
+    /// True if the routes to the pods of other nodes have disappeared since the start of the guard.
+    has_lost_routes: bool,
+    /// The time at which k3s was restarted in this boot, since the last change of the packages.
+    k3s_restarted_at: Option<SignedDuration>,
     trial_boot: Option<TrialBootState>,
     /// The updates whose rollback the other fields describe.
     updates: Vec<TransactionId>,
@@ -57,6 +71,7 @@ enum GuardAction {
     StopTrialBootTimer,
     /// Records whether the only server's API has failed to start with the kernel on trial.
     RecordApiFailure(bool),
+    RestartK3s,
     RollBack(RollbackTrigger),
     Reboot,
 }
@@ -97,15 +112,29 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
 
     let may_reboot = orders.may_reboot && now.last_known_node != NodeState::Schedulable;
 
+    // If the kubelet's credentials do not reach the API either, the rules of k3s are not the cause.
+    let needs_restart = now.node_known_since.is_some_and(|since| {
+        let is_agent_disconnected =
+            contact.is_some_and(|contact| has_waited(contact.api, RESTART_DELAY_SECONDS));
+        has_waited(since, RESTART_DELAY_SECONDS) && (is_agent_disconnected || now.has_lost_routes)
+    });
+    let may_restart = !orders.watched.is_empty() && now.k3s_restarted_at.is_none();
+    let is_restarting = now
+        .k3s_restarted_at
+        .is_some_and(|at| now.uptime.saturating_sub(at) < RECONNECT_TIMEOUT);
+
     match now.rollback {
         // No process holds the lock, so the rollback was interrupted.
         RecordState::Running => Some(GuardAction::RollBack(trigger)),
+        _ if is_restarting => None,
         RecordState::Available if orders.is_unverified && is_controller_lost => {
             Some(GuardAction::RollBack(trigger))
         }
         RecordState::Restored if now.restored_in_this_boot && is_api_lost && may_reboot => {
             Some(GuardAction::Reboot)
         }
+        // The restart comes last, so that a refused restart does not delay a rollback.
+        _ if needs_restart && may_restart => Some(GuardAction::RestartK3s),
         _ => None,
     }
 }
@@ -169,6 +198,8 @@ pub async fn run_guard(host: &K3sHost, find_manager: FindManager<'_>) -> Result<
         state_dir: StateDir::of(host),
         idle_since: host_uptime(host),
         last_known_node: NodeState::Unknown,
+        node_known_since: None,
+        had_pod_routes: false,
         has_requested_reboot: false,
         resumed: Vec::new(),
     };
@@ -205,6 +236,8 @@ struct Guard<'a> {
     state_dir: StateDir,
     idle_since: SignedDuration,
     last_known_node: NodeState,
+    node_known_since: Option<SignedDuration>,
+    had_pod_routes: bool,
     has_requested_reboot: bool,
     /// The updates whose interrupted rollback this process has already resumed once.
     resumed: Vec<TransactionId>,
@@ -213,10 +246,15 @@ struct Guard<'a> {
 impl Guard<'_> {
     /// Observes the host once, and acts if necessary.
     async fn watch(&mut self, orders: &GuardOrders) -> Result<()> {
+        self.had_pod_routes |= k3s_restart::has_pod_routes(&self.k3s) == Some(true);
+
         let query = tokio::time::timeout(CONTACT_INTERVAL, self.query_node(&orders.node));
         let node = query.await.ok().flatten().unwrap_or(NodeState::Unknown);
-        if node != NodeState::Unknown {
+        if node == NodeState::Unknown {
+            self.node_known_since = None;
+        } else {
             self.last_known_node = node;
+            self.node_known_since.get_or_insert(host_uptime(&self.k3s));
         }
 
         let Some(_lock) = rollback::try_lock(&self.k3s)? else {
@@ -238,6 +276,11 @@ impl Guard<'_> {
             }
             Some(GuardAction::RecordApiFailure(has_failed)) => {
                 return kernel::record_api_failure(&self.k3s, has_failed);
+            }
+            // Neither a restart nor its failure resets the time until the rollback.
+            Some(GuardAction::RestartK3s) => {
+                let cause = RestartCause::current(&self.k3s, &orders.watched)?;
+                return k3s_restart::restart(&self.k3s, cause).await;
             }
             Some(GuardAction::RollBack(trigger)) if self.resumed != now.updates => {
                 if now.rollback == RecordState::Running {
@@ -269,6 +312,7 @@ impl Guard<'_> {
         let contact = Contact::read(&self.state_dir)?;
         let updates = current_updates(orders, &records, &boot, contact.is_some());
         let (rollback, restored_in_this_boot) = combined_state(updates, &records, &boot);
+        let cause = RestartCause::of(&orders.watched, &records, &boot);
 
         Ok(Situation {
             uptime: host_uptime(&self.k3s),
@@ -276,6 +320,10 @@ impl Guard<'_> {
             contact,
             node,
             last_known_node: self.last_known_node,
+            node_known_since: self.node_known_since,
+            has_lost_routes: self.had_pod_routes
+                && k3s_restart::has_pod_routes(&self.k3s) == Some(false),
+            k3s_restarted_at: k3s_restart::restarted_at(&self.state_dir, &cause)?,
             trial_boot: kernel::trial_boot(&self.k3s)?.map(|trial_boot| trial_boot.state),
             updates: updates.to_vec(),
             rollback,
@@ -312,8 +360,10 @@ impl Guard<'_> {
 
     async fn reboot(&mut self, orders: &GuardOrders) -> Result<()> {
         let manager = (self.find_manager)(&self.k3s).ok();
+        // A mount that is manual or unreachable must not prevent the last attempt at a recovery.
         let skipped = &orders.rules.skip_boot_checks;
-        let blocker = reboot_blocker(&self.k3s, manager.as_deref(), skipped).await?;
+        let blocker =
+            updates_packages::reboot_blocker(&self.k3s, manager.as_deref(), &[], skipped).await?;
         let obstacle = blocker
             .or(self.k3s.systemd.reboot_inhibitor().await)
             .or(kernel::quorum_obstacle(&self.k3s).await);
@@ -337,7 +387,7 @@ impl Guard<'_> {
 mod tests {
     use updates_api::api::{HostLimits, HostRules};
 
-    use super::GuardAction::{Reboot, RecordApiFailure, RollBack, StopTrialBootTimer};
+    use super::GuardAction::{Reboot, RecordApiFailure, RestartK3s, RollBack, StopTrialBootTimer};
     use super::*;
 
     const LOST: Option<GuardAction> = Some(RollBack(RollbackTrigger::ConnectionLost));
@@ -360,6 +410,7 @@ mod tests {
             node: "a1".into(),
             updates: vec!["0123456789abcdef".parse().unwrap()],
             earlier: Vec::new(),
+            watched: vec!["0123456789abcdef".parse().unwrap()],
             is_unverified: true,
             may_reboot: true,
             limits: HostLimits {
@@ -375,6 +426,9 @@ mod tests {
             contact: Some(contact(10, 10)),
             node: NodeState::Unknown,
             last_known_node: NodeState::Unknown,
+            node_known_since: None,
+            has_lost_routes: false,
+            k3s_restarted_at: None,
             trial_boot: None,
             updates: orders.updates.clone(),
             rollback: RecordState::Available,
@@ -414,6 +468,52 @@ mod tests {
             (now.uptime, now.contact) = (minute(9000), Some(contact(9000, 8991)));
         };
         assert_eq!(action(days_later), None);
+    }
+
+    #[test]
+    fn k3s_restarts_once_if_only_its_rules_or_routes_are_lost() {
+        let after = |change: fn(&mut Situation)| {
+            action(|_, now| {
+                (now.node, now.node_known_since) = (NodeState::Cordoned, Some(minute(0)));
+                now.uptime = minute(11);
+                change(now);
+            })
+        };
+
+        assert_eq!(after(|_| {}), Some(RestartK3s));
+        assert_eq!(after(|now| now.k3s_restarted_at = Some(minute(5))), None);
+        assert_eq!(after(|now| now.idle_since = minute(11)), None);
+        assert_eq!(after(|now| now.contact = None), None);
+
+        // The API is unavailable, the API has just returned, or only the controller is unavailable.
+        assert_eq!(after(|now| now.node_known_since = None), None);
+        assert_eq!(after(|now| now.node_known_since = Some(minute(11))), None);
+        assert_eq!(after(|now| now.contact = Some(contact(11, 5))), None);
+
+        assert_eq!(
+            after(|now| (now.contact, now.has_lost_routes) = (Some(contact(11, 11)), true)),
+            Some(RestartK3s)
+        );
+    }
+
+    #[test]
+    fn k3s_also_restarts_if_rollbacks_are_manual() {
+        let found = action(|orders, now| {
+            (orders.updates, orders.is_unverified) = (Vec::new(), false);
+            now.node_known_since = Some(minute(0));
+        });
+        assert_eq!(found, Some(RestartK3s));
+    }
+
+    #[test]
+    fn only_a_recent_restart_of_k3s_delays_a_rollback() {
+        let restarted = |at| {
+            action(|_, now| (now.node_known_since, now.k3s_restarted_at) = (Some(minute(0)), at))
+        };
+
+        assert_eq!(restarted(None), LOST);
+        assert_eq!(restarted(Some(minute(18))), LOST);
+        assert_eq!(restarted(Some(minute(19))), None);
     }
 
     #[test]

@@ -37,6 +37,10 @@ pub(crate) struct GuardOrders {
     /// The updates that the guard undoes if the host cannot reach the API in a boot without `updates`.
     #[serde(default)]
     pub earlier: Vec<TransactionId>,
+    /// The updates after which the guard restores the rules and routes of k3s. Unlike `updates`,
+    /// this field permits no rollback.
+    #[serde(default)]
+    pub watched: Vec<TransactionId>,
     /// True if the guard rolls `updates` back when the controller's heartbeats stop.
     #[serde(default)]
     pub is_unverified: bool,
@@ -66,11 +70,12 @@ impl GuardOrders {
 
         let has_installed =
             t.host_modified() && t.packages.iter().any(|package| !package.is_k3s_update());
-        let updates = match &t.step {
+        let updates_if = |applies: bool| match &t.step {
             Step::RollingBack { updates } => updates.clone(),
-            _ if is_unverified && has_installed => vec![t.id.clone()],
+            _ if applies && has_installed => vec![t.id.clone()],
             _ => Vec::new(),
         };
+        let (updates, watched) = (updates_if(is_unverified), updates_if(awaits_verdict));
         let earlier = if is_unverified {
             object.spec.earlier_candidates(t)
         } else {
@@ -81,7 +86,8 @@ impl GuardOrders {
             trial_boot,
             Some(TrialBootState::Armed | TrialBootState::Running)
         ) || (t.phase() == Phase::Rebooting && t.kernel.is_some());
-        if updates.is_empty() && earlier.is_empty() && !has_trial_boot {
+        let may_roll_back = !updates.is_empty() || !earlier.is_empty();
+        if !may_roll_back && watched.is_empty() && !has_trial_boot {
             return None;
         }
 
@@ -98,8 +104,10 @@ impl GuardOrders {
             node: object.name_any(),
             updates,
             earlier,
+            watched,
             is_unverified,
-            may_reboot: stays_cordoned
+            may_reboot: may_roll_back
+                && stays_cordoned
                 && t.is_drained()
                 && (t.reboot != Reboots::Never || t.is_for_reboot()),
             limits: t.limits?,

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use k3s::K3sHost;
 use system::{Error, Machine, Result};
-use updates_api::api::{HostRules, TrialBoot, TrialBootPolicy, TrialBootState, WithheldKernels};
+use updates_api::api::{
+    BootCheck, HostRules, TrialBoot, TrialBootPolicy, TrialBootState, WithheldKernels,
+};
 use updates_boot::{Stage, State};
 use updates_packages::{PackageManager, PackageTransaction};
 
@@ -37,6 +39,25 @@ pub(super) fn trial_boot(machine: &Machine) -> Result<Option<TrialBoot>> {
         state,
         fallback_postponed,
     }))
+}
+
+/// Calls [`updates_packages::reboot_blocker`] with the directories of the host's k3s installation.
+pub(crate) async fn reboot_blocker(
+    host: &K3sHost,
+    manager: Option<&dyn PackageManager>,
+    rules: &HostRules,
+) -> Result<Option<String>> {
+    let skipped = &rules.skip_boot_checks;
+    let directories = if skipped.contains(&BootCheck::Fstab) {
+        Vec::new()
+    } else if host.installation().is_some() {
+        k3s::paths::persistent_directories(host)?
+    } else {
+        // The discovery fails while D-Bus is broken.
+        k3s::paths::persistent_directories(&host.with_recorded_installation())?
+    };
+
+    updates_packages::reboot_blocker(host, manager, &directories, skipped).await
 }
 
 /// Returns the reason why a reboot without the controller would cost etcd its quorum.

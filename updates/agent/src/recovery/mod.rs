@@ -2,6 +2,7 @@
 
 mod guard;
 pub(super) mod guard_link;
+pub(super) mod k3s_restart;
 pub(super) mod kernel;
 mod local;
 pub(super) mod rollback;

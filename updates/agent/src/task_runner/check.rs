@@ -7,7 +7,7 @@ use k3s::K3sHost;
 use system::{Context as _, Result};
 use updates_api::api::{HostRules, RebootNeed, WithheldKernels};
 use updates_api::{FoundUpdate, K3sUpdate, PackageName};
-use updates_packages::{ReadyKernel, RebootSentinel, RebootStatus, needs_reboot, reboot_blocker};
+use updates_packages::{ReadyKernel, RebootSentinel, RebootStatus, needs_reboot};
 
 use super::{K3sTask, TaskRunner};
 use crate::host_command::find_host_command;
@@ -44,7 +44,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
     /// check also blocks the reboot.
     pub(super) async fn find_reboot_blocker(&self, rules: &HostRules) -> Option<String> {
         let manager = self.manager().ok();
-        let check = reboot_blocker(&self.host, manager.as_deref(), &rules.skip_boot_checks);
+        let check = kernel::reboot_blocker(&self.host, manager.as_deref(), rules);
         match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
             Ok(Ok(blocker)) => blocker,
             Ok(Err(e)) => Some(format!(

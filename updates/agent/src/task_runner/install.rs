@@ -11,7 +11,7 @@ use updates_packages::{ReadyKernel, ResolvedUpdate};
 use super::{K3sTask, TaskRunner};
 use crate::outdated_services::restart_outdated_services;
 use crate::packet_filters::request_reboot_for_filters;
-use crate::recovery::kernel;
+use crate::recovery::{k3s_restart, kernel};
 use crate::task::{HostTask, TaskOutput, TaskResult, shorten_text};
 
 impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
@@ -136,6 +136,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             tracing::warn!("cannot prepare a rollback: {}", e.chain());
         }
 
+        let had_routes = k3s_restart::has_pod_routes(&self.host);
         self.record_start(Some(transaction.clone()))?;
         if let Err(e) = manager.install(&self.host, &transaction).await {
             if let Some(id) = id
@@ -166,9 +167,13 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         if let Err(e) = restart_outdated_services(&self.host, rules).await {
             tracing::warn!("cannot restart all outdated services: {}", e.chain());
         }
-        Ok(TaskOutput::RebootChecked {
-            reboot: self.reboot_need(rules).await,
-        })
+
+        // The routes come last, because a restarted network service deletes routes with a delay.
+        let reboot = self.reboot_need(rules).await;
+        if let Some(id) = id {
+            k3s_restart::restore_routes(&self.host, std::slice::from_ref(id), had_routes).await;
+        }
+        Ok(TaskOutput::RebootChecked { reboot })
     }
 
     pub(super) async fn install_patches(

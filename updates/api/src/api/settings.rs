@@ -189,7 +189,7 @@ impl PackageSelection {
 choice! {
     /// Check that a host can boot without a person at its console.
     BootCheck, "boot check", "Check that a host can boot." {
-        /// The required devices in `/etc/fstab` exist.
+        /// The required devices in `/etc/fstab` exist, and the boot mounts the data of k3s.
         #[default]
         Fstab = "fstab",
         /// No required volume in `/etc/crypttab` needs a passphrase.

@@ -15,7 +15,7 @@ pub(super) struct FstabEntry {
     /// The device, tag or share, with its escapes decoded.
     pub(super) source: String,
     /// The mount point, with its escapes decoded.
-    target: String,
+    pub(super) target: String,
     is_swap: bool,
     pub(super) options: String,
 }
@@ -37,12 +37,12 @@ impl FstabEntry {
         })
     }
 
-    fn has_option(&self, name: &str) -> bool {
+    pub(super) fn has_option(&self, name: &str) -> bool {
         option(&self.options, name).is_some()
     }
 
     /// Returns true if the boot mounts the file system, or sets up an automount point.
-    fn is_activated_at_boot(&self) -> bool {
+    pub(super) fn is_activated_at_boot(&self) -> bool {
         self.target.starts_with('/')
             && (!selects(&self.options, "noauto", "auto") || self.has_option("x-systemd.automount"))
     }
@@ -59,6 +59,11 @@ impl FstabEntry {
             return None;
         }
 
+        self.device()
+    }
+
+    /// Returns the path of the device or image file that must exist for the entry to be mounted.
+    pub(super) fn device(&self) -> Option<String> {
         // Another path can be the name of a share, or a directory that systemd creates.
         device_path(&self.source)
             .filter(|path| path.starts_with("/dev/") || self.has_option("loop"))

@@ -12,6 +12,7 @@ mod fstab;
 pub mod fuzzing;
 mod grub_device;
 mod modules;
+mod mounts;
 mod space;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ pub use dkms::{missing_dkms_modules, missing_headers};
 pub use fstab::{boot_mount_points, missing_devices};
 pub use grub_device::missing_grub_devices;
 pub use modules::missing_modules;
+pub use mounts::temporary_mounts;
 pub use space::{BootFiles, missing_space};
 
 /// A problem that can prevent a host from booting.

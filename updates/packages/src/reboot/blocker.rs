@@ -22,7 +22,7 @@ const FAT_TIME_RESOLUTION_SECONDS: i64 = 2;
 
 /// Returns why the host must not reboot: an unclean package database, a new kernel without an
 /// initrd, or the finding of a boot check other than `skipped_checks`. Returns `None` if nothing
-/// blocks a reboot.
+/// blocks a reboot. The boot must restore the mounts of `data_directories`.
 ///
 /// Hosts with an image or with transactional-update have no blocker, because their tools activate
 /// only complete updates. If `manager` is `None`, only the initrd is checked.
@@ -32,6 +32,7 @@ const FAT_TIME_RESOLUTION_SECONDS: i64 = 2;
 pub async fn reboot_blocker(
     host: &Machine,
     manager: Option<&dyn PackageManager>,
+    data_directories: &[PathBuf],
     skipped_checks: &[BootCheck],
 ) -> Result<Option<String>> {
     let unclean = match manager {
@@ -55,7 +56,7 @@ pub async fn reboot_blocker(
     }
 
     let kernel = intended_kernel(host, manager)?;
-    Ok(boot_checks::before_reboot(host, kernel.as_deref(), skipped_checks).await)
+    Ok(boot_checks::before_reboot(host, kernel.as_deref(), data_directories, skipped_checks).await)
 }
 
 /// Returns true if the host uses initrds, but has no usable initrd for this kernel release. A host
@@ -196,7 +197,7 @@ mod tests {
     async fn only_the_newest_kernel_needs_an_initrd() {
         let root = tempfile::tempdir().unwrap();
         let host = Machine::at(root.path());
-        let blocker = async |manager| reboot_blocker(&host, manager, &[]).await.unwrap();
+        let blocker = async |manager| reboot_blocker(&host, manager, &[], &[]).await.unwrap();
         write(root.path(), "boot/initrd.img-6.1", "x");
         assert_eq!(blocker(None).await, None);
         for release in ["6.9", "6.10"] {
@@ -216,7 +217,7 @@ mod tests {
         let blocker = async |script: &str| {
             let root = tempfile::tempdir().unwrap();
             let host = scripted(root.path(), &[("dpkg-query", script)]);
-            reboot_blocker(&host, Some(&Apt), &[]).await
+            reboot_blocker(&host, Some(&Apt), &[], &[]).await
         };
         for state in ["ok installed", "ok config-files", "ok not-installed"] {
             let found = blocker(&format!("echo 'lab-app {state}'")).await;

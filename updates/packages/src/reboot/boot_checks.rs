@@ -1,6 +1,7 @@
 //! Selects the [boot checks](updates_boot::check) that apply to an installation or to a reboot.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use system::{Error, Machine, Result};
 use updates_api::api::BootCheck;
@@ -28,12 +29,18 @@ const LOADER_PACKAGES: &[&str] = &["grub", "shim", "systemd-boot"];
 pub(super) async fn before_reboot(
     host: &Machine,
     kernel: Option<&str>,
+    data_directories: &[PathBuf],
     skipped: &[BootCheck],
 ) -> Option<String> {
     let mut messages = Vec::new();
     for &name in BootCheck::ALL.iter().filter(|name| !skipped.contains(name)) {
         let findings = match (name, kernel) {
-            (BootCheck::Fstab, _) => check::missing_devices(host),
+            (BootCheck::Fstab, _) => match check::missing_devices(host) {
+                Ok(none) if none.is_empty() => {
+                    check::temporary_mounts(host, data_directories).await
+                }
+                findings => findings,
+            },
             (BootCheck::Crypttab, _) => check::locked_volumes(host).await,
             (BootCheck::GrubDevice, _) => check::missing_grub_devices(host),
             (BootCheck::Modules, Some(release)) => check::missing_modules(host, release),
@@ -149,7 +156,7 @@ mod tests {
         host.fs
             .write("/etc/fstab", "/dev/vdz /data ext4 defaults")
             .unwrap();
-        let skipping = async |checks: &[BootCheck]| before_reboot(&host, None, checks).await;
+        let skipping = async |checks: &[BootCheck]| before_reboot(&host, None, &[], checks).await;
 
         assert_eq!(
             skipping(&[BootCheck::Crypttab]).await.unwrap(),

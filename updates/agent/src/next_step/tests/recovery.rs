@@ -155,7 +155,7 @@ fn the_guard_watches_an_unverified_installation() {
             transaction(Phase::Installing),
             true,
             Rollbacks::Manual,
-            None,
+            Some(false),
         ),
         (
             transaction(Phase::Installing),
@@ -211,6 +211,10 @@ fn the_guard_watches_an_unverified_installation() {
         });
 
         let orders = GuardOrders::of_node(&NodeUpdate::new("a1", spec), None);
+        if let Some(orders) = &orders {
+            assert!(!orders.watched.is_empty(), "{phase}");
+            assert_eq!(orders.updates.is_empty(), policy == Rollbacks::Manual);
+        }
         assert_eq!(
             orders.map(|orders| orders.may_reboot),
             may_reboot,
