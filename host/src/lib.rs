@@ -40,6 +40,7 @@ use k8s_openapi::api::core::v1::Node;
 pub use lock::lock_host;
 pub use membership::Membership;
 pub use table::{compact_table, format_table, table_with_notes};
+pub use upgrade::drain::CORDON_REASON as UPGRADE_CORDON_REASON;
 pub use upgrade::k3s_update::run_update_task;
 
 /// All Nodes of the cluster, as [`k3s::watch_nodes`] provides them.

@@ -72,13 +72,15 @@ pub use kubernetes::delete_node::{
     NodeDeletion, delete_node, delete_node_password, delete_node_with_password,
 };
 pub use kubernetes::drain::{
-    ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DrainFailure, DrainForecast,
-    DrainObstacles, DrainOptions, DrainProgress, DrainResult, DrainRules, DrainSession,
-    EvictionGate, PodName, Relief, SkipReason, check_replacements, controller_of, cordon_node,
+    ABANDONED_POD_INTERVAL, ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DeploymentName,
+    DrainFailure, DrainForecast, DrainObstacles, DrainOptions, DrainProgress, DrainResult,
+    DrainRules, DrainSession, EvictionGate, Outage, OutageEnd, PodName, Rejection, ReleasedPods,
+    Relief, SkipReason, SurgeStep, Surges, check_replacements, controller_of, cordon_node,
     denied_replacements, drain_node, exclusive_claim, find_kept_pods, find_obstacles, fits_node,
-    forecast_drains, has_budget, is_cordoned_for, is_pod_finished, is_probe_pod, loses_data,
-    may_move_to, may_run_on, parse_quantity, pod_ready_condition, pod_reports_ready, preview_drain,
-    request_eviction, uncordon_for,
+    forecast_drains, forecast_outages, has_budget, is_cordoned_for, is_pod_finished, is_probe_pod,
+    loses_data, may_move_to, may_run_on, parse_quantity, pod_ready_condition, pod_reports_ready,
+    preview_drain, request_eviction, restore_abandoned_pods, restore_pods, uncordon_during_surge,
+    uncordon_for,
 };
 pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};
 pub use kubernetes::kured::{Kured, find_kured};

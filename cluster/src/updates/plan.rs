@@ -23,7 +23,7 @@ use updates_api::{
     BootId, FixReport, MaintenanceWindow, NodeCordon, PublicationDates, UpdateItem, UpdateSlot,
     names, time_format, window_at,
 };
-use updates_health::drain_check::describe_kept_pods;
+use updates_health::drain_check::{describe_kept_pods, drain_rules};
 use updates_planner::simulation::{
     PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
@@ -41,11 +41,27 @@ use super::takeovers::describe_takeovers;
 pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
     let mut shown = ShownPlan::of(&sources);
-    shown.blockers = find_blockers(objects, &sources.spec, disruptions(&shown.updates)).await?;
+    let disruptions = disruptions(&shown.updates);
+    let drained: Vec<_> = disruptions
+        .iter()
+        .filter(|(_, disruption)| **disruption >= Disruption::Drain)
+        .map(|(node, _)| *node)
+        .collect();
+    shown.blockers = find_blockers(objects, &sources.spec, disruptions).await?;
+
+    let (client, clock) = (
+        objects.nodes.clone().into_client(),
+        system::Clock::default(),
+    );
+    if !drained.is_empty() {
+        let rules = drain_rules(&sources.spec.drain, &clock);
+        shown.outages = Box::pin(k3s::forecast_outages(&client, &rules, &drained))
+            .await
+            .map_err(|e| api_error("cannot check which applications would be down", e))?;
+    }
 
     if !shown.updates.is_empty() {
-        let client = objects.nodes.clone().into_client();
-        let kept = describe_kept_pods(&client, &sources.spec.drain, &system::Clock::default())
+        let kept = describe_kept_pods(&client, &sources.spec.drain, &clock)
             .await
             .map_err(|e| api_error("cannot check the PodDisruptionBudgets", e))?;
         shown.warnings.extend(kept);
@@ -213,6 +229,9 @@ pub struct ShownPlan {
     /// The current obstacles to the planned updates, and to the drains and reboots that may follow.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     blockers: Vec<Blocker>,
+    /// The applications that are down if their node is drained, according to the current place of their pods.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    outages: Vec<k3s::Outage>,
     /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
@@ -305,6 +324,7 @@ impl ShownPlan {
             updates: planned,
             waiting: waiting.collect(),
             blockers: Vec::new(),
+            outages: Vec::new(),
             warnings: Vec::new(),
             truncated: more,
         };
@@ -447,6 +467,12 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
         text.extend(shown.blockers.iter().map(|blocker| format!("  {blocker}")));
     }
 
+    if !shown.outages.is_empty() {
+        text.push("\nApplications that a drain interrupts:".into());
+        let lines = shown.outages.iter().map(|o| format!("  {}: {o}", o.node));
+        text.extend(lines);
+    }
+
     text.extend(shown.warnings.iter().map(|w| format!("\nWarning: {w}.")));
     text.extend(format_recovery(&shown.recovery));
     if !shown.takeovers.is_empty() {
@@ -556,6 +582,7 @@ mod tests {
             updates,
             waiting,
             blockers: Vec::new(),
+            outages: Vec::new(),
             warnings: Vec::new(),
             truncated: false,
         };

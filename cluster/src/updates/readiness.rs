@@ -59,14 +59,10 @@ fn format_node(drain: &DrainForecast) -> String {
     for (label, items) in [
         ("blocked", &drain.lasting_blockers),
         ("may resolve by itself", &drain.temporary_blockers),
-        (
-            "down until the node returns",
-            &drain.down_until_node_returns,
-        ),
-        ("down until rescheduled", &drain.down_until_rescheduled),
     ] {
         lines.extend(items.iter().map(|item| format!("  {label}: {item}")));
     }
+    lines.extend(drain.outages.iter().map(|outage| format!("  {outage}")));
 
     if lines.is_empty() {
         return format!("{}: no blocker or outage found", drain.node);
@@ -76,17 +72,35 @@ fn format_node(drain: &DrainForecast) -> String {
 
 #[cfg(test)]
 mod tests {
+    use k3s::{Outage, OutageEnd};
+
     use super::*;
 
     #[test]
     fn lists_every_node_and_the_skipped_check() {
+        let outage = |workload: &str, until, cause: &str| Outage {
+            node: "h1".into(),
+            workload: workload.into(),
+            until,
+            cause: cause.into(),
+        };
         let drains = vec![
             DrainForecast {
                 node: "h1".into(),
                 lasting_blockers: vec!["n/bare is not managed by a controller".into()],
                 temporary_blockers: vec!["Job n/backup is still running".into()],
-                down_until_node_returns: vec!["StatefulSet n/db".into()],
-                down_until_rescheduled: vec!["Deployment n/web".into()],
+                outages: vec![
+                    outage(
+                        "StatefulSet n/db",
+                        OutageEnd::NodeReturns,
+                        "no other node can run its pods",
+                    ),
+                    outage(
+                        "Deployment n/web",
+                        OutageEnd::Rescheduled,
+                        "no Service selects the pod",
+                    ),
+                ],
                 admission_unchecked: true,
             },
             DrainForecast {
@@ -101,8 +115,8 @@ mod tests {
         h1:
           blocked: n/bare is not managed by a controller
           may resolve by itself: Job n/backup is still running
-          down until the node returns: StatefulSet n/db
-          down until rescheduled: Deployment n/web
+          down until the node returns: StatefulSet n/db (no other node can run its pods)
+          down until rescheduled: Deployment n/web (no Service selects the pod)
 
         h2: no blocker or outage found
 

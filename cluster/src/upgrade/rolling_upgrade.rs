@@ -46,6 +46,8 @@ pub struct UpgradePlan<'a> {
     outcomes: Vec<HostOutcome>,
     /// The hosts that would be changed, in the order of the rollout.
     pending: Vec<&'a SurveyedHost<'a>>,
+    /// The agent nodes that the upgrade drains.
+    drained_agents: Vec<&'a SurveyedHost<'a>>,
     rollout: Rollout,
 }
 
@@ -105,7 +107,11 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
 
         let checked = || self.hosts.iter().zip(&results);
         let mut rollout = self.runner.rollout(Strategy::Canary);
-        if checked().any(|(host, r)| host.role() == Role::Agent && r.iter().any(|r| r.drains)) {
+        let drained_agents: Vec<_> = checked()
+            .filter(|(host, r)| host.role() == Role::Agent && r.iter().any(|r| r.drains))
+            .map(|(host, _)| host)
+            .collect();
+        if !drained_agents.is_empty() {
             rollout.parallel = self.parallel_drains;
         }
 
@@ -118,6 +124,7 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
         let mut plan = UpgradePlan {
             outcomes: results.iter().map(predict).collect(),
             pending: rollout.batches(pending.map(|(host, _)| host)).concat(),
+            drained_agents,
             rollout,
         };
 
@@ -200,7 +207,11 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
                 .sort_by_key(|host| !host.node().is_some_and(|n| gate.is_unverified(n.as_str())));
         }
 
-        let upgrade = async |host: &SurveyedHost<'_>| self.upgrade(host, gate.as_ref()).await;
+        let drained = std::mem::take(&mut plan.drained_agents);
+        let upgrade = async |host: &SurveyedHost<'_>| {
+            let drains_first = drained.iter().any(|agent| agent.name() == host.name());
+            self.upgrade(host, gate.as_ref(), drains_first).await
+        };
         for (host, outcome) in plan.rollout.run(pending, upgrade).await {
             self.set_outcome(plan, host, outcome);
         }
@@ -240,7 +251,7 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
                     hint: None,
                 }),
             );
-            self.upgrade(host, None)
+            self.upgrade(host, None, false)
                 .await
                 .map_err(|error| (host, error))?;
             self.set_outcome(plan, host, Outcome::Done(()));
@@ -248,9 +259,19 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
         }
     }
 
-    async fn upgrade(&self, host: &SurveyedHost<'_>, gate: Option<&UpgradeGate>) -> Result<()> {
+    async fn upgrade(
+        &self,
+        host: &SurveyedHost<'_>,
+        gate: Option<&UpgradeGate>,
+        drains_first: bool,
+    ) -> Result<()> {
         let upgrade = Box::pin(async { self.run(host, UpgradePhase::Apply).await.map(drop) });
         match gate {
+            Some(gate) if drains_first => {
+                let node = self.gated_node(host)?;
+                gate.guard(&node, Box::pin(gate.drain_for(&node, upgrade)))
+                    .await?;
+            }
             Some(gate) => gate.guard(&self.gated_node(host)?, upgrade).await?,
             None => upgrade.await?,
         }

@@ -9,20 +9,23 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use host::UPGRADE_CORDON_REASON;
 use jiff::{SignedDuration, Timestamp};
+use k3s::{DrainOptions, DrainRules};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, CustomResourceExt as _, Resource as _, ResourceExt as _};
+use serde::{Deserialize, Serialize};
 use system::{Context as _, Error, Result, RetryPolicy, RunEvent};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use updates_api::HealthResult;
-use updates_api::api::Baseline;
 use updates_api::api::{UpdateManager, UpdateManagerSpec};
 use updates_api::names::{INSTANCE, NAMESPACE};
+use updates_api::{HealthResult, ResourceHealth};
 use updates_health::HealthGate;
 use updates_health::compare::Scope;
+use updates_health::resources::Resources;
 
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::RESUME_HINT;
@@ -39,6 +42,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const SKIP_HINT: &str = "fix the cause, and run the same command again. To upgrade without health \
     checks, run `smartup upgrade --no-health-checks`";
+
+/// What worked before the upgrade of a node.
+#[derive(Serialize, Deserialize)]
+struct Baseline {
+    #[serde(flatten)]
+    node: updates_api::api::Baseline,
+    #[serde(default)]
+    resources: ResourceHealth,
+}
 
 /// The health checks of one rolling upgrade.
 pub struct UpgradeGate {
@@ -138,7 +150,7 @@ impl UpgradeGate {
     ) -> Result<()> {
         let mut stored = self.stored_baseline(node.name)?;
         if let Some(baseline) = &stored
-            && Timestamp::now().duration_since(baseline.at.0) > BASELINE_TTL
+            && Timestamp::now().duration_since(baseline.node.at.0) > BASELINE_TTL
             && self.verify(node, baseline, Duration::ZERO).await.is_ok()
         {
             stored = None;
@@ -165,6 +177,40 @@ impl UpgradeGate {
         }
     }
 
+    /// Drains an agent node, and then runs `upgrade`, which uncordons the node. The credentials of the host
+    /// itself do not permit starting a replacement before an eviction.
+    ///
+    /// # Errors
+    /// Fails if the drain or `upgrade` fails. The node is then uncordoned.
+    pub async fn drain_for(
+        &self,
+        node: &GatedNode<'_>,
+        upgrade: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let options = DrainOptions {
+            timeout: node.timeout,
+            rules: DrainRules::default(),
+            reason: UPGRADE_CORDON_REASON.into(),
+            stop: self.stop.clone(),
+        };
+        let report = |message: &str| {
+            (node.report)(RunEvent::Waiting {
+                step: format!("drain {}", node.name),
+                message: message.to_owned(),
+            });
+        };
+        Box::pin(k3s::drain_node(&self.client, node.name, &options, report)).await?;
+
+        let result = upgrade.await;
+        if result.is_err()
+            && let Err(error) =
+                k3s::uncordon_for(&self.client, node.name, None, UPGRADE_CORDON_REASON).await
+        {
+            tracing::warn!("{}", error.chain());
+        }
+        result
+    }
+
     /// Records and stores the baseline. Returns `None` if the host has no Node object.
     async fn record(&self, node: &GatedNode<'_>) -> Result<Option<Baseline>> {
         let context = format!("cannot record the health of node {}", node.name);
@@ -175,7 +221,13 @@ impl UpgradeGate {
 
         let spec = self.settings.clone().unwrap_or_default();
         let deadline = Instant::now() + spec.timeouts.check.get().unsigned_abs();
-        let round = async |gate: &mut HealthGate| match gate.record_baseline(&spec).await {
+        let measure = async |gate: &mut HealthGate| {
+            let node = gate.record_baseline(&spec).await?;
+            let found = Resources::query(&self.client, &spec).await;
+            let resources = found.recovered_from(&ResourceHealth::new())?;
+            Ok::<_, String>(Baseline { node, resources })
+        };
+        let round = async |gate: &mut HealthGate| match measure(gate).await {
             Ok(baseline) => Round::Done(baseline),
             Err(message) if Instant::now() < deadline => Round::Wait(message),
             Err(message) => {
@@ -184,7 +236,7 @@ impl UpgradeGate {
         };
         let baseline = self.poll(node, "health baseline", round).await?;
 
-        if let Some(skipped) = &baseline.skipped_checks {
+        if let Some(skipped) = &baseline.node.skipped_checks {
             let message = format!("skipping the checks that fail before the upgrade: {skipped}");
             (node.report)(RunEvent::Warning {
                 message,
@@ -208,8 +260,15 @@ impl UpgradeGate {
         let round = async |gate: &mut HealthGate| {
             // The host has already uncordoned its node. Nothing protects the workloads during the
             // next upgrade, so their pods on all nodes must recover first.
-            match gate.compare(&spec, baseline, Scope::Cluster).await {
-                HealthResult::Passed => Round::Done(()),
+            match gate.compare(&spec, &baseline.node, Scope::Cluster).await {
+                HealthResult::Passed => {
+                    let found = Resources::query(&self.client, &spec).await;
+                    match found.recovered_from(&baseline.resources) {
+                        Ok(_) => Round::Done(()),
+                        Err(message) if Instant::now() < deadline => Round::Wait(message),
+                        Err(message) => Round::Fail(unverified_error(node.name, &message)),
+                    }
+                }
                 HealthResult::Failed(_, checks) | HealthResult::Unknown(checks)
                     if Instant::now() >= deadline =>
                 {

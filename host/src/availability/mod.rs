@@ -46,7 +46,22 @@ pub(crate) async fn run(
     tokio::join!(
         dead_nodes::run(k3s, api_url.as_deref(), membership.node_ip, receiver),
         follow_settings(k3s, api_url.as_deref(), nodes, monitored),
+        restore_abandoned_pods(k3s, api_url.as_deref()),
     );
+}
+
+/// Removes the extra pods that a killed drain has left. Never returns.
+async fn restore_abandoned_pods(k3s: &K3sHost, api_url: Option<&str>) {
+    let mut errors = ErrorLog::default();
+    loop {
+        tokio::time::sleep(k3s::ABANDONED_POD_INTERVAL).await;
+
+        let restore = async {
+            let client = admin_client(k3s, api_url).await?;
+            k3s::restore_abandoned_pods(&client, k3s.now()).await
+        };
+        errors.record(restore.await.err());
+    }
 }
 
 /// Reconciles whenever the nodes change, and at least every [`RESYNC_INTERVAL`]. Never returns.

@@ -395,6 +395,10 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
         );
     }
 
+    // A move can have left an extra pod on a node without a cordon.
+    if !dry_run.is_active() {
+        k3s::restore_abandoned_pods(&objects.client, jiff::Timestamp::MAX).await?;
+    }
     Ok(())
 }
 

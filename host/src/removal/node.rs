@@ -602,12 +602,7 @@ async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<
         })?;
 
     if found.blocked.is_empty() {
-        return Ok(found
-            .irreplaceable
-            .iter()
-            .chain(found.waits())
-            .cloned()
-            .collect());
+        return Ok(found.waits().cloned().collect());
     }
     Err(
         Error::refused(format!("cannot drain {name}: {}", found.blocked.join("; ")))

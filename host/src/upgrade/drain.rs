@@ -15,13 +15,13 @@ use tokio::time::Instant;
 use crate::membership::Membership;
 
 /// The annotation value that marks a node as cordoned for a k3s upgrade.
-const CORDON_REASON: &str = "k3s upgrade";
+pub const CORDON_REASON: &str = "k3s upgrade";
 /// The maximum number of pods that an error message lists.
 const MAX_LISTED_PODS: usize = 5;
 
 /// The node name and API access for draining and uncordoning this host's node during a k3s upgrade.
 /// An agent node uses the kubelet's credentials, which permit cordoning that node and evicting its
-/// pods.
+/// pods, but no surge. A rolling upgrade therefore drains an agent node before the job starts.
 #[derive(Debug, Clone)]
 pub(crate) struct UpgradeDrain {
     k3s: K3sHost,
@@ -128,11 +128,10 @@ impl Step for DrainStep {
                 ))
             })?;
 
-        let blocked = [found.blocked.as_slice(), &found.irreplaceable].concat();
-        if !blocked.is_empty() {
+        if !found.blocked.is_empty() {
             return Err(Error::refused(format!(
                 "cannot drain {node} before the minor version upgrade: {}",
-                shorten_list(&blocked, MAX_LISTED_PODS, "; ")
+                shorten_list(&found.blocked, MAX_LISTED_PODS, "; ")
             ))
             .hint(
                 "move or delete these pods, or run `smartup upgrade` again with --no-drain added. \

@@ -57,8 +57,9 @@ impl OtherMaintenance {
 pub struct DrainObservation {
     /// Time when the controller observed the pods on the node.
     pub at: Timestamp,
-    /// Last time at which a pod that had waited for the move of a sibling was allowed to leave.
-    pub sibling_left_at: Option<Timestamp>,
+    /// Last time at which a pod waited for a starting replacement, or was allowed to leave after the
+    /// move of a sibling. The timeout of the drain counts from this time.
+    pub progressed_at: Option<Timestamp>,
     pub blockers: Vec<PodBlocker>,
     /// Number of pods on the node that still have to be evicted or to terminate before the drain is
     /// complete.
@@ -67,6 +68,17 @@ pub struct DrainObservation {
     pub ready: usize,
     /// The replacements of the evicted pods. Only a `Movable` drain observes them.
     pub arrivals: Vec<crate::Arrival>,
+    /// `None` if the cluster has no Longhorn volume and no checked resource, or if this observation does
+    /// not precede a cordon.
+    pub resources: Option<ResourceState>,
+}
+
+/// The Longhorn volumes and `healthChecks.resources`, compared with their state before the last drain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ResourceState {
+    Recovered,
+    /// No drain may start. The message names the objects.
+    Recovering(String),
 }
 
 /// Obstacle to the update of a node. Each variant contains a message that identifies the obstacle.
@@ -85,9 +97,8 @@ pub enum PodBlocker {
     /// A pod that cannot be evicted with the drain options in the spec, or whose replacement the API
     /// would reject. The message includes the reason.
     Unevictable(String),
-    /// A pod whose `PodDisruptionBudget` requires a replacement that no other node can run, or a
-    /// workload or resource whose recovery from an earlier drain is overdue.
-    Irreplaceable(String),
+    /// A workload whose recovery from an earlier drain is overdue, or a drain that would repeat an outage.
+    RepeatedHarm(String),
     /// A condition that normally ends by itself, such as a running Job or a terminating pod.
     Transient(String),
 }
@@ -98,7 +109,7 @@ impl PodBlocker {
     pub fn prevents_start(&self, force_reboot: bool) -> bool {
         match self {
             Self::Pod(_) => true,
-            Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
+            Self::Unevictable(_) | Self::RepeatedHarm(_) => !force_reboot,
             Self::Budget(_)
             | Self::ExhaustedBudget(_)
             | Self::FixedBudget(_)
@@ -109,7 +120,7 @@ impl PodBlocker {
     /// Returns true if the obstacle is expected to prevent every drain until a person acts.
     pub fn is_lasting(&self, force_reboot: bool) -> bool {
         match self {
-            Self::FixedBudget(_) | Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
+            Self::FixedBudget(_) | Self::Unevictable(_) | Self::RepeatedHarm(_) => !force_reboot,
             Self::Budget(_) | Self::ExhaustedBudget(_) | Self::Pod(_) | Self::Transient(_) => false,
         }
     }
@@ -124,7 +135,7 @@ impl PodBlocker {
             Self::Budget(_)
             | Self::ExhaustedBudget(_)
             | Self::FixedBudget(_)
-            | Self::Irreplaceable(_) => Reason::PodDisruptionBudget,
+            | Self::RepeatedHarm(_) => Reason::PodDisruptionBudget,
             Self::Pod(_) => Reason::Deferred,
             Self::Unevictable(_) | Self::Transient(_) => Reason::DrainFailed,
         };
@@ -140,7 +151,7 @@ impl PodBlocker {
             | Self::FixedBudget(message)
             | Self::Pod(message)
             | Self::Unevictable(message)
-            | Self::Irreplaceable(message)
+            | Self::RepeatedHarm(message)
             | Self::Transient(message) => message,
         }
     }

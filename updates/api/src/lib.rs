@@ -26,7 +26,7 @@ mod values;
 mod wait_reason;
 
 pub use api::disrupted::{
-    Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait,
+    Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait, ResourceHealth,
 };
 pub use api::manager::node_group::{NodeGroup, NodeGroups, UpstreamCluster};
 pub use arrival::{Arrival, ArrivalState, MoveObservation, MoveRequest, Sample, SampleResult};
@@ -37,7 +37,7 @@ pub use builds::k3s_update::K3sUpdate;
 pub use builds::package::{BannedPackages, PackageName, advisory_name, is_kernel_source};
 pub use dates::publication_dates::PublicationDates;
 pub use dates::seen::{FoundUpdate, SeenUpdates};
-pub use drain::{DrainObservation, NodeCordon, OtherMaintenance, PodBlocker};
+pub use drain::{DrainObservation, NodeCordon, OtherMaintenance, PodBlocker, ResourceState};
 pub use health_result::{FailedChecks, Fault, HealthResult};
 pub use maintenance_window::blackout::{Blackout, describe_blackouts};
 pub use maintenance_window::schedule::CronSchedule;

@@ -1,13 +1,13 @@
 //! Finds the pods that block the update of a node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::compare::is_pod_ready;
-use crate::moves::Arrivals;
-use crate::queries;
+use crate::moves::{Arrivals, as_deployment, starting_deployments};
 use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
 use crate::shutdown::{check_remaining_pods, pods_on};
 use crate::siblings::{SiblingGate, SiblingWaits};
+use crate::{longhorn, queries};
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName, Relief};
 use k8s_openapi::api::core::v1::Pod;
@@ -16,9 +16,9 @@ use kube::{Client, ResourceExt as _};
 use system::Clock;
 use tokio::time::Instant;
 use updates_api::Arrival;
-use updates_api::api::{Baseline, DrainMode};
+use updates_api::api::{DrainMode, PeriodResult};
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
-use updates_api::{DrainObservation, PodBlocker, RecoveryWait, WindowDuration, names};
+use updates_api::{DrainObservation, PodBlocker, WindowDuration, names};
 
 /// The maximum number of pods that [`describe_kept_pods`] names.
 const MAX_LISTED_PODS: usize = 5;
@@ -107,8 +107,13 @@ pub async fn session_rules(
     // A forced reboot would kill the pods that wait behind a blocked eviction.
     rules.only_movable = transaction.step.drain_mode() == Some(DrainMode::Movable);
     rules.is_ordered = rules.only_movable || !spec.drain.force_reboot;
-    // Every pod that may leave a faulty node leaves at once.
+    // Every pod that may leave a faulty node leaves at once. If only one application has failed, the
+    // other applications still serve on that node.
     if is_urgent(transaction) {
+        let failure = transaction.periods.first().map(|period| period.result);
+        let timeout = timeout.min(spec.timeouts.pre_drain.get()).unsigned_abs();
+        rules.surge_timeout =
+            (failure == Some(PeriodResult::ApplicationFailed)).then_some(timeout / 4);
         rules.is_ordered = false;
         rules.job_timeout = std::time::Duration::ZERO;
     }
@@ -140,15 +145,16 @@ pub async fn session_rules(
 pub struct NodeDrain {
     session: DrainSession,
     ignores_budgets: bool,
-    /// True after the first round. Resources then no longer delay the drain, because its own
-    /// evictions can make them unhealthy.
+    /// True after the first round.
     has_started: bool,
     released: Released,
     siblings: SiblingWaits,
     /// The result of [`denied_pods`] for a faulty node. Other drains do not start with such pods.
     denied: BTreeMap<PodName, String>,
-    /// `None` unless the drain evicts only the movable pods.
-    arrivals: Option<Arrivals>,
+    is_only_movable: bool,
+    arrivals: Arrivals,
+    /// The last time at which a pod waited for a starting replacement.
+    surged_at: Option<Timestamp>,
     /// The time, the argument `have_left` and the result of the last call to [`Self::arrivals`].
     known_arrivals: Option<(Instant, bool, Vec<Arrival>)>,
 }
@@ -164,7 +170,9 @@ impl NodeDrain {
             siblings: SiblingWaits::default(),
             denied: BTreeMap::new(),
             known_arrivals: None,
-            arrivals: rules.only_movable.then(Arrivals::default),
+            is_only_movable: rules.only_movable,
+            arrivals: Arrivals::default(),
+            surged_at: None,
         }
     }
 
@@ -175,7 +183,7 @@ impl NodeDrain {
 
     /// Returns true if the drain keeps the pods that no other node can run.
     pub fn is_only_movable(&self) -> bool {
-        self.arrivals.is_some()
+        self.is_only_movable
     }
 
     /// Returns the value of [`DrainObservation::arrivals`]. `have_left` is true after the last eviction.
@@ -185,17 +193,9 @@ impl NodeDrain {
     pub async fn arrivals(
         &mut self,
         check: RecoveryCheck<'_>,
-        baseline: Option<&Baseline>,
+        transaction: &UpdateTransaction,
         have_left: bool,
     ) -> kube::Result<Vec<Arrival>> {
-        let (Some(arrivals), Some(baseline)) = (&mut self.arrivals, baseline) else {
-            return Ok(Vec::new());
-        };
-        let movable = baseline
-            .workloads
-            .iter()
-            .filter(|before| before.owner.can_move());
-        let departures: Vec<_> = movable.map(|before| (before, check.node)).collect();
         // A round costs two requests per workload.
         if let Some((at, had_left, known)) = &self.known_arrivals
             && at.elapsed() < ARRIVAL_INTERVAL
@@ -204,13 +204,44 @@ impl NodeDrain {
             return Ok(known.clone());
         }
 
-        let found = arrivals.observe(check, &departures, have_left).await?;
+        let surges = self.session.surges();
+        let waiting: BTreeSet<_> = surges.waiting().into_iter().cloned().collect();
+        let is_followed = |owner| {
+            self.is_only_movable || as_deployment(owner).is_some_and(|name| waiting.contains(&name))
+        };
+        let departures: Vec<_> = transaction
+            .baseline
+            .iter()
+            .flat_map(|baseline| &baseline.workloads)
+            .filter(|before| before.owner.can_move() && is_followed(&before.owner))
+            .map(|before| (before, check.node))
+            .collect();
+        let mut found = self.arrivals.observe(check, &departures, have_left).await?;
+
+        // A failed replacement ends the wait only in the next round, so the planner sees the failure first.
+        let starting = starting_deployments(&found);
+        if !starting.is_disjoint(&waiting) {
+            self.surged_at = Some(check.now);
+        }
+        if !is_urgent(transaction) {
+            surges.allow_slow_start(starting);
+        }
+
+        if !self.is_only_movable {
+            found.clear();
+        }
         self.known_arrivals = Some((Instant::now(), have_left, found.clone()));
         Ok(found)
     }
 
-    pub fn sibling_left_at(&self) -> Option<Timestamp> {
-        self.siblings.left_at.values().max().copied()
+    /// Returns the value of [`DrainObservation::progressed_at`].
+    pub fn progressed_at(&self) -> Option<Timestamp> {
+        self.siblings
+            .left_at
+            .values()
+            .max()
+            .copied()
+            .max(self.surged_at)
     }
 
     /// Evicts the pods that can be evicted now, and returns the remaining work.
@@ -224,14 +255,6 @@ impl NodeDrain {
     ) -> system::Result<DrainProgress> {
         if self.ignores_budgets {
             return self.session.advance().await;
-        }
-        if !self.has_started
-            && let Some(wait) = earlier.resources
-        {
-            return Ok(DrainProgress {
-                budget_blocked: vec![describe_wait(wait)],
-                ..DrainProgress::default()
-            });
         }
 
         let protected = async {
@@ -278,32 +301,26 @@ async fn denied_pods(check: RecoveryCheck<'_>) -> kube::Result<BTreeMap<PodName,
     Ok(denied)
 }
 
-fn describe_wait(wait: &RecoveryWait) -> String {
-    format!("the drain waits for the recovery of {}", wait.message)
-}
-
 /// Returns the blockers that result from earlier drains. An overdue recovery prevents the cordon.
 async fn recovery_blockers(
     check: RecoveryCheck<'_>,
     earlier: &EarlierDrains<'_>,
 ) -> kube::Result<Vec<PodBlocker>> {
-    let pods = check
-        .protected_pods(earlier, &mut Released::new())
-        .await?
-        .into_iter()
-        .map(|pod| (pod.message, pod.is_overdue));
-    let resources = earlier
-        .resources
-        .map(|w| (describe_wait(w), w.is_overdue(check.now)));
-
-    let blockers = pods.chain(resources).map(|(message, is_overdue)| {
-        if is_overdue && !earlier.is_urgent {
-            PodBlocker::Irreplaceable(message)
+    let pods = check.protected_pods(earlier, &mut Released::new()).await?;
+    let pods = pods.into_iter().map(|pod| {
+        if pod.is_overdue && !earlier.is_urgent {
+            PodBlocker::RepeatedHarm(pod.message)
         } else {
-            PodBlocker::Budget(message)
+            PodBlocker::Budget(pod.message)
         }
     });
-    Ok(blockers.collect())
+    let resources = earlier.resources.map(|wait| {
+        PodBlocker::Transient(format!(
+            "no drain starts until this recovers: {}",
+            wait.message
+        ))
+    });
+    Ok(pods.chain(resources).collect())
 }
 
 fn is_on_node(pod: &Pod, node: &str) -> bool {
@@ -371,20 +388,18 @@ pub async fn observe_pods(
     }
 
     blockers.extend(found.blocked.into_iter().map(PodBlocker::Unevictable));
-    blockers.extend(
-        found
-            .irreplaceable
-            .into_iter()
-            .map(PodBlocker::Irreplaceable),
-    );
+    blockers.extend(found.repeated_failure.map(PodBlocker::RepeatedHarm));
+    if found.rejected.iter().any(longhorn::protects_replicas) {
+        blockers.extend(longhorn::last_replicas(client, node).await?);
+    }
     blockers.extend(
         found
             .rejected
             .into_iter()
-            .map(|(message, relief)| match relief {
-                Relief::Operator => PodBlocker::Budget(message),
-                Relief::Recovery => PodBlocker::ExhaustedBudget(message),
-                Relief::Person => PodBlocker::FixedBudget(message),
+            .map(|rejection| match rejection.relief {
+                Relief::Operator => PodBlocker::Budget(rejection.message),
+                Relief::Recovery => PodBlocker::ExhaustedBudget(rejection.message),
+                Relief::Person => PodBlocker::FixedBudget(rejection.message),
             }),
     );
     if drain.is_some_and(|drain| !drain.disable_eviction) {
@@ -400,7 +415,8 @@ pub async fn observe_pods(
 
     Ok(DrainObservation {
         at,
-        sibling_left_at: None,
+        progressed_at: None,
+        resources: None,
         arrivals: Vec::new(),
         blockers,
         left: found.left,
@@ -440,7 +456,8 @@ pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) ->
             let ready = progress.ready.unwrap_or(blockers.len());
             DrainObservation {
                 at,
-                sibling_left_at: None,
+                progressed_at: None,
+                resources: None,
                 arrivals: Vec::new(),
                 left: blockers.len().max(ready),
                 ready,
@@ -449,7 +466,8 @@ pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) ->
         }
         Err(e) => DrainObservation {
             at,
-            sibling_left_at: None,
+            progressed_at: None,
+            resources: None,
             arrivals: Vec::new(),
             left: 1,
             ready: 1,
@@ -486,10 +504,7 @@ mod tests {
         );
         api.on(|_, request| {
             assert!(request.method == "GET" || request.is_dry_run());
-            request
-                .path
-                .ends_with("/eviction")
-                .then(|| (201, json!({ "kind": "Status", "status": "Success" })))
+            None
         });
         let spec: UpdateManagerSpec =
             serde_json::from_value(json!({ "rollout": { "blockingPods": ["app=long"] } })).unwrap();
@@ -526,9 +541,7 @@ mod tests {
             )]
         );
         assert_eq!(found.left, 2);
-        let is_dry_run =
-            |change: &String| change.ends_with("/eviction") || change.ends_with("/pods");
-        assert!(api.changes().iter().all(is_dry_run));
+        assert!(api.changes().iter().all(|change| change.ends_with("/pods")));
     }
 
     #[tokio::test]
@@ -587,7 +600,8 @@ mod tests {
             observation_after(Ok(DrainProgress::default()), at),
             DrainObservation {
                 at,
-                sibling_left_at: None,
+                progressed_at: None,
+                resources: None,
                 arrivals: Vec::new(),
                 blockers: vec![],
                 left: 0,

@@ -6,9 +6,11 @@
 
 pub mod compare;
 pub mod drain_check;
+mod longhorn;
 pub mod moves;
 mod name_servers;
 mod network_probe;
+mod pages;
 mod probe_evidence;
 mod probe_pods;
 mod probe_policy;
@@ -17,7 +19,7 @@ mod probe_service;
 mod probe_targets;
 mod queries;
 pub mod recovery;
-mod resources;
+pub mod resources;
 pub mod shutdown;
 mod siblings;
 #[cfg(test)]
@@ -44,7 +46,7 @@ pub use self::probe_responder::serve_probes;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum interval between two snapshots. The interval grows with the duration of the
 /// comparison, up to [`MAX_INTERVAL`], because a node can stay broken for days.
-const MIN_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between two snapshots after the uncordon, per workload. A workload costs up
 /// to two requests, so the workloads of a node cause about 20 requests per second.
@@ -295,13 +297,6 @@ impl HealthGate {
         let (workloads, failed_queries) =
             queries::workloads(client, &self.node, owners, &local, now).await;
 
-        let resources = match self.scope {
-            Some(Scope::Node | Scope::Repair | Scope::Workloads) => Vec::new(),
-            None | Some(Scope::Cluster) => {
-                resources::unhealthy_resources(client, &spec.health_checks.resources).await
-            }
-        };
-
         let mut failing_pods = local;
         failing_pods.retain(|(_, pod)| {
             pod.startup
@@ -319,7 +314,6 @@ impl HealthGate {
             workloads,
             failing_pods,
             failed_queries,
-            resources,
         };
 
         if let Some(baseline) = baseline

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::compare::{FailedQuery, PodState, Workload, WorkloadSpec, pod_state, workload_of};
+use crate::compare::{
+    FailedQuery, PodState, Workload, WorkloadSpec, failed_pod_state, pod_state, workload_of,
+};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use jiff::Timestamp;
@@ -52,7 +54,8 @@ pub(super) async fn local_pods(
     now: Timestamp,
 ) -> kube::Result<LocalPods> {
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    let mut pods = list_pods(&Api::all(client.clone()), on_node, node, now).await?;
+    let state = |pod: &Pod| pod_state(pod, node, now);
+    let mut pods = list_pods(&Api::all(client.clone()), on_node, state).await?;
     pods.retain(|(owner, _)| owner.namespace != names::NAMESPACE && !is_excluded(owner, excluded));
     Ok(pods)
 }
@@ -114,6 +117,8 @@ async fn workload(
             .collect()
     };
 
+    let state = |pod: &Pod| pod_state(pod, node, now);
+
     let (spec, pods) = match name.kind.as_str() {
         "Pod" => {
             let pods = own(local);
@@ -143,7 +148,7 @@ async fn workload(
                     .map(|(key, value)| format!("{key}={value}"))
                     .collect();
                 let params = ListParams::default().labels(&labels.join(","));
-                (replicas, own(&list_pods(&api, params, node, now).await?))
+                (replicas, own(&list_pods(&api, params, state).await?))
             } else {
                 // A complete DaemonSet without a pod on the node no longer selects the node.
                 let pods = own(local);
@@ -158,10 +163,16 @@ async fn workload(
             let revision = digest(&json!([owner.uid(), owner.spec.template]));
             (Some(WorkloadSpec { replicas, revision }), pods)
         }
-        _ => (
-            None,
-            own(&list_pods(&api, ListParams::default(), node, now).await?),
-        ),
+        _ => {
+            let mut pods = own(&list_pods(&api, ListParams::default(), state).await?);
+            // A failed pod counts only until its owner has replaced it.
+            if pods.is_empty() {
+                let failed = |pod: &Pod| failed_pod_state(pod, node, now);
+                let failed = own(&list_pods(&api, ListParams::default(), failed).await?);
+                pods.extend(failed.into_iter().max_by_key(|pod| pod.created));
+            }
+            (None, pods)
+        }
     };
 
     Ok(Some(Workload { name, spec, pods }))
@@ -189,14 +200,13 @@ async fn get_owner(
 async fn list_pods(
     api: &Api<Pod>,
     params: ListParams,
-    node: &str,
-    now: Timestamp,
+    state: impl Fn(&Pod) -> Option<PodState>,
 ) -> kube::Result<Vec<(WorkloadName, PodState)>> {
     let mut params = params.limit(PAGE_SIZE);
     let mut pods = Vec::new();
     loop {
         let page = api.list(&params).await?;
-        let reduce = |pod| workload_of(pod).zip(pod_state(pod, node, now));
+        let reduce = |pod| workload_of(pod).zip(state(pod));
         pods.extend(page.iter().filter_map(reduce));
 
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());

@@ -17,11 +17,13 @@ use updates_api::api::{
     DrainMode, NodeUpdateSpec, UpdateManagerSpec, UpdateTransaction, WorkloadBaseline, WorkloadName,
 };
 use updates_api::{
-    Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait, TransactionId,
+    Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait, ResourceHealth,
+    ResourceState, TransactionId,
 };
 
-use crate::compare::{FailedQuery, PodState, Workload, describe_resources};
-use crate::{queries, resources};
+use crate::compare::{FailedQuery, PodState, Workload};
+use crate::queries;
+use crate::resources::Resources;
 
 /// Returns true if the drain of `transaction` moves pods away from a faulty node.
 pub(crate) fn is_urgent(transaction: &UpdateTransaction) -> bool {
@@ -39,6 +41,8 @@ pub struct EarlierDrains<'a> {
     pub(crate) recorded: Vec<&'a DisruptedWorkload>,
     /// The wait for resources with the earliest deadline.
     pub(crate) resources: Option<&'a RecoveryWait>,
+    /// The state of the resources before the last drain of any node.
+    measurement: Option<&'a DisruptedResources>,
     /// True if the drain moves pods away from a faulty node.
     pub(crate) is_urgent: bool,
     /// True if the drain belongs to a rollback. The update can be the reason why the API rejects pods.
@@ -72,6 +76,7 @@ impl<'a> EarlierDrains<'a> {
         Self {
             recorded: workloads.clone().collect(),
             workloads: workloads.filter(|w| is_earlier(&w.transaction)).collect(),
+            measurement: resources.clone().max_by_key(|entry| entry.at.0),
             resources: resources
                 .filter(|r| !is_urgent && is_earlier(&r.transaction))
                 .filter_map(|r| r.wait.as_ref())
@@ -88,6 +93,12 @@ impl<'a> EarlierDrains<'a> {
         self.failed
             .retain(|failed| request.is_none_or(|at| at < failed.at.0));
         self
+    }
+
+    /// Returns the health of the resources before the last drain.
+    fn resource_health(&self) -> &ResourceHealth {
+        static NONE: ResourceHealth = ResourceHealth::new();
+        self.measurement.map_or(&NONE, |entry| &entry.health)
     }
 
     /// Returns the highest number of ready pods that a drain has recorded for `workload`.
@@ -211,16 +222,56 @@ impl RecoveryCheck<'_> {
         }
         after.workloads.truncate(Disrupted::MAX_WORKLOADS);
         after.failed_drain = None;
+        Ok(after)
+    }
 
-        if let (None, Some(baseline)) = (&after.resources, &transaction.baseline) {
+    /// Returns whether the resources allow a drain, or `None` if the cluster has none.
+    pub async fn resource_state(self, earlier: &EarlierDrains<'_>) -> Option<ResourceState> {
+        let found = Resources::query(self.client, self.spec).await;
+        if found.is_empty() {
+            return None;
+        }
+
+        Some(match found.recovered_from(earlier.resource_health()) {
+            Ok(_) => ResourceState::Recovered,
+            Err(message) => ResourceState::Recovering(message),
+        })
+    }
+
+    /// Returns the current health of the resources. Store the result just before a drain.
+    ///
+    /// # Errors
+    /// Returns a description of the resources for which the drain must wait.
+    pub async fn measure(self, earlier: &EarlierDrains<'_>) -> Result<ResourceHealth, String> {
+        Resources::query(self.client, self.spec)
+            .await
+            .recovered_from(earlier.resource_health())
+    }
+
+    /// Returns `before` with the waits that the end of `transaction` leaves for later drains.
+    pub async fn finish(
+        self,
+        before: &Disrupted,
+        transaction: &UpdateTransaction,
+        earlier: &EarlierDrains<'_>,
+    ) -> Disrupted {
+        let mut after = self.refresh(before, None).await;
+        let has_measured = before.has_measurement_of(&transaction.id);
+        if after.resource_wait().is_some() || !has_measured && transaction.failure.is_none() {
+            return after;
+        }
+
+        // The drain of an unfit node takes no measurement, and neither does a drain whose wait has timed out.
+        if let Err(message) = self.measure(earlier).await {
+            let last = earlier.measurement;
             after.resources = Some(DisruptedResources {
                 transaction: transaction.id.clone(),
-                at: baseline.at.clone(),
-                faults: baseline.faults.clone(),
-                wait: None,
+                at: last.map_or(Time(self.now), |last| last.at.clone()),
+                health: earlier.resource_health().clone(),
+                wait: Some(self.continued(None, &message)),
             });
         }
-        Ok(after)
+        after
     }
 
     /// Returns `before` without the entries that have recovered, and with a current wait for the
@@ -256,15 +307,12 @@ impl RecoveryCheck<'_> {
             true
         });
 
-        if let Some(entry) = after.resources.take_if(|r| !is_active(&r.transaction)) {
-            let found =
-                resources::unhealthy_resources(self.client, &self.spec.health_checks.resources)
-                    .await;
-            let message = describe_resources(&entry, &found, &self.spec.health_checks.excluded);
-            after.resources = message.map(|message| DisruptedResources {
-                wait: Some(self.continued(entry.wait.clone(), &message)),
-                ..entry
-            });
+        if let Some(entry) = &mut after.resources
+            && let Some(wait) = entry.wait.take()
+        {
+            let found = Resources::query(self.client, self.spec).await;
+            let message = found.recovered_from(&entry.health).err();
+            entry.wait = message.map(|message| self.continued(Some(wait), &message));
         }
         after
     }

@@ -1,46 +1,122 @@
-//! Evaluates `spec.healthChecks.resources` and the built-in checks for Longhorn volumes.
+//! Compares the Longhorn volumes and `spec.healthChecks.resources` with their state before a drain.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use kube::Client;
+use kube::api::{DynamicObject, ListParams};
+use updates_api::ResourceHealth;
+use updates_api::api::{ResourceCheck, UpdateManagerSpec};
 
-use crate::compare::ResourceFinding;
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{DynamicObject, ListParams, ObjectList, Request};
-use kube::{Api, Client, ResourceExt as _};
-use updates_api::api::ResourceCheck;
-use updates_api::names::NAMESPACE;
+use crate::longhorn::{self, Replicas};
+use crate::pages::{describe_list_error, object_check, visit_objects};
 
-/// The number of objects per request. Only one page is in memory at a time.
-const PAGE_SIZE: u32 = 100;
-const LONGHORN_CRD: &str = "volumes.longhorn.io";
-const LONGHORN_ENGINES: &str = "/apis/longhorn.io/v1beta2/engines";
-const LONGHORN_VOLUMES: &str = "/apis/longhorn.io/v1beta2/volumes";
+/// The maximum number of objects in a measurement, which must fit into etcd's limit of 1.5 MiB.
+const MAX_OBJECTS: usize = 10_000;
+/// The maximum number of objects that a message names.
+const MAX_LISTED: usize = 4;
 
-/// Returns the objects that are unhealthy, and the checks that have no result.
-pub(super) async fn unhealthy_resources(
-    client: &Client,
-    checks: &[ResourceCheck],
-) -> Vec<ResourceFinding> {
-    let unknown = |check: &str, message| {
-        vec![ResourceFinding::Unknown {
-            check: check.to_owned(),
-            message,
-        }]
-    };
-
-    let mut findings = check_longhorn(client)
-        .await
-        .unwrap_or_else(|e| unknown("longhorn", e));
-    for check in checks {
-        let result = run_check(client, check).await;
-        findings.extend(result.unwrap_or_else(|e| unknown(check.name.as_str(), e)));
-    }
-    findings
+#[derive(Debug)]
+enum Finding {
+    /// The result of the expression of a check.
+    Checked(bool),
+    Volume(Replicas),
+    DetachedVolume,
+    Unknown(String),
 }
 
-async fn run_check(client: &Client, check: &ResourceCheck) -> Result<Vec<ResourceFinding>, String> {
+/// The current state of the volumes and of the checked objects, by the name of their check.
+#[derive(Debug)]
+pub struct Resources(Vec<(String, Finding)>);
+
+impl Resources {
+    /// Queries all objects that `healthChecks.excluded` does not match. A failed query is part of the result.
+    pub async fn query(client: &Client, spec: &UpdateManagerSpec) -> Self {
+        let unknown = |check: &str, error| vec![(check.to_owned(), Finding::Unknown(error))];
+
+        let mut findings = match longhorn::volumes(client).await {
+            Ok(volumes) => volumes
+                .into_iter()
+                .map(|(name, replicas)| {
+                    (
+                        name,
+                        replicas.map_or(Finding::DetachedVolume, Finding::Volume),
+                    )
+                })
+                .collect(),
+            Err(error) => unknown(longhorn::CHECK, error),
+        };
+        for check in &spec.health_checks.resources {
+            let result = run_check(client, check).await;
+            findings.extend(result.unwrap_or_else(|error| unknown(check.name.as_str(), error)));
+        }
+
+        let excluded = &spec.health_checks.excluded;
+        findings.retain(|(name, _)| !excluded.iter().any(|pattern| pattern.matches(name)));
+        Self(findings)
+    }
+
+    /// Returns true if the cluster has no volume and no checked object, whatever their state.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the current health, if a drain may start. An object that `before` lacks needs no recovery.
+    ///
+    /// # Errors
+    /// Returns a description of the objects that are rebuilding, unknown, or less healthy than `before`.
+    pub fn recovered_from(self, before: &ResourceHealth) -> Result<ResourceHealth, String> {
+        let (mut health, mut waits) = (ResourceHealth::new(), Vec::new());
+        for (name, finding) in self.0 {
+            let required = before.get(&name).copied().unwrap_or(0);
+            match finding.health(required) {
+                Ok(0) => {}
+                Ok(count) => health.extend([(name, count)]),
+                Err(detail) => waits.push(format!("{name}: {detail}")),
+            }
+        }
+
+        if health.len() > MAX_OBJECTS {
+            waits.push(format!(
+                "the checks match more than {MAX_OBJECTS} objects; add a selector or an exclusion"
+            ));
+        }
+        if waits.is_empty() {
+            Ok(health)
+        } else {
+            Err(config::shorten_list(&waits, MAX_LISTED, "; "))
+        }
+    }
+}
+
+impl Finding {
+    /// Returns the number of healthy replicas, or the reason to wait for the `required` number.
+    fn health(self, required: usize) -> Result<usize, String> {
+        match self {
+            Self::Checked(false) if required > 0 => {
+                Err("the health check expression is false".into())
+            }
+            Self::Checked(is_healthy) => Ok(usize::from(is_healthy)),
+            Self::Volume(replicas) if replicas.is_rebuilding => {
+                Err("a replica is rebuilding".into())
+            }
+            Self::Volume(Replicas {
+                healthy, desired, ..
+            }) if healthy < required.min(desired) => Err(format!(
+                "{healthy} of {} replicas are healthy",
+                required.min(desired)
+            )),
+            Self::Volume(replicas) => Ok(replicas.healthy),
+            Self::DetachedVolume => Ok(0),
+            Self::Unknown(error) => Err(error),
+        }
+    }
+}
+
+async fn run_check(
+    client: &Client,
+    check: &ResourceCheck,
+) -> Result<Vec<(String, Finding)>, String> {
     let version = check.api_version.as_str();
     let resource = check.resource.as_str();
     let (root, full_name) = match version.split_once('/') {
@@ -67,7 +143,10 @@ async fn run_check(client: &Client, check: &ResourceCheck) -> Result<Vec<Resourc
 
     let mut findings = Vec::new();
     let count = visit_objects(client, &path, params, |object| {
-        findings.extend(evaluate(check, object));
+        findings.push((
+            object_check(check.name.as_str(), object),
+            evaluate(check, object),
+        ));
     })
     .await
     .map_err(|error| describe_list_error(&full_name, &error))?;
@@ -83,150 +162,14 @@ async fn run_check(client: &Client, check: &ResourceCheck) -> Result<Vec<Resourc
     Ok(findings)
 }
 
-async fn check_longhorn(client: &Client) -> Result<Vec<ResourceFinding>, String> {
-    let crds = Api::<CustomResourceDefinition>::all(client.clone());
-    let crd = crds.get_metadata_opt(LONGHORN_CRD).await.map_err(|error| {
-        let error = k3s::describe_api_error(&error);
-        format!("cannot determine whether Longhorn is installed: {error}")
-    })?;
-
-    let mut findings = Vec::new();
-    if crd.is_some() {
-        let mut replicas = BTreeMap::new();
-        let visit = |engine: &DynamicObject| replicas.extend(healthy_replicas(engine));
-        visit_objects(client, LONGHORN_ENGINES, ListParams::default(), visit)
-            .await
-            .map_err(|error| describe_list_error("engines.longhorn.io", &error))?;
-
-        let visit = |volume: &DynamicObject| {
-            let healthy = replicas.get(&volume.name_any()).copied();
-            findings.extend(evaluate_volume(volume, healthy.unwrap_or(0)));
-        };
-        visit_objects(client, LONGHORN_VOLUMES, ListParams::default(), visit)
-            .await
-            .map_err(|error| describe_list_error(LONGHORN_CRD, &error))?;
-    }
-    Ok(findings)
-}
-
-/// Calls `visit` for each object that is not being deleted. Returns the number of all objects.
-async fn visit_objects(
-    client: &Client,
-    path: &str,
-    params: ListParams,
-    mut visit: impl FnMut(&DynamicObject),
-) -> kube::Result<usize> {
-    let mut params = params.limit(PAGE_SIZE);
-    let mut count = 0;
-    loop {
-        let request = Request::new(path)
-            .list(&params)
-            .map_err(kube::Error::BuildRequest)?;
-        let page: ObjectList<DynamicObject> = client.request(request).await?;
-
-        count += page.items.len();
-        page.iter()
-            .filter(|object| object.metadata.deletion_timestamp.is_none())
-            .for_each(&mut visit);
-
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-        if params.continue_token.is_none() {
-            return Ok(count);
-        }
-    }
-}
-
-fn describe_list_error(resource: &str, error: &kube::Error) -> String {
-    let cause = match error {
-        kube::Error::Api(status) if status.code == 403 => format!(
-            "forbidden; bind a ClusterRole that can list this resource to the ServiceAccount \
-             {NAMESPACE}/smartup-controller, or correct the resource name"
-        ),
-        kube::Error::Api(status) if status.code == 404 => {
-            "not found; compare apiVersion and resource with `kubectl api-resources`".into()
-        }
-        error => k3s::describe_api_error(error),
-    };
-    format!("cannot list {resource}: {cause}")
-}
-
-/// Returns `None` if the object is healthy. An evaluation error is unknown instead of unhealthy,
-/// because a misspelled field would otherwise count as a fault that existed before the update.
-fn evaluate(check: &ResourceCheck, object: &DynamicObject) -> Option<ResourceFinding> {
-    let name = check.name.as_str();
-    let expression = &check.expression;
+/// An evaluation error is unknown instead of unhealthy, because a misspelled field would otherwise count
+/// as a fault that existed before the drain.
+fn evaluate(check: &ResourceCheck, object: &DynamicObject) -> Finding {
     let json = serde_json::to_value(object).map_err(|error| error.to_string());
-    match json.and_then(|json| expression.evaluate(&json)) {
-        Ok(true) => None,
-        Ok(false) => Some(unhealthy(
-            name,
-            object,
-            "the health check expression is false".into(),
+    match json.and_then(|json| check.expression.evaluate(&json)) {
+        Ok(is_healthy) => Finding::Checked(is_healthy),
+        Err(error) => Finding::Unknown(format!(
+            "cannot evaluate the expression in spec.healthChecks.resources: {error}"
         )),
-        Err(error) => Some(ResourceFinding::Unknown {
-            check: object_check(name, object),
-            message: format!(
-                "cannot evaluate the expression in spec.healthChecks.resources: {error}"
-            ),
-        }),
-    }
-}
-
-/// Returns the volume of a running Longhorn engine, and its number of replicas in read-write mode.
-fn healthy_replicas(engine: &DynamicObject) -> Option<(String, usize)> {
-    let modes = engine.data["status"]["replicaModeMap"].as_object()?;
-    let volume = engine.data["spec"]["volumeName"].as_str()?;
-    Some((
-        volume.to_owned(),
-        modes.values().filter(|mode| *mode == "RW").count(),
-    ))
-}
-
-/// Returns one finding per level of damage, so that a volume that was already degraded still has a
-/// new finding if the volume loses another replica or becomes faulted.
-///
-/// Longhorn reports `healthy` and `degraded` only for an attached volume. The robustness is
-/// `unknown` for an intact volume that is not attached, and for a volume whose engine is
-/// unreachable (longhorn-manager, `controller/volume_controller.go`).
-fn evaluate_volume(volume: &DynamicObject, healthy_replicas: usize) -> Vec<ResourceFinding> {
-    let field = |name: &str| volume.data["status"][name].as_str().unwrap_or("unknown");
-    let state = field("state");
-    let robustness = field("robustness");
-    let checks: &[&str] = match (state, robustness) {
-        (_, "faulted") => &["longhorn-faulted", "longhorn-degraded"],
-        (_, "healthy") | ("detached", _) => return Vec::new(),
-        _ => &["longhorn-degraded"],
-    };
-
-    let message = || format!("the volume is {state}, and its robustness is {robustness}");
-    let desired = volume.data["spec"]["numberOfReplicas"]
-        .as_u64()
-        .unwrap_or(0);
-    let missing = (1..=desired)
-        .skip(healthy_replicas)
-        .map(|number| format!("longhorn-degraded/replica-{number}"));
-
-    checks
-        .iter()
-        .map(ToString::to_string)
-        .chain(missing)
-        .map(|check| unhealthy(&check, volume, message()))
-        .collect()
-}
-
-fn unhealthy(check: &str, object: &DynamicObject, message: String) -> ResourceFinding {
-    // Aggregated APIs can omit the timestamp. Such an object must not be ignored as new.
-    let created = object.creation_timestamp();
-    ResourceFinding::Unhealthy {
-        check: object_check(check, object),
-        created: created.map_or(jiff::Timestamp::MIN, |time| time.0),
-        message,
-    }
-}
-
-fn object_check(check: &str, object: &DynamicObject) -> String {
-    match object.namespace() {
-        Some(namespace) => format!("{check}/{namespace}/{}", object.name_any()),
-        None => format!("{check}/{}", object.name_any()),
     }
 }

@@ -317,3 +317,33 @@ async fn a_running_round_probes_an_update_agent_that_becomes_ready() {
         assert_eq!(created.count(), pods);
     }
 }
+
+#[tokio::test]
+async fn a_pod_that_does_not_restart_counts_only_for_owners_that_keep_it_running() {
+    for (api_version, kind, counts) in [
+        ("kubevirt.io/v1", "VirtualMachineInstance", true),
+        ("longhorn.io/v1beta2", "InstanceManager", true),
+        ("longhorn.io/v1beta2", "ShareManager", true),
+        ("argoproj.io/v1alpha1", "Workflow", false),
+    ] {
+        let api = FakeApi::default();
+        let (client, now) = (api.client(), jiff::Timestamp::now());
+        api.put(
+            WEB_POD,
+            owned_pod("web-1", (api_version, kind, "a"), "Never"),
+        );
+
+        let local = queries::local_pods(&client, "h1", &[], now).await.unwrap();
+        assert_eq!(local.len(), usize::from(counts), "{kind}");
+
+        // The pod remains a part of its workload after it has crashed.
+        api.change(WEB_POD, |pod| pod["status"] = json!({ "phase": "Failed" }));
+        let owners = local.into_iter().map(|(owner, _)| owner).collect();
+        let (found, _) = queries::workloads(&client, "h1", owners, &[], now).await;
+        assert!(
+            found
+                .iter()
+                .all(|w| w.pods.len() == 1 && !w.pods[0].works())
+        );
+    }
+}

@@ -12,7 +12,7 @@ use updates_health::recovery::EarlierDrains;
 
 use crate::updates::client::{UpdateObjects, api_error};
 
-/// The maximum number of nodes for which eviction dry runs are in progress at the same time.
+/// The maximum number of nodes whose pods are checked at the same time.
 const MAX_CONCURRENT_NODES: usize = 8;
 
 /// The most disruptive step that an operation may run on a node.

@@ -56,7 +56,7 @@ async fn only_deleting_the_baseline_accepts_the_current_state() {
     let api = cluster();
     run_bad_upgrade(&api).await.unwrap_err();
 
-    let old = json!(Baseline::empty(Timestamp::UNIX_EPOCH)).to_string();
+    let old = json!(updates_api::api::Baseline::empty(Timestamp::UNIX_EPOCH)).to_string();
     api.change(BASELINE, |map| map["data"][BASELINE_KEY] = json!(old));
     run_bad_upgrade(&api).await.unwrap_err();
 

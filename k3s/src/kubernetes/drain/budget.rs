@@ -6,11 +6,12 @@ use std::fmt;
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::{Api, ListParams};
 use kube::core::{Selector, SelectorExt as _};
 use kube::{Client, ResourceExt as _};
 
-use super::pod_filter::{PodName, may_serve_other_pods, pod_reports_ready};
+use super::pod_filter::{PodName, has_custom_owner, may_serve_other_pods, pod_reports_ready};
 
 /// A `PodDisruptionBudget` (PDB) with its current status.
 #[derive(Debug, Clone)]
@@ -25,6 +26,8 @@ pub(super) struct DisruptionBudget {
     expected: i32,
     /// True if the PDB belongs to a custom resource.
     has_operator: bool,
+    /// True if the PDB has `maxUnavailable: 0`.
+    forbids_evictions: bool,
     always_releases_unready: bool,
 }
 
@@ -33,10 +36,9 @@ impl DisruptionBudget {
     fn from_pdb(pdb: PodDisruptionBudget) -> Self {
         let namespace = pdb.namespace().unwrap_or_default();
         let name = pdb.name_any();
-        let has_operator = pdb
-            .owner_references()
-            .iter()
-            .any(|owner| owner.api_version.contains('.'));
+        let has_operator = has_custom_owner(&pdb.metadata);
+        let max_unavailable = pdb.spec.as_ref().and_then(|s| s.max_unavailable.as_ref());
+        let forbids_evictions = max_unavailable.is_some_and(is_zero);
         let always_releases_unready = pdb.spec.as_ref().is_some_and(|spec| {
             spec.unhealthy_pod_eviction_policy.as_deref() == Some("AlwaysAllow")
         });
@@ -60,6 +62,7 @@ impl DisruptionBudget {
             allowed,
             expected: status.expected_pods,
             has_operator,
+            forbids_evictions,
             always_releases_unready,
         }
     }
@@ -78,8 +81,19 @@ impl DisruptionBudget {
         covered
     }
 
-    pub(super) fn allows_disruption(&self) -> bool {
-        self.allowed > 0
+    /// Returns true if the PDB keeps one of the `pinned` pods on its node even if all its pods are
+    /// ready, and if no operator changes the PDB.
+    pub(super) fn lacks_room_for(&self, pinned: &[&Pod]) -> bool {
+        let count = i32::try_from(self.pods_to_replace(pinned).len()).unwrap_or(i32::MAX);
+        !self.has_operator && count > (self.expected - self.needed).max(0)
+    }
+
+    pub(super) fn has_operator_for(&self, pod: &Pod) -> bool {
+        self.has_operator && self.covers(pod)
+    }
+
+    pub(super) fn forbids_eviction_of(&self, pod: &Pod) -> bool {
+        self.forbids_evictions && self.covers(pod)
     }
 
     /// Returns true if the PDB allows an eviction once an additional pod is ready.
@@ -88,7 +102,7 @@ impl DisruptionBudget {
     }
 
     /// Returns true if a pod that is not ready may leave although the PDB allows no disruption.
-    pub(super) fn releases_unready_pods(&self) -> bool {
+    fn releases_unready_pods(&self) -> bool {
         self.always_releases_unready || (self.needed > 0 && self.is_satisfied())
     }
 
@@ -117,6 +131,28 @@ impl fmt::Display for DisruptionBudget {
     }
 }
 
+/// Returns true if a number of pods is `0` or `0%`.
+pub(super) fn is_zero(pods: &IntOrString) -> bool {
+    match pods {
+        IntOrString::Int(count) => *count == 0,
+        IntOrString::String(percent) => percent == "0%",
+    }
+}
+
+/// Returns true if the API would reject the eviction of `pod`, given its [`blocking_budgets`]. See
+/// `pkg/registry/core/pod/storage/eviction.go` in Kubernetes.
+pub(super) fn is_rejected(pod: &Pod, blocking: &[&DisruptionBudget]) -> bool {
+    if pod.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Pending") {
+        return false;
+    }
+
+    match blocking {
+        [] => false,
+        [one] => pod_reports_ready(pod) || !one.releases_unready_pods(),
+        _ => true,
+    }
+}
+
 /// Returns the PDBs that block the eviction of `pod`. A single PDB blocks the eviction if the PDB
 /// allows no disruptions. Multiple PDBs always block the eviction, because the eviction subresource
 /// does not support more than one PDB per pod.
@@ -134,7 +170,7 @@ pub(super) fn blocking_budgets<'a>(
 /// What can end the rejection of an eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Relief {
-    /// An operator that owns the PDB or the webhook can react to the cordon.
+    /// An operator can change the PDB after the cordon or after the first eviction.
     Operator,
     /// The PDB allows the eviction when more of its pods are ready.
     Recovery,
@@ -146,7 +182,6 @@ impl Relief {
     /// `blocking` has the [`blocking_budgets`] of `pod`.
     pub(super) fn of(pod: &Pod, blocking: &[&DisruptionBudget]) -> Self {
         match blocking {
-            [] => Self::Operator,
             [one] if one.has_operator || may_serve_other_pods(pod) => Self::Operator,
             [one] if one.expected > one.needed => Self::Recovery,
             _ => Self::Person,

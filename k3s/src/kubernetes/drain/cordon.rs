@@ -93,8 +93,22 @@ pub async fn uncordon_for(
     reason: &str,
 ) -> Result<Option<CordonOwner>> {
     let restored = restore_pods(client, node).await;
-    let owner = uncordon_if(client, node, uid, |found| found == reason).await?;
+    let owner = uncordon_during_surge(client, node, uid, reason).await?;
     restored.map(|()| owner)
+}
+
+/// Works like [`uncordon_for`], but the released pods stay released, so that their replacements can
+/// start on this node. The caller must call [`restore_pods`] later.
+///
+/// # Errors
+/// Fails if the API is unavailable for several seconds or rejects the request.
+pub async fn uncordon_during_surge(
+    client: &Client,
+    node: &str,
+    uid: Option<&str>,
+    reason: &str,
+) -> Result<Option<CordonOwner>> {
+    uncordon_if(client, node, uid, |found| found == reason).await
 }
 
 /// Returns true if a node is cordoned, by smartup or by anyone else.

@@ -21,7 +21,8 @@ const MAX_CONCURRENT_EVICTIONS: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EvictionMode {
     Real,
-    /// The API only validates the eviction and does not delete the pod.
+    /// The API only validates the eviction. Only a drain may use this mode, because a webhook can
+    /// ignore it.
     DryRun,
 }
 
@@ -88,15 +89,16 @@ async fn evict_pod(
             .map(drop);
     }
 
-    let options = DeleteParams {
-        dry_run: mode == EvictionMode::DryRun,
-        ..params
+    // Admission webhooks learn of a dry run only from the query, and not from the delete options.
+    let query = match mode {
+        EvictionMode::Real => "",
+        EvictionMode::DryRun => "?dryRun=All",
     };
     let eviction =
-        json!({ "metadata": { "namespace": namespace, "name": name }, "deleteOptions": options });
+        json!({ "metadata": { "namespace": namespace, "name": name }, "deleteOptions": params });
 
     let request = http::Request::post(format!(
-        "/api/v1/namespaces/{namespace}/pods/{name}/eviction"
+        "/api/v1/namespaces/{namespace}/pods/{name}/eviction{query}"
     ))
     .header(http::header::CONTENT_TYPE, "application/json")
     .body(eviction.to_string().into_bytes())

@@ -1,23 +1,23 @@
 //! Predicts the blockers and the outages of a drain, with only the permission to read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
+use derive_more::Display;
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 use serde::Serialize;
 
-use super::admission::check_replacements;
-use super::budget::{DisruptionBudget, Relief, blocking_budgets, list_budgets};
-use super::placement::pinned_pods;
+use super::budget::{Relief, list_budgets};
+use super::placement::{exclusive_claim, pinned_pods};
 use super::pod_filter::{
     DrainPlan, DrainRules, PodName, SkipReason, controller_of, pod_reports_ready,
     termination_reason,
 };
-use super::progress::{describe_blocking_budgets, describe_jobs};
 use super::session::{DrainSession, PodSource};
-use super::surge::{Surge, deployment_of, exclusive_claim};
+use super::surge::{PodOwner, Surge};
 
 const MAX_CONCURRENT_NODES: usize = 8;
 
@@ -30,16 +30,69 @@ pub struct DrainForecast {
     pub lasting_blockers: Vec<String>,
     /// One message for each obstacle that may go away by itself.
     pub temporary_blockers: Vec<String>,
-    /// The workloads whose ready pods cannot leave the node.
-    pub down_until_node_returns: Vec<String>,
-    /// The workloads that have no ready pod while they move to another node.
-    pub down_until_rescheduled: Vec<String>,
+    pub outages: Vec<Outage>,
     /// True if the client may not check whether the API would admit the replacements.
     pub admission_unchecked: bool,
 }
 
-/// Predicts the drain of each node. Even the dry run of an eviction requires the permission to
-/// evict, so the status of each `PodDisruptionBudget` takes its place.
+/// A workload that has no ready pod for some time after the drain of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Outage {
+    pub node: String,
+    /// The workload as `KIND NAMESPACE/NAME`.
+    pub workload: String,
+    pub until: OutageEnd,
+    /// The reason why no replacement starts first.
+    pub cause: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Display)]
+#[serde(rename_all = "camelCase")]
+pub enum OutageEnd {
+    #[display("the node returns")]
+    NodeReturns,
+    #[display("rescheduled")]
+    Rescheduled,
+}
+
+impl fmt::Display for Outage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            workload,
+            until,
+            cause,
+            ..
+        } = self;
+        write!(f, "down until {until}: {workload} ({cause})")
+    }
+}
+
+/// Predicts the outages that the drains of `nodes` cause.
+///
+/// # Errors
+/// Fails if the nodes, pods, budgets, Services or volumes cannot be read.
+pub async fn forecast_outages(
+    client: &Client,
+    rules: &DrainRules,
+    nodes: &[&str],
+) -> kube::Result<Vec<Outage>> {
+    let pods = Api::<Pod>::all(client.clone())
+        .list(&ListParams::default())
+        .await?;
+    let workloads = serving_pods(&pods.items);
+
+    let mut outages = Vec::new();
+    for node in nodes {
+        let session = DrainSession::new(client, node, rules);
+        let pods = session.list_pods(PodSource::Fresh).await?;
+        let plan = session.plan(&pods).await?;
+        outages.extend(find_outages(&session, &plan, &workloads).await?);
+    }
+    Ok(outages)
+}
+
+/// Predicts the drain of each node.
 ///
 /// # Errors
 /// Fails if the nodes, pods, budgets or volumes cannot be read.
@@ -71,11 +124,9 @@ fn serving_pods(pods: &[Pod]) -> BTreeMap<String, Vec<&Pod>> {
             continue;
         }
 
-        let (kind, name) = match (deployment_of(pod), controller_of(pod)) {
-            (Some(name), _) => ("Deployment", name),
-            (None, Some(owner)) if owner.kind != "Job" => {
-                (owner.kind.as_str(), owner.name.as_str())
-            }
+        let (kind, name) = match (PodOwner::of(pod), controller_of(pod)) {
+            (Some(owner), _) => ("Deployment", owner.deployment.name),
+            (None, Some(owner)) if owner.kind != "Job" => (owner.kind.as_str(), owner.name.clone()),
             (None, _) => continue,
         };
         let workload = format!("{kind} {}/{name}", PodName::of_pod(pod).namespace);
@@ -88,77 +139,19 @@ async fn forecast_node(
     session: DrainSession,
     workloads: &BTreeMap<String, Vec<&Pod>>,
 ) -> kube::Result<DrainForecast> {
-    let client = &session.client;
     let pods = session.list_pods(PodSource::Fresh).await?;
     let plan = session.plan(&pods).await?;
-    let mut forecast = Box::pin(forecast_blockers(&session, &plan)).await?;
+    // Unlike a drain, a forecast has no other way to find the blocked evictions.
+    list_budgets(&session.client, &plan.evict).await?;
+    let obstacles = Box::pin(session.obstacles(&plan)).await?;
 
-    let evicted: BTreeSet<_> = plan.evict.iter().copied().map(PodName::of_pod).collect();
-    let mut pinned = pinned_pods(client, &session.node, &plan.evict).await?;
-    for (pod, reason) in &plan.skipped {
-        if *reason == SkipReason::Protected {
-            pinned.insert(pod.clone());
-        }
-    }
-
-    for (workload, ready) in workloads {
-        if ready
-            .iter()
-            .all(|pod| pinned.contains(&PodName::of_pod(pod)))
-        {
-            forecast.down_until_node_returns.push(workload.clone());
-        } else if ready
-            .iter()
-            .all(|pod| evicted.contains(&PodName::of_pod(pod)))
-            && is_interrupted_by_move(client, ready).await?
-        {
-            forecast.down_until_rescheduled.push(workload.clone());
-        }
-    }
-    Ok(forecast)
-}
-
-/// Returns true if moving all `ready` pods of a workload causes an outage. The operator moves several
-/// pods in turn, unless they share a volume that only one node can use.
-async fn is_interrupted_by_move(client: &Client, ready: &[&Pod]) -> kube::Result<bool> {
-    Ok(match ready {
-        [only] => Surge::of_pod(client, only).await? != Surge::On,
-        [first, ..] if deployment_of(first).is_some() => {
-            exclusive_claim(client, first).await?.is_some()
-        }
-        _ => false,
-    })
-}
-
-/// Returns a forecast without the outages.
-async fn forecast_blockers(
-    session: &DrainSession,
-    plan: &DrainPlan<'_>,
-) -> kube::Result<DrainForecast> {
-    let budgets = list_budgets(&session.client, &plan.evict).await?;
-    let irreplaceable = session.irreplaceable_pods(&plan.evict, &budgets).await?;
-    let admission = check_replacements(&session.client, &plan.evict).await?;
-
-    let mut lasting = plan.describe_blocked();
-    lasting.extend(irreplaceable.values().cloned());
-    lasting.extend(admission.rejected);
-    let mut temporary = describe_jobs(&plan.evict);
+    let (mut lasting, mut temporary) = (obstacles.blocked, obstacles.jobs);
     temporary.extend(plan.terminating.iter().copied().map(termination_reason));
-
-    for pod in &plan.evict {
-        let blocking = blocking_budgets(pod, &budgets);
-        if !is_rejected(pod, &blocking)
-            || irreplaceable.contains_key(&PodName::of_pod(pod))
-            || session.is_resolved_by_surge(pod, &blocking).await?
-        {
-            continue;
-        }
-
-        let message = describe_blocking_budgets(pod, &budgets);
-        if Relief::of(pod, &blocking) == Relief::Person {
-            lasting.extend(message);
+    for rejection in obstacles.rejected {
+        if rejection.relief == Relief::Person {
+            lasting.push(rejection.message);
         } else {
-            temporary.extend(message);
+            temporary.push(rejection.message);
         }
     }
 
@@ -166,23 +159,66 @@ async fn forecast_blockers(
         node: session.node.clone(),
         lasting_blockers: lasting,
         temporary_blockers: temporary,
-        admission_unchecked: admission.is_unchecked,
-        ..DrainForecast::default()
+        outages: find_outages(&session, &plan, workloads).await?,
+        admission_unchecked: obstacles.is_admission_unchecked,
     })
 }
 
-/// Returns true if the API would reject the eviction of `pod`, given its [`blocking_budgets`]. See
-/// `pkg/registry/core/pod/storage/eviction.go` in Kubernetes.
-fn is_rejected(pod: &Pod, blocking: &[&DisruptionBudget]) -> bool {
-    if pod.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Pending") {
-        return false;
+async fn find_outages(
+    session: &DrainSession,
+    plan: &DrainPlan<'_>,
+    workloads: &BTreeMap<String, Vec<&Pod>>,
+) -> kube::Result<Vec<Outage>> {
+    let (client, node) = (&session.client, session.node.as_str());
+    let evicted: BTreeSet<_> = plan.evict.iter().copied().map(PodName::of_pod).collect();
+    let mut pinned = pinned_pods(client, node, &plan.evict).await?;
+    for (pod, reason) in &plan.skipped {
+        if *reason == SkipReason::Protected {
+            pinned.insert(pod.clone());
+        }
     }
 
-    match blocking {
-        [] => false,
-        [one] => pod_reports_ready(pod) || !one.releases_unready_pods(),
-        _ => true,
+    let mut outages = Vec::new();
+    for (workload, ready) in workloads {
+        let all_in = |names: &BTreeSet<PodName>| {
+            ready
+                .iter()
+                .all(|pod| names.contains(&PodName::of_pod(pod)))
+        };
+        let (until, cause) = if all_in(&pinned) {
+            let cause = "no other node can run its pods".to_owned();
+            (OutageEnd::NodeReturns, cause)
+        } else if all_in(&evicted)
+            && let Some(cause) = interruption(client, ready).await?
+        {
+            (OutageEnd::Rescheduled, cause)
+        } else {
+            continue;
+        };
+
+        outages.push(Outage {
+            node: node.to_owned(),
+            workload: workload.clone(),
+            until,
+            cause,
+        });
     }
+    Ok(outages)
+}
+
+/// Returns the reason why moving all `ready` pods of a workload causes an outage. The operator moves
+/// several pods in turn, unless they share a volume that only one node can use.
+async fn interruption(client: &Client, ready: &[&Pod]) -> kube::Result<Option<String>> {
+    Ok(match ready {
+        [only] => match Surge::of_pod(client, only).await? {
+            Surge::On | Surge::Needless => None,
+            Surge::Off(cause) | Surge::Unsupported(cause) => Some(cause),
+        },
+        [first, ..] if PodOwner::of(first).is_some() => exclusive_claim(client, first)
+            .await?
+            .map(|name| format!("its pods share the PersistentVolumeClaim {name}")),
+        _ => None,
+    })
 }
 
 #[cfg(test)]
@@ -257,8 +293,10 @@ mod tests {
             "node": "h1",
             "lastingBlockers": ["default/bare is not managed by a controller"],
             "temporaryBlockers": ["Job default/backup is still running"],
-            "downUntilNodeReturns": ["StatefulSet default/db"],
-            "downUntilRescheduled": ["StatefulSet default/dns"],
+            "outages": [
+                { "node": "h1", "workload": "StatefulSet default/db", "until": "nodeReturns", "cause": "no other node can run its pods" },
+                { "node": "h1", "workload": "StatefulSet default/dns", "until": "rescheduled", "cause": "only a Deployment can run an extra pod" },
+            ],
             "admissionUnchecked": true,
         });
         assert_eq!(json!(found), expected);
@@ -293,7 +331,7 @@ mod tests {
 
         let found = first_node(&api).await.unwrap();
         assert!(found.lasting_blockers.is_empty(), "{found:?}");
-        assert_eq!(found.down_until_node_returns, ["StatefulSet default/db"]);
+        insta::assert_snapshot!(found.outages[0], @"down until the node returns: StatefulSet default/db (no other node can run its pods)");
     }
 
     #[tokio::test]

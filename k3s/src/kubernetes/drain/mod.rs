@@ -34,12 +34,14 @@ use surge::Surge;
 
 pub use admission::{Admission, check_replacements, denied_replacements};
 pub use budget::{Relief, has_budget};
-pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
+pub use cordon::{
+    CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_during_surge, uncordon_for,
+};
 pub use eviction::request_eviction;
-pub use forecast::{DrainForecast, forecast_drains};
+pub use forecast::{DrainForecast, Outage, OutageEnd, forecast_drains, forecast_outages};
 pub use gate::EvictionGate;
-pub use obstacles::{DrainObstacles, find_obstacles};
-pub use placement::{fits_node, may_move_to, may_run_on};
+pub use obstacles::{DrainObstacles, Rejection, find_obstacles};
+pub use placement::{exclusive_claim, fits_node, may_move_to, may_run_on};
 pub use pod_filter::loses_data;
 pub use pod_filter::{
     DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_pod_finished, is_probe_pod,
@@ -48,7 +50,10 @@ pub use pod_filter::{
 pub use progress::DrainProgress;
 pub use quota::parse_quantity;
 pub use session::DrainSession;
-pub use surge::exclusive_claim;
+pub use surge::{
+    ABANDONED_POD_INTERVAL, DeploymentName, ReleasedPods, SurgeStep, Surges,
+    restore_abandoned_pods, restore_pods,
+};
 
 #[derive(Debug, Clone)]
 pub struct DrainOptions {
@@ -84,8 +89,8 @@ pub const ADMISSION_UNCHECKED: &str =
 /// eviction that a `PodDisruptionBudget` blocks is retried with backoff until the timeout.
 ///
 /// After the cordon, the drain waits for running Jobs ([`DrainRules::job_timeout`]), and then evicts
-/// the pods in stages ([`DrainRules::is_ordered`]). A pod whose Deployment has the annotation
-/// `smartup/surge` is evicted after its replacement is ready ([`DrainRules::surge_timeout`]).
+/// the pods in stages ([`DrainRules::is_ordered`]). The last pod of a stateless Deployment
+/// is evicted after its replacement is ready ([`DrainRules::surge_timeout`]).
 ///
 /// If the drain fails or is cancelled, smartup's cordon is removed, including a cordon from an
 /// earlier run. A cordon from another client is kept. If the process exits during the drain, the
@@ -119,12 +124,14 @@ pub async fn drain_node(
         .plan(&pods)
         .await
         .map_err(|e| session.list_error(&e))?;
-    if session
-        .require_drainable(&plan)
-        .await?
-        .is_admission_unchecked
-    {
+    let obstacles = session.require_drainable(&plan).await?;
+    if obstacles.is_admission_unchecked {
         report(ADMISSION_UNCHECKED);
+    }
+    for rejection in &obstacles.rejected {
+        if rejection.relief == Relief::Person {
+            report(&rejection.message);
+        }
     }
 
     let lost: Vec<String> = plan
@@ -209,7 +216,7 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
             .await
             .map_err(|e| api_failure(&format!("cannot check pod {name}"), &e))?;
         changes.push(match surge {
-            Surge::Off => format!("evict pod {name}"),
+            Surge::Needless | Surge::Off(_) => format!("evict pod {name}"),
             Surge::On => format!("start a replacement for pod {name}, then evict the pod"),
             Surge::Unsupported(reason) => {
                 format!("evict pod {name} without a ready replacement: {reason}")

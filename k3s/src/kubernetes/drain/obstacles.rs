@@ -1,18 +1,24 @@
-//! Finds the obstacles that would prevent or delay a drain.
+//! Finds the obstacles that would prevent or delay a drain. This module sends no eviction, not even as a
+//! dry run, because an admission webhook can react to that request.
 
 use std::collections::BTreeMap;
 
 use config::shorten_list;
+use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use system::{Error, Result};
 
 use super::admission::check_replacements;
 use super::budget::{DisruptionBudget, Relief};
-use super::pod_filter::{DrainPlan, DrainRules, PodName, workload_uid};
-use super::progress::{MAX_LISTED_PODS, describe_blocking_budgets, describe_jobs, refuse_blocked};
+use super::pod_filter::{
+    DrainPlan, DrainRules, PodName, controller_of, has_custom_owner, workload_uid,
+};
+use super::progress::{
+    MAX_LISTED_PODS, OPERATOR_NOTE, describe_blocking_budgets, describe_jobs, refuse_blocked,
+};
 use super::session::{DrainSession, PodSource};
-use super::surge::Surge;
+use super::surge::{Surge, deployment_of};
 use super::{budget, placement};
 use crate::kubernetes::api_error::describe_api_error;
 
@@ -38,12 +44,11 @@ pub struct DrainObstacles {
     /// One message for each pod that the drain rules allow neither to evict nor to skip, or whose
     /// replacement the API would reject. These pods prevent the drain.
     pub blocked: Vec<String>,
-    /// One message for each pod whose `PodDisruptionBudget` requires a replacement that no other
-    /// node can run, or that causes [`DrainRules::recent_failure`]. These pods prevent the drain.
-    pub irreplaceable: Vec<String>,
-    /// One message for each other eviction that the API currently rejects. The drain waits, because
-    /// some operators relax a `PodDisruptionBudget` only after the cordon.
-    pub rejected: Vec<(String, Relief)>,
+    /// The message if the drain would repeat [`DrainRules::recent_failure`], which prevents the drain.
+    pub repeated_failure: Option<String>,
+    /// The evictions that a `PodDisruptionBudget` blocks. The drain starts anyway, because operators
+    /// change their PDBs after the cordon or after the first eviction.
+    pub rejected: Vec<Rejection>,
     /// One message for each running Job. The drain waits for a limited time.
     pub jobs: Vec<String>,
     /// The number of pods that the drain must remove, including terminating pods and blocking pods.
@@ -54,12 +59,22 @@ pub struct DrainObstacles {
     pub is_admission_unchecked: bool,
 }
 
+/// An eviction that a `PodDisruptionBudget` blocks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rejection {
+    /// Names the pod and the PDB.
+    pub message: String,
+    pub relief: Relief,
+    /// The kind of the pod's controller, or `None` for a pod without a controller.
+    pub owner_kind: Option<String>,
+}
+
 impl DrainObstacles {
     /// Returns the messages for the obstacles that the drain waits for after the cordon.
     pub fn waits(&self) -> impl Iterator<Item = &String> {
         self.rejected
             .iter()
-            .map(|(message, _)| message)
+            .map(|rejection| &rejection.message)
             .chain(&self.jobs)
     }
 }
@@ -74,17 +89,12 @@ impl DrainSession {
             let cause = describe_api_error(&e);
             Error::failed(format!("cannot check the pods on {node}: {cause}"))
         })?;
-        if !obstacles.blocked.is_empty() {
-            let pods = shorten_list(&obstacles.blocked, MAX_LISTED_PODS, "; ");
-            return Err(Error::refused(format!("cannot drain {node}: {pods}")));
-        }
-        if obstacles.irreplaceable.is_empty() {
+        if obstacles.blocked.is_empty() {
             return Ok(obstacles);
         }
 
-        let pods = shorten_list(&obstacles.irreplaceable, MAX_LISTED_PODS, "; ");
-        Err(Error::refused(format!("cannot drain {node}: {pods}"))
-            .hint("add or uncordon another node, or relax the PodDisruptionBudget"))
+        let pods = shorten_list(&obstacles.blocked, MAX_LISTED_PODS, "; ");
+        Err(Error::refused(format!("cannot drain {node}: {pods}")))
     }
 
     pub(super) async fn obstacles(&self, plan: &DrainPlan<'_>) -> kube::Result<DrainObstacles> {
@@ -106,21 +116,15 @@ impl DrainSession {
         };
         let irreplaceable = self.irreplaceable_pods(&plan.evict, &budgets).await?;
 
-        let rejected = self.rejected_evictions(&plan.evict).await?;
-        let repeated = self.repeated_failure(plan, &rejected).await?;
-
-        for (pod, reason) in rejected {
-            let name = PodName::of_pod(pod);
-            let blocking = budget::blocking_budgets(pod, &budgets);
-            let is_resolved_by_surge = self.is_resolved_by_surge(pod, &blocking).await?;
-            if !irreplaceable.contains_key(&name) && !is_resolved_by_surge {
-                let message = describe_blocking_budgets(pod, &budgets)
-                    .unwrap_or_else(|| format!("{name}: {reason}"));
-                found.rejected.push((message, Relief::of(pod, &blocking)));
+        let mut rejected = Vec::new();
+        for pod in &plan.evict {
+            let lacks_node = irreplaceable.get(&PodName::of_pod(pod)).copied();
+            if let Some(rejection) = self.rejection(pod, &budgets, lacks_node).await? {
+                rejected.push(*pod);
+                found.rejected.push(rejection);
             }
         }
-
-        found.irreplaceable = irreplaceable.into_values().chain(repeated).collect();
+        found.repeated_failure = self.repeated_failure(plan, &rejected, &budgets).await?;
 
         if self.rules.checks_admission {
             let mut checked = plan.evict.clone();
@@ -132,8 +136,52 @@ impl DrainSession {
         Ok(found)
     }
 
+    /// Returns `None` if no PDB blocks the eviction of `pod`. `lacks_node` is the PDB that requires a
+    /// replacement which no other node can run.
+    async fn rejection(
+        &self,
+        pod: &Pod,
+        budgets: &[DisruptionBudget],
+        lacks_node: Option<&DisruptionBudget>,
+    ) -> kube::Result<Option<Rejection>> {
+        let (client, name) = (&self.client, PodName::of_pod(pod));
+        let blocking = budget::blocking_budgets(pod, budgets);
+
+        let (message, relief) = if let Some(budget) = lacks_node {
+            let message =
+                format!("no other node can run {name}, whose replacement is required by {budget}");
+            (message, Relief::Person)
+        } else if budget::is_rejected(pod, &blocking)
+            && let Some(message) = describe_blocking_budgets(pod, budgets)
+            && !self.is_resolved_by_surge(pod, &blocking).await?
+        {
+            (message, Relief::of(pod, &blocking))
+        } else {
+            return Ok(None);
+        };
+
+        // Rook's PDB for its monitors has no owner, but their Deployments have one.
+        let has_operator = |deployment: Deployment| has_custom_owner(&deployment.metadata);
+        let (message, relief) = match relief {
+            Relief::Person if deployment_of(client, pod).await?.is_some_and(has_operator) => {
+                (format!("{message}, {OPERATOR_NOTE}"), Relief::Operator)
+            }
+            Relief::Person => (
+                format!("{message}, so add a replica or relax the PodDisruptionBudget"),
+                relief,
+            ),
+            Relief::Operator | Relief::Recovery => (message, relief),
+        };
+
+        Ok(Some(Rejection {
+            message,
+            relief,
+            owner_kind: controller_of(pod).map(|owner| owner.kind.clone()),
+        }))
+    }
+
     /// Returns true if the replacement of `pod` starts first, and thereby satisfies its PDB.
-    pub(super) async fn is_resolved_by_surge(
+    async fn is_resolved_by_surge(
         &self,
         pod: &Pod,
         blocking: &[&DisruptionBudget],
@@ -146,15 +194,17 @@ impl DrainSession {
     async fn repeated_failure(
         &self,
         plan: &DrainPlan<'_>,
-        rejected: &[(&Pod, String)],
+        rejected: &[&Pod],
+        budgets: &[DisruptionBudget],
     ) -> kube::Result<Option<String>> {
         let Some(failure) = &self.rules.recent_failure else {
             return Ok(None);
         };
 
+        // Only another attempt shows whether an operator changes its own PDB.
         let cause = rejected
             .iter()
-            .map(|(pod, _)| pod)
+            .filter(|pod| !budgets.iter().any(|budget| budget.has_operator_for(pod)))
             .find(|pod| failure.rejected.contains(workload_uid(pod)))
             .or_else(|| {
                 plan.evict
@@ -178,44 +228,22 @@ impl DrainSession {
         }))
     }
 
-    /// Returns a message for each pod whose PDB requires a replacement that no other node can run.
-    pub(super) async fn irreplaceable_pods(
+    /// Returns the pods whose PDB requires a replacement that no other node can run, each with that PDB.
+    async fn irreplaceable_pods<'b>(
         &self,
         pods: &[&Pod],
-        budgets: &[DisruptionBudget],
-    ) -> kube::Result<BTreeMap<PodName, String>> {
-        let mut unplaced = Vec::new();
+        budgets: &'b [DisruptionBudget],
+    ) -> kube::Result<BTreeMap<PodName, &'b DisruptionBudget>> {
+        let mut irreplaceable = BTreeMap::new();
         for budget in budgets {
-            let replaced = budget.pods_to_replace(pods);
-            unplaced.extend(replaced.into_iter().map(|pod| (budget, pod)));
-        }
-
-        let mut unplaced =
-            placement::without_other_node(&self.client, &self.node, unplaced, |_, _| true).await?;
-
-        // Volumes count only if the drain itself would exhaust the PDB. An operator can relax a PDB
-        // that allows no disruption after the cordon.
-        for budget in budgets.iter().filter(|budget| budget.allows_disruption()) {
             let mut local = budget.pods_to_replace(pods);
             let pinned = placement::pinned_pods(&self.client, &self.node, &local).await?;
             local.retain(|pod| pinned.contains(&PodName::of_pod(pod)));
-            unplaced.extend(
-                budget
-                    .pods_to_replace(&local)
-                    .into_iter()
-                    .map(|pod| (budget, pod)),
-            );
-        }
 
-        Ok(unplaced
-            .into_iter()
-            .map(|(budget, pod)| {
-                let name = PodName::of_pod(pod);
-                let message = format!(
-                    "{budget} requires a replacement for {name}, but no other node can run the pod"
-                );
-                (name, message)
-            })
-            .collect())
+            if budget.lacks_room_for(&local) {
+                irreplaceable.extend(pinned.into_iter().map(|name| (name, budget)));
+            }
+        }
+        Ok(irreplaceable)
     }
 }

@@ -9,6 +9,7 @@ use super::tests::{api, cordoned, drained, is_running, kubelet, options, path, p
 use super::*;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
+const BUDGET: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/web";
 
 /// Returns an API with a second node. `pin` changes the pod `web-1`, which has its own controller.
 fn with_pinned_pod(pin: impl FnOnce(&mut Value)) -> FakeApi {
@@ -110,7 +111,7 @@ async fn a_pinned_pod_leaves_before_a_pod_that_waits_for_it() {
 }
 
 #[tokio::test]
-async fn refuses_a_drain_that_would_exhaust_a_budget_with_local_volumes() {
+async fn a_budget_with_local_volumes_needs_a_person_unless_an_operator_owns_it() {
     let api = super::tests::replicas(|pod| {
         pod["spec"]["volumes"] =
             json!([{ "name": "v", "persistentVolumeClaim": { "claimName": "c" } }]);
@@ -125,7 +126,21 @@ async fn refuses_a_drain_that_would_exhaust_a_budget_with_local_volumes() {
     );
 
     let found = find_obstacles(&api.client(), "h1", &DrainRules::default()).await;
-    assert_eq!(found.unwrap().irreplaceable.len(), 2);
+    let reliefs: Vec<_> = found.unwrap().rejected.iter().map(|r| r.relief).collect();
+    assert_eq!(reliefs, [Relief::Person; 2]);
+
+    api.change(BUDGET, |budget| {
+        budget["metadata"]["ownerReferences"] =
+            json!([{ "apiVersion": "ceph.rook.io/v1", "kind": "CephCluster", "name": "c", "uid": "c" }]);
+    });
+    let found = find_obstacles(&api.client(), "h1", &DrainRules::default()).await;
+    assert_eq!(found.unwrap().rejected, []);
+
+    api.change(BUDGET, |budget| {
+        budget["status"]["disruptionsAllowed"] = json!(0);
+    });
+    let found = find_obstacles(&api.client(), "h1", &DrainRules::default()).await;
+    insta::assert_snapshot!(found.unwrap().rejected[0].message, @"eviction of default/web-1 is blocked by PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed disruptions), which an operator manages (see docs/guides/setup/recipes.md)");
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,6 +151,14 @@ async fn an_outage_is_not_repeated_while_its_cause_remains() {
     api.change(&path("web-2"), |pod| {
         pod["metadata"]["ownerReferences"][0]["apiVersion"] = json!("longhorn.io/v1beta2");
     });
+    api.change(&path("web-2"), |pod| {
+        pod["metadata"]["labels"]["app"] = json!("manager");
+    });
+    let counts = json!({ "currentHealthy": 0, "desiredHealthy": 1, "disruptionsAllowed": 0, "expectedPods": 1 });
+    api.put(
+        BUDGET,
+        json!({ "spec": { "selector": { "matchLabels": { "app": "manager" } } }, "status": counts }),
+    );
     let pinned = api.get(&path("web-1")).unwrap();
 
     let mut session = DrainSession::new(&api.client(), "h1", &DrainRules::default());
@@ -149,11 +172,11 @@ async fn an_outage_is_not_repeated_while_its_cause_remains() {
     };
 
     let found = find_obstacles(&api.client(), "h1", &rules).await.unwrap();
-    insta::assert_snapshot!(found.irreplaceable.concat(), @"the last drain took down default/web-1, which no other node can run, and then failed because default/web-2 did not leave. To drain again before a week has passed, run `smartup updates run h1`");
+    insta::assert_snapshot!(found.repeated_failure.unwrap(), @"the last drain took down default/web-1, which no other node can run, and then failed because default/web-2 did not leave. To drain again before a week has passed, run `smartup updates run h1`");
 
-    api.remove(&path("net"));
+    api.remove(BUDGET);
     let found = find_obstacles(&api.client(), "h1", &rules).await.unwrap();
-    assert!(found.irreplaceable.is_empty());
+    assert_eq!(found.repeated_failure, None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,7 +264,7 @@ async fn only_a_single_node_keeps_the_pods_that_a_budget_protects() {
     };
     let obstacles = async |rules: &DrainRules| {
         let found = find_obstacles(&api.client(), "h1", rules).await.unwrap();
-        (found.left, found.irreplaceable.len())
+        (found.left, found.rejected.len())
     };
 
     api.put(

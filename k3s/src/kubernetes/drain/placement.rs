@@ -68,7 +68,7 @@ pub(super) async fn only_node(client: &Client) -> kube::Result<Option<String>> {
 
 /// Returns the `pods` that may run on no node except `drained`. Each pod comes with a value, for which
 /// `fits` can rule out more nodes. Lists only as many nodes as necessary.
-pub(super) async fn without_other_node<'p, T>(
+async fn without_other_node<'p, T>(
     client: &Client,
     drained: &str,
     pods: Vec<(T, &'p Pod)>,
@@ -138,7 +138,7 @@ async fn volume_selectors(client: &Client, pod: &Pod) -> kube::Result<Vec<NodeSe
     let volumes = Api::<PersistentVolume>::all(client.clone());
 
     let mut selectors = Vec::new();
-    for name in super::surge::claim_names(pod) {
+    for name in claim_names(pod) {
         let claim = claims.get_opt(name).await?;
         if let Some(name) = claim.and_then(|claim| claim.spec?.volume_name)
             && let Some(volume) = volumes.get_opt(&name).await?
@@ -147,4 +147,35 @@ async fn volume_selectors(client: &Client, pod: &Pod) -> kube::Result<Vec<NodeSe
         }
     }
     Ok(selectors)
+}
+
+fn claim_names(pod: &Pod) -> Vec<&str> {
+    pod.spec
+        .iter()
+        .flat_map(|s| s.volumes.iter().flatten())
+        .filter_map(|v| Some(v.persistent_volume_claim.as_ref()?.claim_name.as_str()))
+        .collect()
+}
+
+/// Returns the name of a `PersistentVolumeClaim` of `pod` that two nodes cannot use at once.
+///
+/// # Errors
+/// Fails if the API is unavailable or rejects a request.
+pub async fn exclusive_claim<'p>(client: &Client, pod: &'p Pod) -> kube::Result<Option<&'p str>> {
+    let namespace = PodName::of_pod(pod).namespace;
+    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
+    for name in claim_names(pod) {
+        if !claims.get_opt(name).await?.is_some_and(is_shareable) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
+}
+
+fn is_shareable(claim: PersistentVolumeClaim) -> bool {
+    let modes = claim
+        .spec
+        .and_then(|spec| spec.access_modes)
+        .unwrap_or_default();
+    modes.iter().any(|mode| mode == "ReadWriteMany") || modes == ["ReadOnlyMany"]
 }

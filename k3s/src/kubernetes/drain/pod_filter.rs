@@ -6,7 +6,7 @@ use std::time::Duration;
 use derive_more::Display;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, Taint, Toleration};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::ResourceExt as _;
 use system::Clock;
 
@@ -107,9 +107,9 @@ pub struct DrainRules {
     /// The maximum time to wait for running Jobs before the first eviction. Defaults to 5 minutes,
     /// which lets short Jobs finish without using up a maintenance window.
     pub job_timeout: Duration,
-    /// The maximum time to wait for the replacement of a pod whose Deployment has the annotation
-    /// `smartup/surge`. Defaults to 150 seconds, a quarter of the default drain timeout.
-    pub surge_timeout: Duration,
+    /// The time to wait for a replacement that starts before the eviction. Defaults to 150 seconds, a
+    /// quarter of the default drain timeout. With `None`, every pod is evicted first.
+    pub surge_timeout: Option<Duration>,
     /// The clock that shows how long a pod has been terminating. Defaults to the system clock.
     pub clock: Clock,
 }
@@ -145,7 +145,7 @@ impl Default for DrainRules {
             started_at: None,
             recent_failure: None,
             job_timeout: Duration::from_secs(300),
-            surge_timeout: Duration::from_secs(150),
+            surge_timeout: Some(Duration::from_secs(150)),
         }
     }
 }
@@ -157,7 +157,7 @@ impl DrainRules {
     #[must_use]
     pub fn within(mut self, timeout: Duration, elapsed: Duration) -> Self {
         self.job_timeout = self.job_timeout.min(timeout / 2).saturating_sub(elapsed);
-        self.surge_timeout = timeout / 4;
+        self.surge_timeout = self.surge_timeout.and(Some(timeout / 4));
         self
     }
 }
@@ -274,12 +274,7 @@ fn skip_reason(
         .zip(created_at)
         .is_some_and(|(start, at)| at.0 > start);
 
-    let can_return = bypasses_scheduler(pod)
-        || pod
-            .spec
-            .iter()
-            .flat_map(|s| s.tolerations.iter().flatten())
-            .any(tolerates_a_cordon);
+    let can_return = bypasses_scheduler(pod) || tolerates_cordon(pod);
 
     if rules.needed.contains(&PodName::of_pod(pod)) {
         Some(SkipReason::Needed)
@@ -363,17 +358,30 @@ pub(super) fn running_job(pod: &Pod) -> Option<String> {
         .then(|| format!("{}/{}", PodName::of_pod(pod).namespace, job.name))
 }
 
-/// Returns true if an operator may protect `pod` until the other pods have left the node, as
-/// Longhorn does for its instance managers. Such a pod belongs to a custom resource. A pod that
-/// claims a volume itself, such as a database instance, does not serve the volumes of other pods.
+/// Returns true if an operator may protect `pod` until the other pods have left the node.
+///
+/// Longhorn does so for its instance managers, which belong to a custom resource. A pod that claims a
+/// volume itself, such as a database instance, does not serve the volumes of other pods. The exception
+/// is a hotplug pod of `KubeVirt`, which belongs to the pod whose volumes it claims.
 pub(super) fn may_serve_other_pods(pod: &Pod) -> bool {
-    let has_custom_owner = pod.owner_references().iter().any(|owner| {
-        // The API group of a custom resource must contain a dot, unlike `apps` and `batch`.
-        owner.api_version.contains('.')
-    });
     let mut volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
 
-    has_custom_owner && volumes.all(|v| v.persistent_volume_claim.is_none())
+    controller_kind(pod) == Some("Pod")
+        || has_custom_owner(&pod.metadata) && volumes.all(|v| v.persistent_volume_claim.is_none())
+}
+
+/// Returns true if an object belongs to a custom resource, whose API group must contain a dot.
+pub(super) fn has_custom_owner(object: &ObjectMeta) -> bool {
+    object
+        .owner_references
+        .iter()
+        .flatten()
+        .any(|owner| owner.api_version.contains('.'))
+}
+
+/// Returns the name of the pod's node, or `None` if the pod is not scheduled.
+pub(super) fn node_of(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.node_name.as_deref()
 }
 
 pub fn pod_reports_ready(pod: &Pod) -> bool {
@@ -385,13 +393,16 @@ pub fn pod_ready_condition(pod: &Pod) -> Option<&PodCondition> {
     conditions.iter().find(|c| c.type_ == "Ready")
 }
 
-fn tolerates_a_cordon(t: &Toleration) -> bool {
+pub(super) fn tolerates_cordon(pod: &Pod) -> bool {
     let cordon = Taint {
         key: CORDONED.into(),
         effect: "NoSchedule".into(),
         ..Taint::default()
     };
-    tolerates(t, &cordon)
+    pod.spec
+        .iter()
+        .flat_map(|spec| spec.tolerations.iter().flatten())
+        .any(|toleration| tolerates(toleration, &cordon))
 }
 
 pub(super) fn tolerates(t: &Toleration, taint: &Taint) -> bool {

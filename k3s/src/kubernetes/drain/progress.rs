@@ -7,12 +7,15 @@ use config::shorten_list;
 use k8s_openapi::api::core::v1::Pod;
 use system::{Error, Result};
 
-use super::budget::DisruptionBudget;
+use super::budget::{DisruptionBudget, Relief};
 use super::pod_filter::{DrainBlocker, DrainPlan, PodName, SkipReason};
 use super::{budget, pod_filter};
 
 /// The maximum number of pods that an error or progress message of a drain lists.
 pub(super) const MAX_LISTED_PODS: usize = 5;
+/// Follows the name of a PDB that protects the data of an operator, and that a person should not edit.
+pub(super) const OPERATOR_NOTE: &str =
+    "which an operator manages (see docs/guides/setup/recipes.md)";
 
 /// The progress of a node drain after one round of evictions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,8 +28,8 @@ pub struct DrainProgress {
     pub awaited: Vec<String>,
     /// One message for each running Job that this round interrupted.
     pub evicted_jobs: Vec<String>,
-    /// One message for each pod that is evicted without a ready replacement, although its
-    /// Deployment has the annotation `smartup/surge`. Only one round reports each pod.
+    /// One message for each pod that is evicted without a ready replacement, although the replacement
+    /// was meant to start first. Only one round reports each pod.
     pub not_replaced: Vec<String>,
     /// The number of ready pods among the pods that the drain must still remove. `None` if the pods
     /// could not be listed.
@@ -61,7 +64,7 @@ impl DrainProgress {
             );
         }
         Error::refused(description).hint(
-            "add replicas to the workload or relax its PodDisruptionBudget, then run the command \
+            "add replicas to the workload, or wait until its pods are ready, then run the command \
              again",
         )
     }
@@ -116,6 +119,9 @@ pub(super) fn describe_blocking_budgets(pod: &Pod, budgets: &[DisruptionBudget])
     let blocking = budget::blocking_budgets(pod, budgets);
     match &blocking.iter().map(ToString::to_string).collect::<Vec<_>>()[..] {
         [] => None,
+        [one] if Relief::of(pod, &blocking) == Relief::Operator => Some(format!(
+            "eviction of {name} is blocked by {one}, {OPERATOR_NOTE}"
+        )),
         [one] => Some(format!("eviction of {name} is blocked by {one}")),
         many => Some(format!(
             "eviction of {name} is blocked because multiple PodDisruptionBudgets select the pod: \

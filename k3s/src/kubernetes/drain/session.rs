@@ -45,6 +45,8 @@ pub struct DrainSession {
     /// The workloads that the last round waited for. `None` until a pinned pod is evicted.
     outage: Option<DrainFailure>,
     pub(super) surges: Surges,
+    /// The pods that [`DrainProgress::not_replaced`] has reported.
+    not_replaced: BTreeSet<PodName>,
     /// The pods that must not be evicted now, each with the reason.
     protected: BTreeMap<PodName, String>,
     /// True if the cluster has no other Node. Only [`DrainRules::keeps_protected_pods`] sets it.
@@ -84,7 +86,12 @@ impl DrainSession {
             job_deadline: Instant::now() + rules.job_timeout,
             order: None,
             outage: None,
-            surges: Surges::new(client, rules.surge_timeout),
+            surges: Surges::new(
+                client,
+                &rules.clock,
+                rules.surge_timeout.unwrap_or_default(),
+            ),
+            not_replaced: BTreeSet::new(),
             protected: BTreeMap::new(),
             is_only_node: OnceCell::new(),
         }
@@ -100,6 +107,11 @@ impl DrainSession {
     /// only this node can run.
     pub fn outage_cause(&self) -> Option<&DrainFailure> {
         self.outage.as_ref()
+    }
+
+    /// Returns the surges of the drain, for a caller that follows the replacements.
+    pub fn surges(&mut self) -> &mut Surges {
+        &mut self.surges
     }
 
     /// Decides how the drain handles each of `pods`.
@@ -127,12 +139,9 @@ impl DrainSession {
         Ok(plan)
     }
 
-    /// Sends dry-run evictions, and returns each rejected pod with the reason. Fails if the API is
-    /// unavailable.
-    pub(super) async fn rejected_evictions<'p>(
-        &self,
-        pods: &[&'p Pod],
-    ) -> kube::Result<Vec<(&'p Pod, String)>> {
+    /// Sends dry-run evictions, which also find the pods that a webhook protects. Returns the rejected
+    /// pods. Fails if the API is unavailable.
+    async fn rejected_evictions<'p>(&self, pods: &[&'p Pod]) -> kube::Result<Vec<&'p Pod>> {
         let mut rejected = Vec::new();
         let results = evict_pods(
             &self.client,
@@ -147,8 +156,9 @@ impl DrainSession {
                 Err(e) if !matches!(&e, kube::Error::Api(s) if s.code <= 500) => return Err(e),
                 result => match EvictionResponse::from_result(result) {
                     EvictionResponse::Evicted | EvictionResponse::Gone => {}
-                    EvictionResponse::RetryLater { reason, .. }
-                    | EvictionResponse::Denied(reason) => rejected.push((pod, reason)),
+                    EvictionResponse::RetryLater { .. } | EvictionResponse::Denied(_) => {
+                        rejected.push(pod);
+                    }
                 },
             }
         }
@@ -184,7 +194,7 @@ impl DrainSession {
             return Ok(order);
         }
 
-        for (pod, _) in self.rejected_evictions(pods).await? {
+        for pod in self.rejected_evictions(pods).await? {
             let group = if pod_filter::may_serve_other_pods(pod) {
                 &mut order.waiting
             } else {
@@ -252,15 +262,21 @@ impl DrainSession {
         pods: Vec<&'p Pod>,
         progress: &mut DrainProgress,
     ) -> Vec<&'p Pod> {
+        if self.rules.surge_timeout.is_none() {
+            return pods;
+        }
+
         let mut evictable = Vec::new();
         for pod in pods {
             match self.surges.advance(pod).await {
                 SurgeStep::Wait(reason) => progress.awaited.push(reason),
                 SurgeStep::Evict => evictable.push(pod),
-                SurgeStep::Skip(reason) => {
+                SurgeStep::Unsupported(reason) | SurgeStep::TimedOut(reason) => {
                     let name = PodName::of_pod(pod);
                     let message = format!("evicting {name} without a ready replacement: {reason}");
-                    progress.not_replaced.push(message);
+                    if self.not_replaced.insert(name) {
+                        progress.not_replaced.push(message);
+                    }
                     evictable.push(pod);
                 }
             }
@@ -429,6 +445,7 @@ impl DrainSession {
             progress.ready = Some(plan.ready_pods());
         }
 
+        self.surges.retain(&plan.evict);
         let batch = self.next_batch(&plan, &mut progress);
         let batch = self.replace_pods(batch, &mut progress).await;
         let (mut refused, due): (Vec<_>, Vec<_>) =

@@ -1,15 +1,17 @@
-//! Tests of drains with a Deployment that has the annotation `smartup/surge`.
+//! Tests of drains that start the replacement of a pod before its eviction.
 
 use std::time::Duration;
 
-use k3s_fake_api::{ApiRequest, FakeApi, status};
+use jiff::{SignedDuration, Timestamp};
+use k3s_fake_api::{ApiRequest, FakeApi, apply_merge_patch, status};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::pod_filter::RELEASED_FROM;
 use super::{
-    DrainOptions, DrainProgress, DrainRules, DrainSession, drain_node, find_obstacles,
-    preview_drain, uncordon_for,
+    DeploymentName, DrainOptions, DrainProgress, DrainRules, DrainSession, ReleasedPods,
+    drain_node, find_obstacles, forecast_outages, preview_drain, restore_abandoned_pods,
+    uncordon_for,
 };
 
 const OLD: &str = "/api/v1/namespaces/n/pods/old";
@@ -18,11 +20,14 @@ const NEW: &str = "/api/v1/namespaces/n/pods/new";
 const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/n/deployments/web";
 const REPLICA_SET: &str = "/apis/apps/v1/namespaces/n/replicasets/web-abc";
 
+fn owner() -> Value {
+    json!({ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-abc", "uid": "o", "controller": true })
+}
+
 fn pod(node: &str, ready: &str) -> Value {
-    let owner = json!({ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-abc", "uid": "o", "controller": true });
     json!({
-        "metadata": { "labels": { "app": "web", "pod-template-hash": "abc" }, "ownerReferences": [owner] },
-        "spec": { "nodeName": node, "containers": [] },
+        "metadata": { "labels": { "app": "web", "pod-template-hash": "abc" }, "ownerReferences": [owner()] },
+        "spec": { "nodeName": node, "containers": [{ "name": "web", "readinessProbe": {} }] },
         "status": { "phase": "Running", "conditions": [{ "type": "Ready", "status": ready }] },
     })
 }
@@ -45,7 +50,7 @@ fn api() -> FakeApi {
 
     api.on(|objects, request| {
         if let Some(path) = request.path.strip_suffix("/eviction") {
-            if request.body["deleteOptions"]["dryRun"].is_null() {
+            if !request.is_dry_run() {
                 objects.remove(path);
             }
             return Some((201, json!({ "kind": "Status", "status": "Success" })));
@@ -55,11 +60,14 @@ fn api() -> FakeApi {
             path: request.path.strip_suffix("/status")?.to_owned(),
             ..request.clone()
         });
-        // The `ReplicaSet` controller releases a pod that no longer matches its selector.
+        // The `ReplicaSet` controller owns the pods that match its selector.
         objects.change(OLD, |pod| {
-            if pod["metadata"]["labels"]["pod-template-hash"].is_null() {
-                pod["metadata"]["ownerReferences"] = json!([]);
-            }
+            let is_released = pod["metadata"]["labels"]["pod-template-hash"].is_null();
+            pod["metadata"]["ownerReferences"] = if is_released {
+                json!([])
+            } else {
+                json!([owner()])
+            };
         });
         Some(response)
     });
@@ -292,4 +300,227 @@ async fn a_pod_that_cannot_be_returned_does_not_prevent_the_uncordon() {
             .await
             .unwrap();
     }
+}
+
+const SERVICE: &str = "/api/v1/namespaces/n/services/web";
+
+/// Returns the API of [`api`] without the annotation, and with a Service.
+fn unannotated() -> FakeApi {
+    let api = api();
+    api.put(
+        DEPLOYMENT,
+        json!({ "spec": { "selector": {}, "template": {} } }),
+    );
+    api.put(SERVICE, json!({ "spec": { "selector": { "app": "web" } } }));
+    api
+}
+
+fn web() -> DeploymentName {
+    DeploymentName {
+        namespace: "n".into(),
+        name: "web".into(),
+    }
+}
+
+/// Returns the cause of the predicted outage, after a drain has confirmed the prediction.
+async fn outage(api: &FakeApi) -> Option<String> {
+    let (client, rules) = (api.client(), DrainRules::default());
+    let mut outages = forecast_outages(&client, &rules, &["h1"]).await.unwrap();
+
+    advance_after(0, &mut session(api)).await;
+    assert_eq!(old_pod(api) == "released", outages.is_empty());
+    outages.pop().map(|outage| outage.cause)
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_stateless_application_surges_without_the_annotation() {
+    let of_pod = |spec: Value| (OLD, json!({ "spec": spec }));
+    let container = |fields: Value| of_pod(json!({ "containers": [fields] }));
+    let host_path = |path: &str, read_only: bool| {
+        of_pod(json!({
+            "volumes": [{ "name": "v", "hostPath": { "path": path } }],
+            "containers": [{ "name": "c", "volumeMounts": [{ "name": "v", "mountPath": "/v", "readOnly": read_only }] }],
+        }))
+    };
+    let strategy = |strategy: Value| (DEPLOYMENT, json!({ "spec": { "strategy": strategy } }));
+    let selector = |labels: Value| (SERVICE, json!({ "spec": { "selector": labels } }));
+
+    let mut causes = Vec::new();
+    for (path, patch) in [
+        of_pod(json!({})),
+        host_path("/etc/localtime", true),
+        host_path("/srv", false),
+        host_path("/dev/ttyUSB0", true),
+        of_pod(
+            json!({ "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": "c" } }] }),
+        ),
+        of_pod(json!({ "volumes": [{ "name": "v", "nfs": { "server": "s", "path": "/" } }] })),
+        of_pod(json!({ "hostNetwork": true })),
+        of_pod(json!({ "tolerations": [{ "operator": "Exists" }] })),
+        of_pod(json!({ "nodeSelector": { "usb": "yes" } })),
+        container(json!({ "name": "c", "resources": { "limits": { "example.com/gpu": "1" } } })),
+        container(json!({ "name": "c", "securityContext": { "privileged": true } })),
+        strategy(json!({ "type": "Recreate" })),
+        strategy(json!({ "rollingUpdate": { "maxSurge": "0%" } })),
+        selector(json!({ "app": "other" })),
+        selector(json!({ "pod-template-hash": "abc" })),
+        (
+            DEPLOYMENT,
+            json!({ "metadata": { "annotations": { "smartup/surge": "false" } } }),
+        ),
+    ] {
+        let api = unannotated();
+        api.change(path, |object| apply_merge_patch(object, &patch));
+        causes.push(outage(&api).await.unwrap_or("none".into()));
+    }
+
+    insta::assert_snapshot!(causes.join("\n"), @r#"
+    none
+    none
+    the volume v can hold state
+    the pod can use a device
+    the volume v can hold state
+    the volume v can hold state
+    the pod uses the host network
+    the pod tolerates the cordon
+    no other node can run its pods
+    the pod can use a device
+    the pod can use a device
+    the Deployment has the strategy Recreate
+    the Deployment has maxSurge: 0
+    no Service selects the pod
+    a Service selects the pod by pod-template-hash
+    the annotation smartup/surge is "false"
+    "#);
+}
+
+/// The values are those of Traefik's chart 40.1.0 with the values of k3s 1.36.3.
+#[tokio::test(start_paused = true)]
+async fn traefik_surges() {
+    let api = unannotated();
+    api.change(DEPLOYMENT, |deployment| {
+        deployment["spec"]["strategy"] =
+            json!({ "type": "RollingUpdate", "rollingUpdate": { "maxSurge": 1, "maxUnavailable": 0 } });
+    });
+    api.change(OLD, |pod| {
+        pod["spec"]["volumes"] = json!([
+            { "name": "data", "emptyDir": {} },
+            { "name": "tmp", "emptyDir": {} },
+            { "name": "kube-api-access", "projected": {} },
+        ]);
+        pod["spec"]["tolerations"] = json!([
+            { "key": "CriticalAddonsOnly", "operator": "Exists" },
+            { "key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule" },
+        ]);
+    });
+
+    assert_eq!(outage(&api).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_budget_that_forbids_all_evictions_prevents_the_surge() {
+    let api = unannotated();
+    api.put(
+        "/apis/policy/v1/namespaces/n/poddisruptionbudgets/web",
+        json!({ "spec": { "selector": {}, "maxUnavailable": 0 } }),
+    );
+    assert!(outage(&api).await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_ready_pod_on_another_node_makes_the_surge_needless() {
+    for (node, ready, state) in [
+        ("h2", "True", "evicted"),
+        ("h2", "False", "released"),
+        ("h1", "True", "released"),
+        ("cordoned", "True", "released"),
+    ] {
+        let api = unannotated();
+        api.put(
+            "/api/v1/nodes/cordoned",
+            json!({ "spec": { "unschedulable": true } }),
+        );
+        api.put(NEW, pod(node, ready));
+
+        advance_after(0, &mut session(&api)).await;
+        assert_eq!(old_pod(&api), state, "{node} {ready}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_drain_of_an_unfit_node_waits_for_no_replacement() {
+    let api = api();
+    let rules = DrainRules {
+        surge_timeout: None,
+        ..DrainRules::default()
+    };
+
+    advance_after(0, &mut DrainSession::new(&api.client(), "h1", &rules)).await;
+    assert_eq!(old_pod(&api), "evicted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_without_a_probe_must_keep_running() {
+    let api = api();
+    api.change(OLD, |pod| pod["spec"]["containers"] = json!([]));
+    let mut session = session(&api);
+    advance_after(0, &mut session).await;
+
+    for (seconds, ready, state) in [
+        (1, "True", "released"),
+        (9, "False", "released"),
+        (1, "True", "released"),
+        (10, "True", "withdrawn"),
+    ] {
+        api.put(NEW, pod("h2", ready));
+        advance_after(seconds, &mut session).await;
+        assert_eq!(old_pod(&api), state);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_pod_returns_after_its_extra_pod_has_left_the_services() {
+    let api = api();
+    advance_after(0, &mut session(&api)).await;
+    api.put(NEW, pod("h2", "True"));
+
+    for (minutes, state, extra) in [(14, "released", "True"), (16, "owned", "False")] {
+        let now = Timestamp::now() + SignedDuration::from_mins(minutes);
+        restore_abandoned_pods(&api.client(), now).await.unwrap();
+
+        assert_eq!(old_pod(&api), state);
+        assert_eq!(
+            api.get(NEW).unwrap()["status"]["conditions"][0]["status"],
+            extra
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_whose_replacement_has_failed_everywhere_is_evicted_first() {
+    let api = api();
+    let client = api.client();
+    advance_after(0, &mut session(&api)).await;
+
+    let released = ReleasedPods::find(&client, "h1", &web()).await.unwrap();
+    released.record_failed_replacement().await.unwrap();
+    uncordon_for(&client, "h1", None, "update").await.unwrap();
+
+    assert_eq!(
+        outage(&api).await.unwrap(),
+        "an extra pod did not become ready"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resumed_drain_waits_for_all_replacements() {
+    let api = api();
+    api.change(REPLICA_SET, |set| set["spec"]["replicas"] = json!(2));
+    advance_after(0, &mut session(&api)).await;
+
+    let mut resumed = session(&api);
+    advance_after(1, &mut resumed).await;
+    api.put(NEW, pod("h2", "True"));
+    advance_after(1, &mut resumed).await;
+    assert_eq!(old_pod(&api), "released");
 }

@@ -74,7 +74,7 @@ pub(super) fn kubelet(api: &FakeApi, mut refusals: u32, mut after: u32) {
         }
         let pod = request.path.strip_suffix("/eviction")?;
         if refusals > 0 {
-            refusals -= u32::from(request.body["deleteOptions"]["dryRun"].is_null());
+            refusals -= u32::from(!request.query.contains("dryRun=All"));
             let (code, mut response) = status(429, "Cannot evict pod as it would violate the pod's disruption budget.");
             response["details"] = json!({ "causes": [{ "reason": "DisruptionBudget", "message": "The disruption budget web needs 2 healthy pods and has 2 currently" }] });
             return Some((code, response));
@@ -83,7 +83,7 @@ pub(super) fn kubelet(api: &FakeApi, mut refusals: u32, mut after: u32) {
         if request.body["deleteOptions"]["preconditions"]["uid"] != found["metadata"]["uid"] {
             return Some(status(409, "the UID in the precondition does not match"));
         }
-        if request.body["deleteOptions"]["dryRun"] != json!(["All"]) {
+        if !request.query.contains("dryRun=All") {
             objects.change(pod, |p| p["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
         }
         Some((201, json!({ "kind": "Status", "status": "Success" })))
@@ -181,8 +181,8 @@ async fn retries_a_blocked_eviction_with_backoff() {
         .count();
     assert_eq!(
         evictions,
-        2 + 5,
-        "after two dry runs, the client must not retry on its own"
+        1 + 5,
+        "after one dry run, the client must not retry on its own"
     );
     let budgets = api
         .requests()
@@ -515,7 +515,6 @@ async fn obstacles_are_known_before_anything_is_touched() {
             ..DrainObstacles::default()
         }
     );
-    budget(&api, "web");
     bare(&api, "bare");
     let found = find_obstacles(&api.client(), "h1", &DrainRules::default())
         .await
@@ -527,8 +526,7 @@ async fn obstacles_are_known_before_anything_is_touched() {
             left: 3,
             ready: 1,
             ..DrainObstacles::default()
-        },
-        "a PDB may allow the eviction later"
+        }
     );
     let forced = DrainRules {
         force: true,
@@ -544,10 +542,12 @@ async fn obstacles_are_known_before_anything_is_touched() {
 }
 
 #[tokio::test]
-async fn a_dry_run_reports_blocking_budgets_and_evicts_nothing() {
+async fn a_preview_reports_blocking_budgets_and_sends_no_eviction() {
     let api = api();
-    kubelet(&api, 0, 99);
-    protect(&api, "web-1", "web-2");
+    api.change(&path("web-1"), |p| {
+        p["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
+    });
+    api.put("/api/v1/nodes/h2", json!({}));
     budget(&api, "web");
     let dry_run = async |rules: &DrainRules| {
         find_obstacles(&api.client(), "h1", rules)
@@ -560,7 +560,7 @@ async fn a_dry_run_reports_blocking_budgets_and_evicts_nothing() {
     assert_eq!(
         dry_run(&DrainRules::default()).await,
         [
-            "eviction of default/web-1 is blocked by PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed disruptions)"
+            "eviction of default/web-1 is blocked by PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed disruptions), so add a replica or relax the PodDisruptionBudget"
         ]
     );
     let without_eviction = DrainRules {
@@ -568,10 +568,11 @@ async fn a_dry_run_reports_blocking_budgets_and_evicts_nothing() {
         ..DrainRules::default()
     };
     assert!(dry_run(&without_eviction).await.is_empty());
-    for pod in ["web-1", "web-2"] {
-        let pod = api.get(&path(pod)).unwrap();
-        assert!(pod["metadata"]["deletionTimestamp"].is_null(), "{pod}");
-    }
+
+    let rules = DrainRules::default();
+    preview_drain(&api.client(), "h1", &rules).await.unwrap();
+    forecast_drains(&api.client(), &rules).await.unwrap();
+    assert!(!api.requests().concat().contains("/eviction"));
 }
 
 #[test]
@@ -623,10 +624,26 @@ async fn a_blocked_pod_holds_the_other_evictions_unless_it_may_serve_those_pods(
     }
 }
 
+/// `KubeVirt` refuses the eviction of a hotplug pod until the pod of its VM has left.
 #[tokio::test(start_paused = true)]
-async fn refuses_before_the_cordon_if_no_node_can_run_a_required_replacement() {
+async fn a_hotplug_pod_does_not_hold_the_eviction_of_its_owner() {
+    let api = api();
+    api.put("/api/v1/nodes/h2", json!({}));
+    kubelet(&api, 0, 1);
+    pod(&api, "web-1", "Pod");
+    protect(&api, "web-1", "web-2");
+    api.change(&path("web-1"), |p| {
+        p["spec"]["volumes"] =
+            json!([{ "name": "v", "persistentVolumeClaim": { "claimName": "c" } }]);
+    });
+
+    assert_eq!(drained(&api, &options()).await.0.unwrap().evicted.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_budget_that_needs_another_node_is_reported_but_prevents_no_attempt() {
     let tainted = json!({ "taints": [{ "key": "k", "effect": "NoExecute" }] });
-    for (other, allowed, is_refused) in [
+    for (other, allowed, is_reported) in [
         (None, 0, true),
         (None, 1, true),
         (None, 2, false),
@@ -654,14 +671,9 @@ async fn refuses_before_the_cordon_if_no_node_can_run_a_required_replacement() {
 
         let preview = preview_drain(&api.client(), "h1", &DrainRules::default()).await;
         let outcome = drained(&api, &options()).await.0;
-        assert_eq!(
-            (preview.is_err(), outcome.is_err()),
-            (is_refused, is_refused)
-        );
-        assert_eq!(
-            api.changes().contains(&format!("PATCH {NODE}")),
-            !is_refused
-        );
+        outcome.unwrap();
+        let preview = preview.unwrap().concat();
+        assert_eq!(preview.contains("no other node can run"), is_reported);
     }
 }
 
@@ -759,7 +771,7 @@ async fn a_pinned_pod_is_irreplaceable_unless_it_may_serve_other_pods() {
             p["spec"]["nodeSelector"] = json!({ "disk": disk });
         });
         let found = find_obstacles(&api.client(), "h1", &DrainRules::default()).await;
-        assert_eq!(found.unwrap().irreplaceable.len(), count, "{owner} {disk}");
+        assert_eq!(found.unwrap().rejected.len(), count, "{owner} {disk}");
     }
 }
 
@@ -784,7 +796,12 @@ async fn nodes_are_listed_only_until_every_replacement_has_a_node() {
     });
 
     let found = find_obstacles(&api.client(), "h1", &DrainRules::default()).await;
-    assert!(found.unwrap().irreplaceable.is_empty());
+    assert!(
+        found
+            .unwrap()
+            .waits()
+            .all(|wait| !wait.contains("no other node"))
+    );
     let requests = api.requests();
     let pages = requests.iter().filter(|r| *r == "GET /api/v1/nodes");
     assert_eq!(pages.count(), 2);

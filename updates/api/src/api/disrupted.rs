@@ -1,6 +1,6 @@
 //! The record of what the drains of a node have disrupted, and what has not recovered yet.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -19,7 +19,8 @@ pub struct Disrupted {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256))]
     pub workloads: Vec<DisruptedWorkload>,
-    /// State of the Longhorn volumes and of `healthChecks.resources` before the drain.
+    /// State of the Longhorn volumes and of `healthChecks.resources` before the last drain. The entry
+    /// remains until the drain of any node replaces it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "DisruptedResources")]
     pub resources: Option<DisruptedResources>,
@@ -78,18 +79,22 @@ pub struct DisruptedWorkload {
 /// The resources that postpone all drains until they are as healthy as before.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DisruptedResources {
-    /// ID of the update that drained the node.
+    /// ID of the update that stored this entry.
     pub transaction: TransactionId,
-    /// Time of the baseline. Newer objects are ignored.
+    /// Time of the measurement. Only the newest measurement in the cluster counts.
     #[schemars(schema_with = "schema::time_schema")]
     pub at: Time,
-    /// Checks that already failed in the baseline.
-    pub faults: Vec<String>,
-    /// Wait for the recovery. Unset until the update has ended or is `Broken`.
+    /// Number of healthy replicas of each attached volume, and 1 for each other healthy object. A key has
+    /// the form `CHECK/NAMESPACE/NAME`.
+    pub health: ResourceHealth,
+    /// Wait for the recovery. Unset during the update, and after the recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "RecoveryWait")]
     pub wait: Option<RecoveryWait>,
 }
+
+/// See [`DisruptedResources::health`].
+pub type ResourceHealth = BTreeMap<String, usize>;
 
 /// A wait for the recovery from a drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -158,6 +163,13 @@ impl Disrupted {
                 });
             }
         }
+    }
+
+    /// Returns true if the resources were measured for the drain of the update `id`.
+    pub fn has_measurement_of(&self, id: &TransactionId) -> bool {
+        self.resources
+            .as_ref()
+            .is_some_and(|entry| entry.transaction == *id)
     }
 
     pub fn workload_waits(&self) -> impl Iterator<Item = &RecoveryWait> {

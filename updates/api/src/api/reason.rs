@@ -221,11 +221,9 @@ impl Reason {
                 "Repair {node}. For the details of the update, run `smartup updates history {node}`."
             ),
             Self::ClusterUnhealthy => then_run("Repair the cause, which `smartup doctor` may show"),
-            Self::PodDisruptionBudget => {
-                then_run("Add a replica, relax the PodDisruptionBudget or repair the workload")
-            }
             Self::RebootBlocked | Self::HostProblem => then_run("Repair the host"),
             Self::Deferred
+            | Self::PodDisruptionBudget
             | Self::DrainFailed
             | Self::DownloadFailed
             | Self::PackageManagerLocked => then_run("Remove the cause"),

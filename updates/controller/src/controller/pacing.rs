@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Phase, Reason};
 use updates_planner::{NextStep, PlanAction};
 use updates_runtime::health_server::HEARTBEAT_INTERVAL;
@@ -13,8 +13,11 @@ const DEBOUNCE_PER_NODE: Duration = Duration::from_millis(1);
 /// The maximum debounce time before a reconcile pass. In a large cluster, thousands of update
 /// agents can report at once.
 const MAX_DEBOUNCE: Duration = Duration::from_millis(500);
-/// The interval between two rounds of a drain. The controller does not watch pods.
-const DRAIN_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval between two rounds of a drain, and between the first results of the node checks. The
+/// controller does not watch pods.
+const POD_INTERVAL: Duration = Duration::from_millis(250);
+/// The time in which a healthy node passes its checks. A pod that only this node can run is down until then.
+const QUICK_CHECK_TIME: SignedDuration = SignedDuration::from_secs(10);
 /// The interval between two reconcile passes while the controller waits for state that no watch
 /// reports, such as Jobs and the health of etcd. Drains have a separate interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,6 +39,8 @@ pub(super) struct NodeStep<'a> {
     pub(super) next: &'a NextStep,
     /// The phase of the node's update. `None` if no update is in progress.
     pub(super) phase: Option<Phase>,
+    /// The time since the start of that phase.
+    pub(super) time_in_phase: SignedDuration,
     pub(super) is_server: bool,
 }
 
@@ -100,7 +105,12 @@ impl Pace {
 /// `None` if the node needs no polling.
 fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
     match node.next {
-        NextStep::Act(PlanAction::Evict) => Some(DRAIN_INTERVAL),
+        NextStep::Act(PlanAction::Evict) => Some(POD_INTERVAL),
+        NextStep::Act(_)
+            if node.phase == Some(Phase::Verifying) && node.time_in_phase < QUICK_CHECK_TIME =>
+        {
+            Some(POD_INTERVAL)
+        }
         NextStep::Wait(wait) => {
             // No watch reports the health of etcd, or the end of a cluster operation.
             let is_held = node.is_server
@@ -126,7 +136,6 @@ fn remaining_wait(next: &NextStep, pass: &PassSummary) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use jiff::SignedDuration;
     use updates_api::WaitReason;
 
     use super::*;
@@ -158,6 +167,7 @@ mod tests {
             steps.iter().map(|next| NodeStep {
                 next,
                 phase,
+                time_in_phase: SignedDuration::ZERO,
                 is_server: true,
             }),
             pass,
@@ -176,6 +186,19 @@ mod tests {
             ..idle()
         };
         assert_eq!(debounce(8, &unsynced), MAX_DEBOUNCE);
+    }
+
+    #[test]
+    fn only_the_first_node_checks_are_polled_quickly() {
+        let interval = |seconds| {
+            poll_interval(NodeStep {
+                next: &NextStep::Act(PlanAction::CheckHealth),
+                phase: Some(Phase::Verifying),
+                time_in_phase: SignedDuration::from_secs(seconds),
+                is_server: false,
+            })
+        };
+        assert_eq!([9, 10].map(interval), [Some(POD_INTERVAL), None]);
     }
 
     #[test]
@@ -216,7 +239,7 @@ mod tests {
             pace(&[NextStep::Act(action)], None, &pass).pause
         };
         assert_eq!(pause(PlanAction::RunPlanJob, false), POLL_INTERVAL);
-        assert_eq!(pause(PlanAction::Evict, false), DRAIN_INTERVAL);
+        assert_eq!(pause(PlanAction::Evict, false), POD_INTERVAL);
         assert_eq!(pause(PlanAction::Evict, true), Duration::ZERO);
         assert_eq!(pause(PlanAction::ObservePods, true), Duration::ZERO);
         assert_eq!(pause(PlanAction::ObservePods, false), POLL_INTERVAL);

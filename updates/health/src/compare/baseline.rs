@@ -6,7 +6,7 @@ use updates_api::CheckPattern;
 use updates_api::api::{Baseline, Probe, WorkloadBaseline};
 
 use super::finding::{self, Finding};
-use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Stability, Workload};
+use super::snapshot::{ProbeResult, Snapshot, Stability, Workload};
 
 impl Snapshot {
     /// Returns true if a workload other than a `DaemonSet` has no ready pod.
@@ -48,16 +48,6 @@ impl Snapshot {
             }
         }
 
-        let mut faults: Vec<_> = self.node.faults.iter().cloned().collect();
-        for resource in &self.resources {
-            match resource {
-                ResourceFinding::Unhealthy { check, .. } => faults.push(check.clone()),
-                ResourceFinding::Unknown { check, message } => {
-                    unknown.push(Finding::unknown(check, message));
-                }
-            }
-        }
-
         // The author of a pod chooses the owner's name, and must not be able to prevent a baseline.
         for query in &self.failed_queries {
             let findings = if query.is_transient {
@@ -95,7 +85,7 @@ impl Snapshot {
             }),
             skipped_checks: (!skipped.is_empty()).then(|| finding::describe(&skipped)),
             network_policies: network_policies.clone(),
-            faults,
+            faults: self.node.faults.iter().cloned().collect(),
             reboot_blocked: false,
             capacities: self.node.capacities.clone(),
             workloads: self

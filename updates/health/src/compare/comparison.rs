@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
 use updates_api::api::{Baseline, Probe, WorkloadBaseline, WorkloadName};
-use updates_api::{CheckPattern, DisruptedResources, Fault, HealthResult};
+use updates_api::{CheckPattern, Fault, HealthResult};
 
 use super::finding::{self, Finding, Severity};
-use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Workload};
+use super::snapshot::{ProbeResult, Snapshot, Workload};
 use super::workloads::{self, PodHistory};
 
 /// Time for which checks must fail before the result is a failure. The caller's timeout can expire
@@ -31,7 +30,7 @@ pub enum Scope {
     Repair,
     /// The checks after the uncordon: all node checks, and the pods on the node.
     Workloads,
-    /// All checks, including the pods on other nodes and the resource health checks, which never
+    /// All checks, including the pods on other nodes, which never
     /// give [`HealthResult::Failed`]. For a caller that does not protect them during later disruptions.
     Cluster,
 }
@@ -139,11 +138,6 @@ impl Comparison {
             if self.scope == Scope::Cluster && !now.name.is_daemon_set() {
                 findings.extend(self.history.check_all_pods(before, now, elapsed));
             }
-        }
-
-        if self.scope == Scope::Cluster {
-            let before = (baseline.at.0, baseline.faults.as_slice());
-            findings.extend(check_resources(before, &snapshot.resources));
         }
         findings
     }
@@ -284,36 +278,4 @@ pub(super) fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Findin
         Some(Finding::failed(Fault::Driver, check, detail))
     });
     new_faults.chain(losses).collect()
-}
-
-/// Returns the resources that were healthy at the time `at`, when only `faults` failed. A resource
-/// spans several nodes, so its state is no evidence against one node.
-fn check_resources(
-    (at, faults): (Timestamp, &[String]),
-    resources: &[ResourceFinding],
-) -> Vec<Finding> {
-    resources
-        .iter()
-        .filter_map(|resource| match resource {
-            ResourceFinding::Unknown { check, message } => Some(Finding::unknown(check, message)),
-            ResourceFinding::Unhealthy {
-                check,
-                created,
-                message,
-            } => {
-                (*created < at && !faults.contains(check)).then(|| Finding::unknown(check, message))
-            }
-        })
-        .collect()
-}
-
-/// Describes the resources that have not recovered from a drain, or returns `None` if all have.
-pub(crate) fn describe_resources(
-    before: &DisruptedResources,
-    resources: &[ResourceFinding],
-    excluded: &[CheckPattern],
-) -> Option<String> {
-    let mut findings = check_resources((before.at.0, &before.faults), resources);
-    findings.retain(|finding| !finding.is_excluded(excluded));
-    (!findings.is_empty()).then(|| finding::describe(&findings))
 }

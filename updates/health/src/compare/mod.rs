@@ -15,12 +15,12 @@ pub(crate) mod tests;
 mod workloads;
 
 pub(crate) use baseline::record_workload;
-pub(crate) use comparison::describe_resources;
 pub use comparison::{Comparison, Scope};
+pub(crate) use objects::{failed_pod_state, is_share_manager};
 pub use objects::{is_pod_ready, node_state, pod_state, workload_of};
 pub(crate) use sample::sample_result;
 pub use snapshot::{
-    FailedQuery, NodeState, Placement, PodState, ProbeResult, ProbeResults, ResourceFinding,
-    Snapshot, Stability, Workload, WorkloadSpec,
+    FailedQuery, NodeState, Placement, PodState, ProbeResult, ProbeResults, Snapshot, Stability,
+    Workload, WorkloadSpec,
 };
 pub use startup::{StartStage, Startup};

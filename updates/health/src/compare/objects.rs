@@ -26,6 +26,13 @@ pub(super) const MIN_READY: Duration = Duration::from_secs(10);
 const MAX_NAME_BYTES: usize = 253;
 /// Time that the kubelet needs to publish the result of a probe, in seconds.
 const STATUS_DELAY_SECONDS: i32 = 2;
+const SHARE_MANAGER: &str = "ShareManager.longhorn.io";
+/// The owners whose pods are meant to keep running, although they have `restartPolicy: Never`.
+const RESTARTING_OWNERS: [&str; 3] = [
+    "VirtualMachineInstance.kubevirt.io",
+    "InstanceManager.longhorn.io",
+    SHARE_MANAGER,
+];
 
 /// Returns the state of a node. `csi` is `None` if the node has no `CSINode`.
 pub fn node_state(node: &Node, csi: Option<&CSINode>) -> NodeState {
@@ -86,13 +93,13 @@ fn whole_amount(quantity: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(base.pow(exponent))
 }
 
+/// Returns true if `workload` is the NFS server of a `ReadWriteMany` volume of Longhorn.
+pub(crate) fn is_share_manager(workload: &WorkloadName) -> bool {
+    workload.kind == SHARE_MANAGER
+}
+
 /// Returns the workload of a pod, or `None` for a pod that runs to completion, as in a Job.
 pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
-    let policy = pod.spec.as_ref()?.restart_policy.as_deref();
-    if policy.is_some_and(|policy| policy != "Always") {
-        return None;
-    }
-
     let owner = pod
         .owner_references()
         .iter()
@@ -115,7 +122,10 @@ pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
         }
     };
 
-    if kind.len().max(name.len()) > MAX_NAME_BYTES {
+    let policy = pod.spec.as_ref()?.restart_policy.as_deref();
+    let keeps_running = policy.is_none_or(|policy| policy == "Always")
+        || RESTARTING_OWNERS.contains(&kind.as_str());
+    if !keeps_running || kind.len().max(name.len()) > MAX_NAME_BYTES {
         return None;
     }
     Some(WorkloadName {
@@ -132,9 +142,28 @@ pub fn is_pod_ready(pod: &Pod) -> bool {
 
 /// Returns the state of a pod relative to `node`, or `None` if the pod is finished or terminating.
 pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
+    if k3s::is_pod_finished(pod) {
+        return None;
+    }
+    state_of(pod, node, now)
+}
+
+/// Returns the state of a pod that has failed where another pod would be in a crash loop. Returns `None`
+/// for any other pod.
+pub(crate) fn failed_pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
+    let status = pod.status.as_ref()?;
+    // The kubelet gives a reason if it has ended the pod itself, for example for a shutdown.
+    let has_crashed = status.phase.as_deref() == Some("Failed") && status.reason.is_none();
+    if !has_crashed || !RESTARTING_OWNERS.contains(&workload_of(pod)?.kind.as_str()) {
+        return None;
+    }
+    state_of(pod, node, now)
+}
+
+fn state_of(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
     let spec = pod.spec.as_ref()?;
     let status = pod.status.as_ref()?;
-    if k3s::is_pod_finished(pod) || pod.metadata.deletion_timestamp.is_some() {
+    if pod.metadata.deletion_timestamp.is_some() {
         return None;
     }
 

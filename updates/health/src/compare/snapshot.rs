@@ -26,8 +26,6 @@ pub struct Snapshot {
     /// True if the update changes the node in ways that are reverted only with the uncordon:
     /// through hooks or `hooks.nodeMetadata.during`.
     pub has_hooks: bool,
-    /// Objects that do not pass a resource health check.
-    pub resources: Vec<ResourceFinding>,
 }
 
 impl Snapshot {
@@ -75,21 +73,6 @@ pub enum ProbeResult {
 
 /// Results of one round of probes. A probe without a target, such as a ready peer, is absent.
 pub type ProbeResults = BTreeMap<Probe, ProbeResult>;
-
-/// An object that does not pass a resource health check.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ResourceFinding {
-    Unhealthy {
-        /// Name of the check, followed by the namespace and the name of the object.
-        check: String,
-        created: Timestamp,
-        message: String,
-    },
-    Unknown {
-        check: String,
-        message: String,
-    },
-}
 
 /// A workload with its pods. For a `DaemonSet`, only the observed node counts.
 #[derive(Debug, Clone, PartialEq, Eq)]

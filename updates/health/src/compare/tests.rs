@@ -366,24 +366,6 @@ fn a_spare_dns_replica_neither_blocks_an_update_nor_excuses_a_fault() {
 
 #[test]
 fn an_unknown_result_neither_passes_nor_fails() {
-    let forbid = |s: &mut Snapshot, _| {
-        s.resources = vec![ResourceFinding::Unknown {
-            check: "ceph".into(),
-            message: "forbidden".into(),
-        }];
-    };
-    assert_eq!(
-        outcome(&healthy(), Scope::Cluster, forbid),
-        "Unknown(FailedChecks { check: Some(\"ceph\"), message: \"ceph: forbidden\" })"
-    );
-
-    let mut before = healthy();
-    forbid(&mut before, 0);
-    assert_eq!(
-        before.to_baseline(&[], at(0)),
-        Err("ceph: forbidden".into())
-    );
-
     let full_disk = outcome(&healthy(), Scope::Node, |s, _| {
         s.node.faults.insert("condition/DiskPressure".into());
         s.workloads[1].pods.clear();
@@ -477,19 +459,6 @@ fn a_redeployed_or_scaled_database_delays_the_scope_cluster_for_a_limited_time()
         drop(s.workloads[0].pods.remove(0));
     });
     assert_eq!(scaled, "Passed at 80");
-}
-
-#[test]
-fn an_unhealthy_resource_is_no_failure() {
-    let degraded = |s: &mut Snapshot, _| {
-        s.resources = vec![ResourceFinding::Unhealthy {
-            check: "postgres/db/a".into(),
-            created: at(0),
-            message: "degraded".into(),
-        }];
-    };
-    assert!(outcome(&healthy(), Scope::Workloads, degraded).starts_with("Passed"));
-    assert!(outcome(&healthy(), Scope::Cluster, degraded).starts_with("Unknown"));
 }
 
 #[test]

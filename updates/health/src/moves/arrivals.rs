@@ -1,10 +1,13 @@
 //! Follows the replacements of evicted pods.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use jiff::{SignedDuration, Timestamp};
+use k3s::{DeploymentName, ReleasedPods};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::{Api, Client, ResourceExt as _};
-use updates_api::api::{PodMove, WorkloadBaseline};
+use updates_api::api::{PodMove, WorkloadBaseline, WorkloadName};
 use updates_api::{Arrival, ArrivalState};
 
 use super::patience::{Preparation, Progress, Replacement, SCHEDULING_TIMEOUT, StartTimes};
@@ -27,6 +30,8 @@ pub(crate) struct Arrivals {
     observed_at: Option<Timestamp>,
     /// The time since which no old pod has been left.
     left_at: Option<Timestamp>,
+    /// Whether a pod has a volume that only one node can mount, by pod UID.
+    exclusive: BTreeMap<String, bool>,
 }
 
 impl Arrivals {
@@ -72,6 +77,9 @@ impl Arrivals {
                         before,
                         preparation,
                         is_down: workload.working_pods() == 0,
+                        has_exclusive_volume: self
+                            .has_exclusive_volume(check.client, workload, pod)
+                            .await?,
                     });
                     origins.push((workload, home));
                 }
@@ -81,9 +89,10 @@ impl Arrivals {
         let progress = self
             .times
             .observe(&replacements, check.spec.timeouts.workloads.get(), now);
-        for ((Replacement { pod, before, .. }, (workload, home)), progress) in
-            replacements.into_iter().zip(origins).zip(progress)
+        for ((replacement, (workload, home)), progress) in
+            replacements.iter().zip(origins).zip(progress)
         {
+            let pod = replacement.pod;
             let message = format!("{}: {}", workload.name, pod.describe());
             let state = match (progress, &pod.node) {
                 (Progress::Starting, _) => ArrivalState::Starting(message),
@@ -92,29 +101,7 @@ impl Arrivals {
                     ArrivalState::Untested(message)
                 }
                 (Progress::Failed, Some(node)) => {
-                    let newest = workload
-                        .pods
-                        .iter()
-                        .map(|pod| pod.created)
-                        .fold(pod.created, Timestamp::max);
-                    let has_exclusive_volume =
-                        match find_pod(check.client, &workload.name, node, &pod.uid).await? {
-                            Some(object) => {
-                                k3s::exclusive_claim(check.client, &object).await?.is_some()
-                            }
-                            None => false,
-                        };
-                    ArrivalState::Failed(Box::new(PodMove {
-                        workload: WorkloadBaseline {
-                            newest_pod: Time(newest),
-                            ..before.clone()
-                        },
-                        uid: pod.uid.clone(),
-                        from: node.clone(),
-                        to: home.to_owned(),
-                        has_exclusive_volume,
-                        failure: Some(message),
-                    }))
+                    failure(check.client, workload, replacement, (node, home), message).await?
                 }
             };
             arrivals.push(Arrival {
@@ -124,6 +111,27 @@ impl Arrivals {
             });
         }
         Ok(arrivals)
+    }
+
+    async fn has_exclusive_volume(
+        &mut self,
+        client: &Client,
+        workload: &Workload,
+        pod: &PodState,
+    ) -> kube::Result<bool> {
+        if let Some(known) = self.exclusive.get(&pod.uid) {
+            return Ok(*known);
+        }
+        let Some(node) = &pod.node else {
+            return Ok(false);
+        };
+
+        let is_exclusive = match find_pod(client, &workload.name, node, &pod.uid).await? {
+            Some(object) => k3s::exclusive_claim(client, &object).await?.is_some(),
+            None => false,
+        };
+        self.exclusive.insert(pod.uid.clone(), is_exclusive);
+        Ok(is_exclusive)
     }
 
     fn missing_pod(&self, workload: &Workload, now: Timestamp) -> Arrival {
@@ -141,6 +149,60 @@ impl Arrivals {
             },
         }
     }
+}
+
+/// Returns `None` unless `workload` is a Deployment.
+pub(crate) fn as_deployment(workload: &WorkloadName) -> Option<DeploymentName> {
+    (workload.kind == "Deployment").then(|| DeploymentName {
+        namespace: workload.namespace.clone(),
+        name: workload.name.clone(),
+    })
+}
+
+/// Returns the Deployments with a scheduled replacement that still has time to become ready.
+pub(crate) fn starting_deployments(arrivals: &[Arrival]) -> BTreeSet<DeploymentName> {
+    arrivals
+        .iter()
+        .filter(|new| new.node.is_some() && matches!(new.state, ArrivalState::Starting(_)))
+        .filter_map(|new| as_deployment(&new.workload))
+        .collect()
+}
+
+/// Returns the state of a replacement that has failed on `node`, after its predecessor was to leave `home`.
+async fn failure(
+    client: &Client,
+    workload: &Workload,
+    replacement: &Replacement<'_>,
+    (node, home): (&str, &str),
+    message: String,
+) -> kube::Result<ArrivalState> {
+    let Replacement { pod, before, .. } = replacement;
+    let is_extra = match as_deployment(&workload.name) {
+        Some(name) => ReleasedPods::find(client, home, &name).await?.is_serving(),
+        None => false,
+    };
+    // A workload with a standby runs no second ready pod on any node.
+    if is_extra && before.unready > 0 {
+        return Ok(ArrivalState::Untested(message));
+    }
+
+    let newest = workload
+        .pods
+        .iter()
+        .map(|pod| pod.created)
+        .fold(pod.created, Timestamp::max);
+    Ok(ArrivalState::Failed(Box::new(PodMove {
+        workload: WorkloadBaseline {
+            newest_pod: Time(newest),
+            ..(*before).clone()
+        },
+        uid: pod.uid.clone(),
+        from: node.to_owned(),
+        to: home.to_owned(),
+        has_exclusive_volume: replacement.has_exclusive_volume,
+        failure: Some(message),
+        is_extra,
+    })))
 }
 
 /// The kubelet reports the errors of mounts only in Events, which the controller must not read. This function

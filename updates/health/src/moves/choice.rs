@@ -123,6 +123,7 @@ async fn one_pod(
             to: check.node.to_owned(),
             has_exclusive_volume: tested.has_exclusive_volume,
             failure: None,
+            is_extra: false,
         }]));
     }
 
@@ -217,6 +218,7 @@ async fn prepare(
         to: check.node.to_owned(),
         has_exclusive_volume: k3s::exclusive_claim(check.client, &object).await?.is_some(),
         failure: None,
+        is_extra: false,
     };
     Ok(Some((pod_move, object)))
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::WorkloadBaseline;
 
-use crate::compare::{PodState, StartStage};
+use crate::compare::{PodState, StartStage, is_share_manager};
 
 /// The time after which a pod fails whose containers cannot be created, or keep crashing.
 const EARLY_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
@@ -38,6 +38,8 @@ pub(super) struct Replacement<'a> {
     pub(super) preparation: Preparation,
     /// True if the workload has no ready pod.
     pub(super) is_down: bool,
+    /// True if the pod has a volume that only one node can mount.
+    pub(super) has_exclusive_volume: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +109,20 @@ impl StartTimes {
                 })
         };
 
+        // A shared volume cannot be mounted until its NFS server has moved, and has ended its grace period.
+        let may_await_server = |pod: &Replacement<'_>| {
+            pod.pod.startup.has_writable_volume
+                && !pod.has_exclusive_volume
+                && all().any(|(other, (progress, _))| {
+                    other.may_export_volume()
+                        && match progress {
+                            Progress::Starting => true,
+                            Progress::Ready(at) => now.duration_since(at) < DEPENDENCY_DELAY,
+                            Progress::Failed | Progress::Untested => false,
+                        }
+                })
+        };
+
         // The pods of one drain return together, although their starts are a few seconds apart.
         let will_fail_soon = all().any(|(other, (progress, time))| {
             progress == Progress::Starting
@@ -127,6 +143,7 @@ impl StartTimes {
                 {
                     Progress::Starting
                 }
+                (Progress::Failed, Part::Preparing) if may_await_server(pod) => Progress::Starting,
                 _ => progress,
             })
             .collect()
@@ -204,6 +221,12 @@ impl Replacement<'_> {
     fn may_need(&self, other: &Replacement<'_>) -> bool {
         self.before.owner.namespace == other.before.owner.namespace
             || other.pod.startup.has_writable_volume
+    }
+
+    /// Returns true if the pod can be the server of a shared volume. Such a server has a volume of its own,
+    /// or belongs to Longhorn.
+    fn may_export_volume(&self) -> bool {
+        is_share_manager(&self.before.owner) || self.has_exclusive_volume
     }
 
     fn part(&self) -> Part {

@@ -5,7 +5,7 @@ use k3s::DrainRules;
 use k3s_fake_api::FakeApi;
 use serde_json::{Value, json};
 use system::Clock;
-use updates_api::api::{Baseline, Step};
+use updates_api::api::Baseline;
 use updates_api::{NodePolicy, PodBlocker, UpdateStage};
 
 use super::*;
@@ -74,6 +74,13 @@ impl Drained {
         };
         let (none, update) = (Disrupted::default(), transaction("a", drained.now));
         drained.h1.disrupted = drained.check("h1").record(&none, &update).await.unwrap();
+        let health = drained.check("h1").measure(&EarlierDrains::default()).await;
+        drained.h1.disrupted.resources = Some(DisruptedResources {
+            transaction: update.id,
+            at: Time(drained.now),
+            health: health.unwrap(),
+            wait: None,
+        });
 
         drained.api.remove("/api/v1/namespaces/shop/pods/web-1");
         put_pod(&drained.api, "web-3", "h3", false);
@@ -140,14 +147,14 @@ async fn the_other_pods_are_protected_until_the_workload_recovers() {
     assert_eq!(cluster.waits_after(60 * 24 * 30).await[0].nodes, ["h2"]);
     assert!(matches!(
         cluster.blockers("h2").await[..],
-        [PodBlocker::Irreplaceable(_)]
+        [PodBlocker::RepeatedHarm(_)]
     ));
     assert_eq!(cluster.blockers("h3").await, []);
 
     put_pod(&cluster.api, "web-3", "h3", true);
     assert_eq!(cluster.blockers("h2").await, []);
     cluster.waits_after(1).await;
-    assert!(cluster.h1.disrupted.is_empty());
+    assert!(cluster.h1.disrupted.workloads.is_empty());
 }
 
 #[tokio::test]
@@ -211,12 +218,26 @@ async fn a_later_drain_keeps_the_earlier_number_of_pods() {
 }
 
 #[tokio::test]
-async fn an_unhealthy_resource_postpones_all_drains_except_on_a_faulty_node() {
+async fn a_resource_postpones_drains_while_it_is_less_healthy_than_before_the_last_drain() {
     let mut cluster = Drained::new().await;
     let set_health = |api: &FakeApi, value: Value| api.change(DATABASE, |db| db["healthy"] = value);
+    let state = async |cluster: &Drained| {
+        let earlier = EarlierDrains::of([&cluster.h1].into_iter(), None);
+        cluster.check("h2").resource_state(&earlier).await
+    };
+    let recovering = Some(ResourceState::Recovering(
+        "db/db: the health check expression is false".into(),
+    ));
     put_pod(&cluster.api, "web-3", "h3", true);
     set_health(&cluster.api, json!(false));
+    assert_eq!(state(&cluster).await, recovering);
 
+    let (update, before) = (transaction("a", cluster.now), cluster.h1.clone());
+    let earlier = EarlierDrains::of([&before].into_iter(), Some(&update));
+    cluster.h1.disrupted = cluster
+        .check("h1")
+        .finish(&before.disrupted, &update, &earlier)
+        .await;
     assert!(
         cluster.waits_after(1).await[0]
             .message
@@ -224,15 +245,12 @@ async fn an_unhealthy_resource_postpones_all_drains_except_on_a_faulty_node() {
     );
     assert_eq!(cluster.blockers("h4").await.len(), 1);
 
-    let (mut later, rules) = (transaction("b", cluster.now), DrainRules::default());
-    assert_eq!(cluster.evictions(&later, &rules).await, 0);
-    later.step = Step::Draining {
-        mode: DrainMode::Isolation,
-    };
-    assert_eq!(cluster.evictions(&later, &rules).await, 2);
-
     set_health(&cluster.api, json!(true));
     assert_eq!(cluster.waits_after(1).await, []);
+    assert_eq!(state(&cluster).await, Some(ResourceState::Recovered));
+
+    set_health(&cluster.api, json!(false));
+    assert_eq!(state(&cluster).await, recovering);
 }
 
 #[tokio::test]

@@ -34,12 +34,51 @@ fn api_with(group: &str, resource: &str, status: &Value) -> FakeApi {
 
 /// Lists the checks that do not pass. A question mark follows an unknown result.
 async fn findings(api: &FakeApi, checks: &[ResourceCheck]) -> String {
-    let findings = unhealthy_resources(&api.client(), checks).await;
-    let names = findings.into_iter().map(|finding| match finding {
-        ResourceFinding::Unhealthy { check, .. } => check,
-        ResourceFinding::Unknown { check, .. } => format!("{check}?"),
-    });
+    let mut spec = UpdateManagerSpec::default();
+    spec.health_checks.resources = checks.to_vec();
+
+    let Resources(findings) = Resources::query(&api.client(), &spec).await;
+    let names = findings
+        .into_iter()
+        .filter_map(|(check, finding)| match finding {
+            Finding::Checked(true) | Finding::Volume(_) | Finding::DetachedVolume => None,
+            Finding::Checked(false) => Some(check),
+            Finding::Unknown(_) => Some(format!("{check}?")),
+        });
     names.collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the health of a volume with the replicas in `modes`, or the reason to wait.
+async fn volume(
+    (state, robustness): (&str, &str),
+    desired: u8,
+    modes: &[&str],
+    before: usize,
+) -> Result<Option<usize>, String> {
+    let api = FakeApi::default();
+    let path = |resource| format!("/apis/longhorn.io/v1beta2/namespaces/ns/{resource}/a");
+    let status = json!({ "state": state, "robustness": robustness });
+    let modes: serde_json::Map<_, _> = (0..)
+        .zip(modes)
+        .map(|(n, mode)| (format!("r{n}"), json!(mode)))
+        .collect();
+    api.put(CRD, json!({}));
+    for node in ["h1", "h2", "h3"] {
+        api.put(&format!("/api/v1/nodes/{node}"), json!({}));
+    }
+    api.put(
+        &path("volumes"),
+        json!({ "spec": { "numberOfReplicas": desired }, "status": status }),
+    );
+    api.put(
+        &path("engines"),
+        json!({ "spec": { "volumeName": "a" }, "status": { "replicaModeMap": modes } }),
+    );
+
+    let found = Resources::query(&api.client(), &UpdateManagerSpec::default()).await;
+    assert!(!found.is_empty());
+    let health = found.recovered_from(&[("longhorn/ns/a".into(), before)].into())?;
+    Ok(health.get("longhorn/ns/a").copied())
 }
 
 #[tokio::test]
@@ -131,58 +170,36 @@ async fn all_pages_are_checked_except_for_deleted_objects() {
 }
 
 #[tokio::test]
-async fn each_level_of_damage_to_a_longhorn_volume_adds_a_finding() {
-    for (state, robustness, expected) in [
-        ("attached", "healthy", ""),
-        ("detached", "unknown", ""),
-        ("attaching", "unknown", "longhorn-degraded/ns/a"),
-        ("attached", "unknown", "longhorn-degraded/ns/a"),
-        ("attached", "degraded", "longhorn-degraded/ns/a"),
-        (
-            "detached",
-            "faulted",
-            "longhorn-faulted/ns/a longhorn-degraded/ns/a",
-        ),
-    ] {
-        let status = json!({ "state": state, "robustness": robustness });
-        let api = api_with("longhorn.io/v1beta2", "volumes", &status);
-        api.put(CRD, json!({ "metadata": { "name": LONGHORN_CRD } }));
-        assert_eq!(findings(&api, &[]).await, expected, "{status}");
+async fn a_volume_needs_as_many_healthy_replicas_as_before() {
+    let degraded = ("attached", "degraded");
+    let wait = |detail: &str| Err(format!("longhorn/ns/a: {detail}"));
+
+    assert_eq!(volume(degraded, 3, &["RW", "RW"], 2).await, Ok(Some(2)));
+    assert_eq!(volume(degraded, 3, &["RW", "RW"], 0).await, Ok(Some(2)));
+    assert_eq!(volume(degraded, 4, &["RW"; 3], 4).await, Ok(Some(3)));
+    assert_eq!(volume(degraded, 2, &["RW", "RW"], 3).await, Ok(Some(2)));
+    assert_eq!(volume(("detached", "unknown"), 3, &[], 3).await, Ok(None));
+    assert_eq!(
+        volume(degraded, 3, &["RW", "ERR"], 2).await,
+        wait("1 of 2 replicas are healthy")
+    );
+    for lost in [("detached", "faulted"), ("attached", "unknown")] {
+        let expected = wait("0 of 3 replicas are healthy");
+        assert_eq!(volume(lost, 3, &[], 3).await, expected);
     }
 }
 
 #[tokio::test]
-async fn a_degraded_longhorn_volume_that_loses_another_replica_adds_a_finding() {
-    let api = FakeApi::default();
-    let metadata = json!({ "name": "a", "namespace": "ns" });
-    let path = |resource| format!("/apis/longhorn.io/v1beta2/namespaces/ns/{resource}/a");
-    let status = json!({ "state": "attached", "robustness": "degraded" });
-    api.put(CRD, json!({ "metadata": { "name": LONGHORN_CRD } }));
-    api.put(
-        &path("volumes"),
-        json!({ "metadata": metadata, "spec": { "numberOfReplicas": 3 }, "status": status }),
-    );
-
-    for (mode, is_missing) in [("RW", false), ("WO", true)] {
-        let status = json!({ "replicaModeMap": { "r1": "RW", "r2": mode } });
-        api.put(
-            &path("engines"),
-            json!({ "metadata": metadata, "spec": { "volumeName": "a" }, "status": status }),
-        );
-        let found = findings(&api, &[]).await;
-        assert!(
-            found.contains("longhorn-degraded/replica-3/ns/a"),
-            "{found}"
-        );
-        assert_eq!(found.contains("replica-2"), is_missing, "{found}");
-    }
+async fn a_rebuild_is_never_an_old_fault() {
+    let found = volume(("attached", "degraded"), 3, &["RW", "RW", "WO"], 0).await;
+    assert_eq!(found, Err("longhorn/ns/a: a replica is rebuilding".into()));
 }
 
 #[tokio::test]
 async fn only_a_missing_crd_means_that_longhorn_is_not_installed() {
     let api = FakeApi::default();
-    api.put(CRD, json!({ "metadata": { "name": LONGHORN_CRD } }));
-    api.fail("GET", LONGHORN_VOLUMES, 404);
+    api.put(CRD, json!({ "metadata": { "name": longhorn::CRD } }));
+    api.fail("GET", longhorn::VOLUMES, 404);
     assert_eq!(findings(&api, &[]).await, "longhorn?");
 
     for (code, expected) in [(404, ""), (403, "longhorn?"), (500, "longhorn?")] {

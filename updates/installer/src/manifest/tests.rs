@@ -134,13 +134,15 @@ fn the_controller_has_minimal_permissions() {
           nodes: get,list,watch,patch
           nodes/status: patch
           customresourcedefinitions: get (volumes.longhorn.io only)
-          engines,volumes: list
+          engines,replicas,volumes: list
+          settings: get (node-drain-policy only)
           cephclusters: list
           clusters: list
           pods: list,watch
           pods/eviction: create
           poddisruptionbudgets: list
           pods/status: patch
+          services: list
           persistentvolumeclaims: get
           persistentvolumes: get
           daemonsets: list,watch

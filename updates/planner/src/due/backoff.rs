@@ -9,6 +9,8 @@ use updates_api::api::{PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, Upda
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
 /// Initial delay before the retry of an update that was aborted without modifying the node.
 const DEFERRAL_DELAY: SignedDuration = SignedDuration::from_mins(15);
+/// Maximum delay before a drain is retried after its timeout.
+const DRAIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(24);
 /// Initial delay before a download ahead of an update is retried.
 const DOWNLOAD_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(5);
 /// Maximum delay before a failed or deferred update of a node is retried. With a full week, each attempt
@@ -34,9 +36,8 @@ pub(crate) fn is_blocker(reason: &Reason) -> bool {
 enum FailureKind {
     /// The update itself failed, for example during the download or the installation.
     Failed,
-    /// A `PodDisruptionBudget` blocked the drain. Every attempt can keep the node cordoned until
-    /// the timeout, so the retry is delayed for hours.
-    BlockedByBudget,
+    /// The drain was blocked. After a timeout, [`next_drain_time`] replaces the delay.
+    BlockedDrain,
     /// A temporary condition deferred the update, and the update itself did not fail.
     Deferred,
 }
@@ -44,7 +45,7 @@ enum FailureKind {
 impl FailureKind {
     fn of(reason: &Reason) -> Self {
         match reason {
-            Reason::PodDisruptionBudget => Self::BlockedByBudget,
+            _ if reason.blocks_only_drains() => Self::BlockedDrain,
             _ if reason.is_failure() => Self::Failed,
             _ => Self::Deferred,
         }
@@ -87,8 +88,9 @@ pub(crate) fn next_backoff(
     let delay = doubled_delay(
         match kind {
             FailureKind::Deferred => DEFERRAL_DELAY,
+            FailureKind::BlockedDrain if failure.reason == Reason::DrainFailed => DEFERRAL_DELAY,
             FailureKind::Failed if is_download(failure) => DEFERRAL_DELAY,
-            FailureKind::Failed | FailureKind::BlockedByBudget => initial_retry_delay(timeouts),
+            FailureKind::Failed | FailureKind::BlockedDrain => initial_retry_delay(timeouts),
         },
         attempts,
     );
@@ -126,6 +128,18 @@ pub(crate) fn next_download_time(attempts: u32, gate: WindowGate, now: Timestamp
     let delay = doubled_delay(DOWNLOAD_RETRY_DELAY, attempts).min(MIN_RETRY_DELAY);
     now.saturating_add(delay.min(limit))
         .unwrap_or(Timestamp::MAX)
+}
+
+/// Returns the earliest time for the next drain after a timeout: the next window, or the next day.
+/// Every attempt can keep the node cordoned until the timeout.
+pub(crate) fn next_drain_time(gate: WindowGate, now: Timestamp) -> Timestamp {
+    let next_day = now
+        .saturating_add(DRAIN_RETRY_DELAY)
+        .unwrap_or(Timestamp::MAX);
+    match gate {
+        WindowGate::Open(next) | WindowGate::Closed(Some(next)) => next.min(next_day),
+        WindowGate::Closed(None) | WindowGate::Always => next_day,
+    }
 }
 
 fn initial_retry_delay(timeouts: &PhaseTimeouts) -> SignedDuration {

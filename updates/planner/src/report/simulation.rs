@@ -354,7 +354,8 @@ impl Simulation<'_> {
 
         let observation = DrainObservation {
             at: self.now,
-            sibling_left_at: None,
+            progressed_at: None,
+            resources: None,
             arrivals: Vec::new(),
             blockers: Vec::new(),
             left: 0,

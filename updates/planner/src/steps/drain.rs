@@ -2,10 +2,10 @@
 
 use jiff::SignedDuration;
 use updates_api::api::{DrainMode, Outcome, Reason, Step, UpdateTransaction};
-use updates_api::{Fault, HealthResult, NodeCordon, PodBlocker};
+use updates_api::{Fault, HealthResult, NodeCordon, PodBlocker, ResourceState};
 
 use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, truncate_message, wait_until};
-use crate::input::JobState;
+use crate::input::{JobState, NodeInput};
 use crate::plan::{NextStep, PlanAction};
 
 /// Time that the network checks have after the drain of a rollback has timed out.
@@ -146,6 +146,12 @@ impl ActiveUpdate<'_, '_> {
             return self.abort_update(reason, &message);
         }
 
+        if self.node.cordon != NodeCordon::Ours
+            && let Some(step) = self.await_resources()
+        {
+            return step;
+        }
+
         if self.node.cordon == NodeCordon::No {
             return if self.is_past_deadline() {
                 self.on_drain_timeout()
@@ -166,9 +172,7 @@ impl ActiveUpdate<'_, '_> {
         }
 
         match self.evict() {
-            Some(_) if self.is_past_deadline() && !self.is_moving_siblings() => {
-                self.on_drain_timeout()
-            }
+            Some(_) if self.is_past_deadline() && !self.is_progressing() => self.on_drain_timeout(),
             Some(step) => self.check_during_drain().unwrap_or(step),
             None if self.keeps_pinned_pods() => self.after_drain(None),
             None => {
@@ -180,10 +184,48 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    /// Returns true if the pods of a workload leave one at a time, and the latest pod is within its own timeout.
-    fn is_moving_siblings(&self) -> bool {
+    /// Returns the step of a drain that must not start yet, because storage could lose a second replica.
+    fn await_resources(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        let cause = match self.drain_observation()?.resources.as_ref()? {
+            ResourceState::Recovering(objects) => format!("the recovery of {objects}"),
+            ResourceState::Recovered => match self.earlier_drain() {
+                Some(node) => format!("the end of the update of node {}", node.name()),
+                // The pods get the full timeout.
+                None if t.waiting_for.is_some() => return Some(self.restart_step(t.clone())),
+                None => return None,
+            },
+        };
+
+        let message = format!("the drain waits for {cause}");
+        Some(if self.is_past_deadline() {
+            self.abort_update(Reason::Deferred, &message)
+        } else {
+            self.report_wait(&message, NextStep::Act(PlanAction::ObservePods))
+        })
+    }
+
+    /// Returns another node whose drain has started, or starts first. The resources show the effect of a
+    /// drain only later.
+    fn earlier_drain(&self) -> Option<&NodeInput<'_>> {
+        let own_turn = (&self.transaction.started_at, self.node.name());
+
+        self.ctx.input.other_nodes(self.node).find(|other| {
+            let Some(t) = other.transaction().filter(|t| !t.is_broken()) else {
+                return false;
+            };
+            let has_started = other.cordon == NodeCordon::Ours
+                || other
+                    .spec()
+                    .is_some_and(|spec| spec.disrupted.has_measurement_of(&t.id));
+            has_started || t.step.evicts() && (&t.started_at, other.name()) < own_turn
+        })
+    }
+
+    /// Returns true if the pod that the drain has last waited for is within its own timeout.
+    fn is_progressing(&self) -> bool {
         self.drain_observation()
-            .and_then(|observation| observation.sibling_left_at)
+            .and_then(|observation| observation.progressed_at)
             .is_some_and(|at| self.ctx.now.duration_since(at) < self.ctx.spec.timeouts.drain.get())
     }
 
@@ -258,8 +300,9 @@ impl ActiveUpdate<'_, '_> {
         let has_evicted = self
             .node
             .spec()
-            .and_then(|spec| spec.disrupted.resources.as_ref())
-            .is_some_and(|entry| entry.transaction == self.transaction.id);
+            .iter()
+            .flat_map(|spec| &spec.disrupted.workloads)
+            .any(|entry| entry.transaction == self.transaction.id);
         let continues_drain = has_evicted && self.transaction.remaining_pods.is_none();
         if !continues_drain && let Some(until) = self.pending_until(self.transaction.since.0, delay)
         {

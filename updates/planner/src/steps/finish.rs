@@ -186,6 +186,11 @@ impl ActiveUpdate<'_, '_> {
         };
         retry.due_digest = self.delayed_updates().or(retry.due_digest);
 
+        if self.has_drain_timed_out() {
+            let gate = self.ctx.rules.node_scope(self.node).group.gate;
+            retry.not_before = Time(backoff::next_drain_time(gate, self.ctx.now));
+        }
+
         // Another node tries the versions, and this host tries them again after a time for repairs.
         let blames_host =
             self.ctx
@@ -209,6 +214,15 @@ impl ActiveUpdate<'_, '_> {
         }
 
         Some(retry)
+    }
+
+    /// Returns false if a drain was refused before the cordon, which disturbs no pod.
+    fn has_drain_timed_out(&self) -> bool {
+        let t = self.transaction;
+        t.failure.as_ref().is_some_and(|failure| {
+            let elapsed = failure.at.0.duration_since(t.started_at.0);
+            failure.reason.blocks_only_drains() && elapsed >= self.ctx.spec.timeouts.drain.get()
+        })
     }
 
     /// Returns an OS package that the host lacks after an apparently successful update. For

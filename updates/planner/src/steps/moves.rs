@@ -331,26 +331,50 @@ impl<'i> ActiveUpdate<'i, '_> {
     fn after_return(&self, moves: &[PodMove], arrivals: &[Arrival]) -> NextStep {
         // A pod that cannot leave the updated node counts like a pod that can only run there.
         let counts = |pod_move: &&PodMove| {
+            let mut returned = arrivals
+                .iter()
+                .filter(|arrival| arrival.workload == pod_move.workload.owner);
+            // An extra pod can fail only because the old pod still runs.
+            if pod_move.is_extra {
+                return returned.any(|arrival| self.is_ready_without_update(arrival, pod_move));
+            }
+
             self.transaction.has_rollback()
-                || arrivals
-                    .iter()
-                    .filter(|arrival| arrival.workload == pod_move.workload.owner)
-                    .any(|arrival| match arrival.state {
-                        ArrivalState::Ready(_) => arrival.node.as_ref() != Some(&pod_move.from),
-                        ArrivalState::Failed(_) => arrival.node.as_ref().is_some_and(|node| {
-                            *node == pod_move.from || self.updated_node(node).is_some()
-                        }),
-                        ArrivalState::Stayed(_) => true,
-                        ArrivalState::Starting(_) | ArrivalState::Untested(_) => false,
-                    })
+                || returned.any(|arrival| match arrival.state {
+                    ArrivalState::Ready(_) => arrival.node.as_ref() != Some(&pod_move.from),
+                    ArrivalState::Failed(_) => arrival.node.as_ref().is_some_and(|node| {
+                        *node == pod_move.from || self.updated_node(node).is_some()
+                    }),
+                    ArrivalState::Stayed(_) => true,
+                    ArrivalState::Starting(_) | ArrivalState::Untested(_) => false,
+                })
         };
 
         match best_witness(moves.iter().filter(counts)) {
             Some(witness) if witness.from == self.node.name() => self.fail_with(witness),
+            // The experiment needs its workload, whose old pod is now evicted first.
+            None if self.repeated_failure().is_some() && has_failed_extra_pod(moves, arrivals) => {
+                if self.time_in_phase() >= MAX_EXTENSION {
+                    return self.without_test("an extra pod does not become ready on any node");
+                }
+                store(UpdateTransaction {
+                    moves: None,
+                    ..self.after_moves()
+                })
+            }
             witness => witness
                 .and_then(|witness| self.report_failure(witness))
                 .unwrap_or_else(|| store(self.after_moves())),
         }
+    }
+
+    /// Returns true if a pod is ready on a node that lacks the update with which `failed` has failed.
+    fn is_ready_without_update(&self, arrival: &Arrival, failed: &PodMove) -> bool {
+        let (ArrivalState::Ready(_), Some(node)) = (&arrival.state, &arrival.node) else {
+            return false;
+        };
+        *node != failed.from
+            && (failed.from == self.node.name() || self.updated_node(node).is_none())
     }
 
     /// Adds the failure of `witness` to the evidence of the updated node. Returns `None` if that is done.
@@ -372,7 +396,7 @@ impl<'i> ActiveUpdate<'i, '_> {
             boot_id: node.evidence().last()?.boot_id.clone(),
             result: PeriodResult::ApplicationFailed,
             workload: Some(Box::new(witness.tested_workload())),
-            outage_seconds: (witness.workload.ready() == 1).then(|| {
+            outage_seconds: witness.causes_outage().then(|| {
                 self.ctx
                     .now
                     .duration_since(self.transaction.started_at.0)
@@ -397,7 +421,7 @@ impl<'i> ActiveUpdate<'i, '_> {
             period.workload = Some(Box::new(witness.tested_workload()));
         }
         let node = NodeInput {
-            has_outage: witness.workload.ready() == 1,
+            has_outage: witness.causes_outage(),
             ..*self.node
         };
         ActiveUpdate::new(&node, &t, self.ctx).on_failure(
@@ -459,6 +483,16 @@ fn unsuited_workloads<'a>(node: &NodeInput<'a>) -> Vec<&'a WorkloadName> {
             _ => None,
         })
         .collect()
+}
+
+/// Returns true if an extra pod has returned, and has not become ready on any node.
+fn has_failed_extra_pod(moves: &[PodMove], arrivals: &[Arrival]) -> bool {
+    moves.iter().filter(|m| m.is_extra).any(|pod_move| {
+        !arrivals.iter().any(|arrival| {
+            arrival.workload == pod_move.workload.owner
+                && matches!(arrival.state, ArrivalState::Ready(_))
+        })
+    })
 }
 
 fn failed_pods(arrivals: &[&Arrival]) -> Vec<PodMove> {

@@ -672,7 +672,8 @@ fn drained(minutes: i64, late: bool, pods: &[&str], observed_ago: i64) -> Host {
         cordon: NodeCordon::Ours,
         drain_observation: Some(DrainObservation {
             at: ago(observed_ago),
-            sibling_left_at: None,
+            progressed_at: None,
+            resources: None,
             arrivals: Vec::new(),
             blockers: blockers.collect(),
             left: pods.len(),
@@ -827,7 +828,8 @@ fn a_plan_advances_with_the_state_of_its_jobs() {
         let host = host("h1", &lacks(&[])).in_phase(phase, &[], &more);
         let observation = DrainObservation {
             at: now(),
-            sibling_left_at: None,
+            progressed_at: None,
+            resources: None,
             arrivals: Vec::new(),
             blockers: vec![],
             left: 0,
@@ -903,7 +905,8 @@ fn a_request_precedes_updates_and_drains_only_for_a_reboot() {
         let host = host("h1", &lacks(&[])).in_phase(phase, &[], &request);
         let observation = DrainObservation {
             at: now(),
-            sibling_left_at: None,
+            progressed_at: None,
+            resources: None,
             arrivals: Vec::new(),
             blockers: vec![],
             left: 0,

@@ -17,7 +17,9 @@ fn owned(by: &str) -> Value {
 }
 
 fn tolerated(t: Value) -> bool {
-    tolerates_a_cordon(&serde_json::from_value(t).unwrap())
+    let mut pod = pod(json!({ "spec": { "containers": [] } }));
+    pod.spec.as_mut().unwrap().tolerations = Some(vec![serde_json::from_value(t).unwrap()]);
+    tolerates_cordon(&pod)
 }
 
 #[test]

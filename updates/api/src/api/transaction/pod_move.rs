@@ -37,9 +37,17 @@ pub struct PodMove {
     /// Failure of a pod that returns to its old node. Unset for any other move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// True if the failed pod is an extra pod, and the old pod still serves on the node `to`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_extra: bool,
 }
 
 impl PodMove {
+    /// Returns true if the workload has no ready pod while this pod fails.
+    pub fn causes_outage(&self) -> bool {
+        !self.is_extra && self.workload.ready() == 1
+    }
+
     /// Returns the identity under which the evidence records the workload.
     pub fn tested_workload(&self) -> TestedWorkload {
         TestedWorkload {

@@ -18,7 +18,7 @@ use super::{MAX_CONCURRENT_NODES, NodeDecisions, spec_of, within_pod_check_timeo
 use crate::controller::observed::ObservedCluster;
 
 /// The interval between two checks of a node grows by this time with each other node that is checked. A
-/// check sends two dry runs per pod.
+/// check sends several requests per workload.
 const INTERVAL_PER_NODE: SignedDuration = SignedDuration::from_secs(50);
 
 /// The time of the last check, by node name.
@@ -74,10 +74,16 @@ impl BlockerChecks {
     }
 }
 
+/// Returns the number of consecutive drains of a node that were blocked.
+fn failed_drains(spec: &NodeUpdateSpec) -> u32 {
+    match &spec.retry {
+        Some(retry) if retry.failure.reason.blocks_only_drains() => retry.failure_count,
+        _ => 0,
+    }
+}
+
 fn has_failed_drain(spec: &NodeUpdateSpec) -> bool {
-    spec.retry
-        .as_ref()
-        .is_some_and(|retry| retry.failure.reason.blocks_only_drains() && retry.failure_count > 0)
+    failed_drains(spec) > 0
 }
 
 /// Checks the pods of a node, and stores the result in `spec.drainBlocker`.
@@ -137,7 +143,7 @@ fn with_result(before: &NodeUpdateSpec, found: Result<Vec<PodBlocker>, String>) 
     let known = before.drain_blocker.as_ref();
 
     after.drain_blocker = match found {
-        Ok(blockers) => select(&blockers, has_failed_drain(before)),
+        Ok(blockers) => select(&blockers, failed_drains(before)),
         Err(_) if known.is_some() => return after,
         Err(error) => Some(DrainBlocker {
             reason: Reason::Deferred,
@@ -156,11 +162,11 @@ fn with_result(before: &NodeUpdateSpec, found: Result<Vec<PodBlocker>, String>) 
     after
 }
 
-/// Returns the obstacles that a person should know of. A budget that has already outlasted a drain is not
+/// Returns the obstacles that a person should know of. A budget that has already outlasted two drains is not
 /// expected to relax for the next one.
-fn select(blockers: &[PodBlocker], has_failed_drain: bool) -> Option<DrainBlocker> {
+fn select(blockers: &[PodBlocker], failed_drains: u32) -> Option<DrainBlocker> {
     let is_lasting = |blocker: &PodBlocker| match blocker {
-        PodBlocker::Budget(_) | PodBlocker::ExhaustedBudget(_) => has_failed_drain,
+        PodBlocker::Budget(_) | PodBlocker::ExhaustedBudget(_) => failed_drains >= 2,
         other => other.is_lasting(false),
     };
 
@@ -192,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn an_obstacle_that_may_go_away_counts_only_after_it_has_stopped_a_drain() {
+    fn an_obstacle_that_may_go_away_counts_only_after_it_has_stopped_two_drains() {
         let found = || {
             Ok(vec![
                 PodBlocker::Transient("job".into()),
@@ -204,7 +210,7 @@ mod tests {
 
         let failure = json!({ "reason": "PodDisruptionBudget", "message": "m", "at": NOW });
         let retry =
-            from_value(json!({ "failure": failure, "notBefore": NOW, "failureCount": 1 })).unwrap();
+            from_value(json!({ "failure": failure, "notBefore": NOW, "failureCount": 2 })).unwrap();
         let blocked = with_result(&NodeUpdateSpec { retry, ..idle() }, found());
         assert_eq!(blocked.drain_blocker.as_ref().unwrap().message, "db");
 

@@ -82,6 +82,8 @@ pub(super) struct Executor {
     etcd: Option<(Instant, EtcdState)>,
     alerts: Option<(Instant, AlertState)>,
     operations: OperationWatch,
+    /// The time of the last search for abandoned pods, or of the start.
+    restored_at: Instant,
     pub(super) recoveries: Recoveries,
     pub(super) blockers: blockers::BlockerChecks,
     pub(super) notifier: Notifier,
@@ -156,7 +158,10 @@ fn required_slot(action: &PlanAction) -> Option<u32> {
     }
 }
 
-fn transaction_of<'c>(cluster: &'c ObservedCluster, name: &str) -> Option<&'c UpdateTransaction> {
+pub(super) fn transaction_of<'c>(
+    cluster: &'c ObservedCluster,
+    name: &str,
+) -> Option<&'c UpdateTransaction> {
     cluster.updates.get(name)?.spec.transaction.as_ref()
 }
 
@@ -187,6 +192,7 @@ impl Executor {
             etcd: None,
             alerts: None,
             operations: OperationWatch::default(),
+            restored_at: Instant::now(),
             recoveries: Recoveries::default(),
             blockers: blockers::BlockerChecks::default(),
             notifier: Notifier::new(clients.request_client.clone(), sender),
@@ -289,6 +295,7 @@ impl Executor {
                     .moves
                     .advance(
                         step.recovery_check(patient_client),
+                        clock,
                         transaction,
                         action,
                         &step.earlier_drains(),
@@ -358,6 +365,19 @@ impl Executor {
         executed
     }
 
+    /// Removes the extra pods that a killed command or another controller has left, if that is due. Errors
+    /// are only logged.
+    pub(super) async fn restore_abandoned_pods(&mut self, now: Timestamp) {
+        if self.restored_at.elapsed() < k3s::ABANDONED_POD_INTERVAL {
+            return;
+        }
+
+        self.restored_at = Instant::now();
+        if let Err(e) = k3s::restore_abandoned_pods(&self.clients.request_client, now).await {
+            tracing::warn!("{}", e.chain());
+        }
+    }
+
     /// Checks the recoveries of `nodes`, and adds the results to `executed`. An invalid spec lacks
     /// the health checks, so the recoveries then stay unchanged.
     pub(super) async fn check_recoveries(
@@ -369,6 +389,7 @@ impl Executor {
         let checks = nodes.into_iter().filter_map(|node| {
             Some(recoveries::check(
                 &self.clients.request_client,
+                cluster,
                 api_writes::DecidedNode::of(cluster, node)?,
                 spec_of(cluster)?,
                 self.clients.clock.now(),

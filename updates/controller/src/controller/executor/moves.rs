@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use system::Clock;
 use updates_api::MoveObservation;
 use updates_api::api::{PodMove, UpdateTransaction};
 use updates_health::moves::{MoveSession, choose_moves};
@@ -37,6 +38,7 @@ impl Moves {
     pub(super) async fn advance(
         &mut self,
         check: RecoveryCheck<'_>,
+        clock: &Clock,
         transaction: &UpdateTransaction,
         action: &PlanAction,
         earlier: &EarlierDrains<'_>,
@@ -46,7 +48,7 @@ impl Moves {
             .entry(check.node.to_owned())
             .or_insert_with(|| NodeMoves {
                 moves: transaction.moves.clone(),
-                session: MoveSession::new(check.now),
+                session: MoveSession::new(check, clock),
                 observation: None,
             });
 

@@ -38,21 +38,30 @@ fn poll_interval(spec: &NodeUpdateSpec) -> Option<Duration> {
         .disrupted
         .workloads
         .iter()
-        .map(|entry| (&entry.transaction, &entry.wait));
+        .filter(|entry| Some(&entry.transaction) != active_update(spec))
+        .map(|entry| entry.wait.as_ref());
 
     workloads
-        .chain(
-            spec.disrupted
-                .resources
-                .iter()
-                .map(|entry| (&entry.transaction, &entry.wait)),
-        )
-        .filter(|(id, _)| Some(*id) != active_update(spec))
-        .map(|(_, wait)| match wait {
+        .chain(spec.disrupted.resource_wait().map(Some))
+        .map(|wait| match wait {
             Some(wait) if wait.announced => OVERDUE_POLL_INTERVAL,
             _ => POLL_INTERVAL,
         })
         .min()
+}
+
+fn newest_measurement(cluster: &ObservedCluster) -> Option<Timestamp> {
+    cluster
+        .updates
+        .values()
+        .filter_map(|update| Some(update.spec.disrupted.resources.as_ref()?.at.0))
+        .max()
+}
+
+/// Returns true if an idle node has an older measurement of the resources than `newest`.
+fn is_superseded(spec: &NodeUpdateSpec, newest: Option<Timestamp>) -> bool {
+    let entry = spec.disrupted.resources.as_ref();
+    spec.transaction.is_none() && entry.is_some_and(|entry| Some(entry.at.0) < newest)
 }
 
 impl Recoveries {
@@ -72,9 +81,12 @@ impl Recoveries {
         now: Timestamp,
     ) -> Vec<&'c str> {
         let before = std::mem::take(&mut self.0);
+        let newest = newest_measurement(cluster);
+
         let mut due = Vec::new();
         for (name, update) in &cluster.updates {
-            let Some(interval) = poll_interval(&update.spec) else {
+            let cleanup = is_superseded(&update.spec, newest).then_some(OVERDUE_POLL_INTERVAL);
+            let Some(interval) = poll_interval(&update.spec).or(cleanup) else {
                 continue;
             };
 
@@ -91,6 +103,7 @@ impl Recoveries {
 /// have just become overdue.
 pub(super) async fn check(
     client: &Client,
+    cluster: &ObservedCluster,
     node: DecidedNode<'_>,
     spec: &UpdateManagerSpec,
     now: Timestamp,
@@ -104,6 +117,10 @@ pub(super) async fn check(
     let mut disrupted = check
         .refresh(&node.spec.disrupted, active_update(node.spec))
         .await;
+    if is_superseded(node.spec, newest_measurement(cluster)) {
+        disrupted.resources = None;
+    }
+
     let event = announce(node.node, &mut disrupted, now);
     if disrupted == node.spec.disrupted {
         return Ok(None);

@@ -710,7 +710,7 @@ async fn a_second_trial_takes_over_the_record_of_the_drain() {
     };
     let (api, mut cluster) = cluster(&[("h1", Some(first.clone()))], &json!({}));
     api.change(&update_path("h1"), |update| {
-        let resources = json!({ "transaction": first.id, "at": now(), "faults": [] });
+        let resources = json!({ "transaction": first.id, "at": now(), "health": {} });
         update["spec"]["disrupted"] = json!({ "resources": resources });
     });
     let update = serde_json::from_value(api.get(&update_path("h1")).unwrap()).unwrap();
@@ -720,7 +720,8 @@ async fn a_second_trial_takes_over_the_record_of_the_drain() {
     second.id = "fedcba9876543210".parse().unwrap();
     let action = PlanAction::SetTransaction(Box::new(second));
     act(&mut new_executor(&api), &api, &mut cluster, action).await;
-    assert_eq!(Recoveries::max_pause(&cluster), None);
+    let disrupted = &cluster.updates["h1"].spec.disrupted;
+    assert!(disrupted.has_measurement_of(&"fedcba9876543210".parse().unwrap()));
 }
 
 #[tokio::test]

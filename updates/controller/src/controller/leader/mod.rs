@@ -5,7 +5,7 @@ mod writes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k3s::ClusterLease;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
@@ -294,6 +294,8 @@ impl LeadingController {
             let nodes = decided.nodes.iter().map(|(name, next)| NodeStep {
                 next,
                 phase: cluster.phase_of(name),
+                time_in_phase: executor::transaction_of(&cluster, name)
+                    .map_or(SignedDuration::ZERO, |t| now.duration_since(t.since.0)),
                 is_server: cluster.nodes.get(name).is_some_and(|node| node.server),
             });
             let pass = PassSummary {
@@ -308,6 +310,8 @@ impl LeadingController {
             let pause = Recoveries::max_pause(&cluster).map_or(pace.pause, |p| p.min(pace.pause));
             Pace { pause, ..pace }
         };
+
+        executor.restore_abandoned_pods(now).await;
 
         let recovering = executor.recoveries.take_due(&cluster, now);
         let draining = executor.blockers.take_due(&cluster, &decided, now);

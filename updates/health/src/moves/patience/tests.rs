@@ -34,6 +34,7 @@ impl NewPod {
             before: &self.before,
             preparation: self.preparation,
             is_down: !self.state.works(),
+            has_exclusive_volume: false,
         }
     }
 }
@@ -196,4 +197,29 @@ fn the_time_of_a_crash_loop_starts_with_its_first_crash() {
         }
     });
     assert_eq!(result, (Progress::Failed, 300 + 120));
+}
+
+#[test]
+fn a_shared_volume_gets_time_for_the_move_of_its_server() {
+    let with_server = |kind: &'static str, is_mounted_at: i64| {
+        first_result(move |second| {
+            let mut client = NewPod::new("client", StartStage::Preparing);
+            client.state.startup.has_writable_volume = true;
+            if second >= is_mounted_at {
+                (client.state.unready, client.state.is_settled) = (None, true);
+            }
+
+            let mut server = NewPod::new("server", StartStage::Running);
+            server.before.owner.kind = kind.into();
+            if second >= 30 {
+                (server.state.unready, server.state.is_settled) = (None, true);
+            }
+            vec![client, server]
+        })
+    };
+
+    let manager = "ShareManager.longhorn.io";
+    assert_eq!(with_server(manager, 200), (Progress::Ready(at(200)), 200));
+    assert_eq!(with_server(manager, 900), (Progress::Failed, 390));
+    assert_eq!(with_server("Deployment", 200), (Progress::Failed, 120));
 }

@@ -47,6 +47,7 @@ impl Assessor<'_> {
         if assessment.recovers_by.is_none() {
             causes.extend(self.overdue_recovery());
         }
+        causes.extend(self.overdue_resources());
         causes.extend(self.unconfirmed_ban(packages));
 
         match self.node.transaction() {
@@ -127,7 +128,7 @@ impl Assessor<'_> {
             is_persistent,
         }) = self.standing_failure(assessment)
             && !(failure.reason.blocks_only_drains()
-                && blocker.is_some_and(|blocker| blocker.lasting))
+                && blocker.is_some_and(|blocker| blocker.lasting || !is_persistent))
         {
             let cause = Cause::new(failure.reason.clone(), &failure.message);
             causes.push(cause.needs_action(is_persistent));
@@ -182,7 +183,7 @@ impl Assessor<'_> {
                 return None;
             }
             // The update of another node can block one drain. The check for blockers reports any other cause.
-            Reason::PodDisruptionBudget => 2,
+            reason if reason.blocks_only_drains() => 2,
             Reason::HostProblem | Reason::RebootBlocked | Reason::Broken => 1,
             // A host that refuses to reboot makes no version suspect.
             Reason::RebootFailed if needs_reboot && self.scope.reboot_hold.is_none() => 2,
@@ -276,7 +277,7 @@ impl Assessor<'_> {
             .node
             .spec()?
             .disrupted
-            .waits()
+            .workload_waits()
             .filter(|wait| wait.is_overdue(self.rules.now))
             .collect();
         if overdue.is_empty() {
@@ -307,6 +308,26 @@ impl Assessor<'_> {
             } else {
                 GRACE_PERIOD
             }),
+            ..Cause::new(Reason::PodDisruptionBudget, &message)
+        })
+    }
+
+    /// Returns the volumes or checked resources that have postponed all drains for some time.
+    fn overdue_resources(&self) -> Option<Cause> {
+        let wait = self.node.spec()?.disrupted.resource_wait()?;
+        if !wait.is_overdue(self.rules.now) {
+            return None;
+        }
+
+        let timeout = self.rules.spec.timeouts.workloads.get();
+        let message = format!("all drains wait for the recovery of {}", wait.message);
+        Some(Cause {
+            remedy: Some(
+                "If this does not recover by itself, repair it. To stop waiting, add its name to \
+                 `healthChecks.excluded`."
+                    .into(),
+            ),
+            grace_period: Some((OPERATION_GRACE_PERIOD - timeout).max(SignedDuration::ZERO)),
             ..Cause::new(Reason::PodDisruptionBudget, &message)
         })
     }

@@ -236,7 +236,7 @@ fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
     Repair the packages or repositories of h1, then run `smartup updates check`.
       CheckFailed on h1: vendor: 404.
     demo: 2 security fixes are missing on 1 node: 1 is due on Sunday 2026-11-22 at 01:00 CET but can be delayed, and 1 is held up. Action is needed on h1: a pod cannot be evicted without harm to its workload.
-    Add a replica, relax the PodDisruptionBudget or repair the workload, then update now with `smartup updates run h1`.
+    Remove the cause, then update now with `smartup updates run h1`.
       PodDisruptionBudget on h1: the cause.
     demo: 2 security fixes are missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
       DownloadFailed on h1: the cause. Remove the cause, then update now with `smartup updates run h1`.

@@ -39,7 +39,8 @@ impl Cluster {
         let mut hosts = hosts.to_vec();
         hosts[0].drain_observation = Some(DrainObservation {
             at: now(),
-            sibling_left_at: None,
+            progressed_at: None,
+            resources: None,
             arrivals: Vec::new(),
             blockers: Vec::new(),
             left: 0,

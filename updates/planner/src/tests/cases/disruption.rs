@@ -37,7 +37,8 @@ fn with_hook() -> Value {
 fn drained(host: Host) -> Host {
     let observation = DrainObservation {
         at: now(),
-        sibling_left_at: None,
+        progressed_at: None,
+        resources: None,
         arrivals: Vec::new(),
         blockers: Vec::new(),
         left: 0,
@@ -296,7 +297,8 @@ fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
         );
         h1.drain_observation = blocker.map(|blocker| DrainObservation {
             at: now(),
-            sibling_left_at: None,
+            progressed_at: None,
+            resources: None,
             arrivals: Vec::new(),
             blockers: vec![blocker("n/db".into())],
             left: 1,
@@ -309,7 +311,7 @@ fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
     assert_eq!(step(Some(PodBlocker::Budget)), "h1 Cordon");
     assert_eq!(step(Some(PodBlocker::Transient)), "h1 Cordon");
     assert_eq!(
-        step(Some(PodBlocker::Irreplaceable)),
+        step(Some(PodBlocker::RepeatedHarm)),
         "h1 goes to Verifying Some(PodDisruptionBudget)"
     );
     assert_eq!(
@@ -403,7 +405,8 @@ fn installed_kernel_gets_its_trial_boot_after_a_blocked_drain() {
     ));
     blocked.drain_observation = Some(DrainObservation {
         at: now(),
-        sibling_left_at: None,
+        progressed_at: None,
+        resources: None,
         arrivals: Vec::new(),
         blockers: vec![PodBlocker::Budget("web".into())],
         left: 1,

@@ -41,7 +41,8 @@ fn every_kind_of_disruption_needs_a_baseline() {
             .reports("Done", &json!({}));
         let drain_observation = Some(DrainObservation {
             at: now(),
-            sibling_left_at: None,
+            progressed_at: None,
+            resources: None,
             arrivals: Vec::new(),
             blockers: Vec::new(),
             left: 0,
@@ -305,7 +306,8 @@ fn a_rollback_overrides_a_pdb_only_for_pods_that_cannot_serve() {
             ready: is_ready,
             drain_observation: Some(DrainObservation {
                 at: now(),
-                sibling_left_at: None,
+                progressed_at: None,
+                resources: None,
                 arrivals: Vec::new(),
                 blockers: vec![PodBlocker::Budget("db".into())],
                 left: 1,

@@ -6,14 +6,18 @@ mod plan_jobs;
 
 use jiff::Timestamp;
 use k3s::DrainFailure;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{Clock, Error, Result};
 use updates_api::api::{
-    DownloadRequest, DrainSettings, NodeUpdateSpec, Period, UpdateBackoff, UpdateFailure,
-    UpdateManagerSpec, UpdateTransaction,
+    DownloadRequest, DrainMode, DrainSettings, NodeUpdateSpec, Period, UpdateBackoff,
+    UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
 use updates_api::names::UPDATE_CORDON_REASON;
 use updates_api::upgrade_plan::PlanRun;
-use updates_api::{DrainObservation, NodeRequest, PodBlocker, TransactionId};
+use updates_api::{
+    Disrupted, DisruptedResources, DrainObservation, NodeCordon, NodeRequest, PodBlocker,
+    TransactionId,
+};
 use updates_health::drain_check;
 use updates_health::drain_check::NodeDrain;
 use updates_health::recovery::{EarlierDrains, RecoveryCheck};
@@ -165,45 +169,124 @@ impl NodeTransition<'_> {
         Ok(events::download_failed(self.node.node, before, failure))
     }
 
+    /// Returns the transaction if its drain must wait for the resources, and must then measure them.
+    fn unmeasured_drain(&self) -> Option<&UpdateTransaction> {
+        let t = self.node.spec.transaction.as_ref()?;
+        let is_planned = matches!(
+            t.step.drain_mode(),
+            Some(DrainMode::Planned | DrainMode::Movable)
+        );
+        let is_needed = is_planned
+            && !self.drain_settings().disable_eviction
+            && !self.node.spec.disrupted.has_measurement_of(&t.id);
+        is_needed.then_some(t)
+    }
+
+    fn is_cordoned_by_others(&self) -> bool {
+        let node = self.cluster.nodes.get(self.node.node);
+        node.is_some_and(|node| node.cordon == NodeCordon::Theirs)
+    }
+
+    async fn observe_pods(&self) -> Result<DrainObservation> {
+        let (client, node) = (self.patient_client, self.node.node);
+        let transaction = self.node.spec.transaction.as_ref();
+        let drains = transaction.is_some_and(UpdateTransaction::will_drain);
+        let settings = drains.then(|| self.drain_settings());
+        let earlier = self.earlier_drains();
+
+        let check = async {
+            let mut found =
+                drain_check::observe_pods(client, node, self.spec, settings, &earlier, self.clock)
+                    .await?;
+            if self.unmeasured_drain().is_some() {
+                found.resources = self.recovery_check(client).resource_state(&earlier).await;
+            }
+            Ok(found)
+        };
+        within_pod_check_timeout(Box::pin(check))
+            .await
+            .map_err(|e| {
+                let cause = k3s::describe_api_error(&e);
+                Error::failed(format!("cannot check the pods on node {node}: {cause}"))
+            })
+    }
+
+    /// Returns `spec.disrupted` with the measurement that precedes a drain. Fails if the resources have
+    /// become less healthy since the planner's decision.
+    async fn with_measurement(&self, client: &kube::Client) -> Result<Disrupted> {
+        let mut disrupted = self.node.spec.disrupted.clone();
+        let Some(transaction) = self.unmeasured_drain() else {
+            return Ok(disrupted);
+        };
+
+        let measured = self
+            .recovery_check(client)
+            .measure(&self.earlier_drains())
+            .await;
+        let health = measured.map_err(|cause| {
+            Error::failed(format!("cannot drain node {} yet: {cause}", self.node.node))
+        })?;
+
+        if !health.is_empty() {
+            disrupted.resources = Some(DisruptedResources {
+                transaction: transaction.id.clone(),
+                at: Time(self.clock.now()),
+                health,
+                wait: None,
+            });
+        }
+        Ok(disrupted)
+    }
+
+    /// Stores `disrupted`. Returns false if the `NodeUpdate` has changed since the planner's decision.
+    async fn store_disrupted(&self, client: &kube::Client, disrupted: Disrupted) -> Result<bool> {
+        let after = NodeUpdateSpec {
+            disrupted,
+            ..self.node.spec.clone()
+        };
+        Ok(after == *self.node.spec
+            || api_writes::write_spec(client, self.node, &after).await? == WriteResult::Written)
+    }
+
+    /// The UID keeps a recreated node with the same name from being changed.
+    async fn cordon(&self, client: &kube::Client) -> Result<()> {
+        let disrupted = self.with_measurement(client).await?;
+        if self.store_disrupted(client, disrupted).await? {
+            let (node, uid) = (self.node.node, Some(self.node.uid));
+            k3s::cordon_node(client, node, uid, UPDATE_CORDON_REASON).await?;
+        }
+        Ok(())
+    }
+
+    async fn uncordon(&self, client: &kube::Client) -> Result<()> {
+        let (node, uid) = (self.node.node, Some(self.node.uid));
+        let transaction = self.node.spec.transaction.as_ref();
+        let moves = transaction.and_then(|t| t.moves.as_deref());
+
+        if moves.is_some_and(|moves| moves.iter().any(|m| m.is_extra)) {
+            k3s::uncordon_during_surge(client, node, uid, UPDATE_CORDON_REASON).await?;
+        } else {
+            k3s::uncordon_for(client, node, uid, UPDATE_CORDON_REASON).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn execute(
         self,
         client: &kube::Client,
         drain: Option<(TransactionId, NodeDrain)>,
     ) -> TransitionResult {
         let node = self.node.node.to_owned();
-        // Pass the UID, so that a recreated node with the same name is not changed.
-        let uid = Some(self.node.uid);
 
         let mut observation = None;
         let mut job = None;
         let mut drain_session = None;
 
         let result = match (self.action, &self.node.spec.transaction) {
-            (PlanAction::ObservePods, transaction) => {
-                let drains = transaction
-                    .as_ref()
-                    .is_some_and(UpdateTransaction::will_drain);
-                let settings = drains.then(|| self.drain_settings());
-                let earlier = self.earlier_drains();
-                let check = drain_check::observe_pods(
-                    self.patient_client,
-                    &node,
-                    self.spec,
-                    settings,
-                    &earlier,
-                    self.clock,
-                );
-                match within_pod_check_timeout(check).await {
-                    Ok(found) => {
-                        observation = Some(found);
-                        Ok(None)
-                    }
-                    Err(e) => Err(Error::failed(format!(
-                        "cannot check the pods on node {node}: {}",
-                        k3s::describe_api_error(&e)
-                    ))),
-                }
-            }
+            (PlanAction::ObservePods, _) => self.observe_pods().await.map(|found| {
+                observation = Some(found);
+                None
+            }),
             (PlanAction::Evict, Some(transaction)) => {
                 match Box::pin(self.evict_pods(client, transaction, drain)).await {
                     Ok(None) => Ok(None),
@@ -247,14 +330,8 @@ impl NodeTransition<'_> {
             (PlanAction::FailDownload { failure, retry }, _) => {
                 self.fail_download(client, failure, retry).await
             }
-            (PlanAction::Cordon, _) => k3s::cordon_node(client, &node, uid, UPDATE_CORDON_REASON)
-                .await
-                .map(|_| None),
-            (PlanAction::Uncordon, _) => {
-                k3s::uncordon_for(client, &node, uid, UPDATE_CORDON_REASON)
-                    .await
-                    .map(|_| None)
-            }
+            (PlanAction::Cordon, _) => self.cordon(client).await.map(|()| None),
+            (PlanAction::Uncordon, _) => self.uncordon(client).await.map(|()| None),
             (PlanAction::SetTransaction(after), Some(before)) => {
                 self.change_phase(client, before, after).await
             }
@@ -303,17 +380,14 @@ impl NodeTransition<'_> {
             session
         } else {
             // The record must outlast this controller, so it precedes the first eviction.
-            let before = &self.node.spec.disrupted;
-            let after = NodeUpdateSpec {
-                disrupted: self
-                    .recovery_check(client)
-                    .record(before, transaction)
-                    .await?,
-                ..self.node.spec.clone()
+            let before = if self.is_cordoned_by_others() {
+                self.with_measurement(client).await?
+            } else {
+                self.node.spec.disrupted.clone()
             };
-            if after.disrupted != *before
-                && api_writes::write_spec(client, self.node, &after).await? == WriteResult::Stale
-            {
+            let check = self.recovery_check(client);
+            let disrupted = check.record(&before, transaction).await?;
+            if !self.store_disrupted(client, disrupted).await? {
                 return Ok(None);
             }
 
@@ -348,13 +422,13 @@ impl NodeTransition<'_> {
                 .or_else(|| events::surge_skipped(self.node.node, &round.not_replaced))
         });
         let mut observation = DrainObservation {
-            sibling_left_at: session.sibling_left_at(),
+            progressed_at: session.progressed_at(),
             ..drain_check::observation_after(round, at)
         };
         match session
             .arrivals(
                 self.recovery_check(client),
-                transaction.baseline.as_ref(),
+                transaction,
                 observation.left == 0,
             )
             .await

@@ -1,5 +1,7 @@
 //! Starts an update, changes its phase and finishes the update.
 
+use std::collections::BTreeSet;
+
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{Error, Result};
@@ -75,6 +77,10 @@ impl NodeTransition<'_> {
         let mut after = after.clone();
         if after.phase() != before.phase() {
             phase_entry::enter(client, node, &mut after).await;
+        }
+
+        if after.moves.as_ref().is_none_or(Vec::is_empty) || after.phase() == Phase::Finalizing {
+            restore_moved_pods(client, before).await?;
         }
 
         let is_draining = matches!(after.phase(), Phase::PreparingDrain | Phase::Draining);
@@ -183,7 +189,7 @@ impl NodeTransition<'_> {
         if spec_of(self.cluster).is_some() {
             after.disrupted = self
                 .recovery_check(client)
-                .refresh(&after.disrupted, None)
+                .finish(&after.disrupted, transaction, &self.earlier_drains())
                 .await;
         }
         let result = api_writes::write_spec(client, self.node, &after).await?;
@@ -229,4 +235,14 @@ impl NodeTransition<'_> {
             due_digest: None,
         }
     }
+}
+
+/// Removes the extra pods that the moves of `transaction` have left.
+async fn restore_moved_pods(client: &kube::Client, transaction: &UpdateTransaction) -> Result<()> {
+    let moves = transaction.moves.iter().flatten();
+    let nodes: BTreeSet<_> = moves.flat_map(|m| [&m.from, &m.to]).collect();
+    for node in nodes {
+        k3s::restore_pods(client, node).await?;
+    }
+    Ok(())
 }
