@@ -323,7 +323,7 @@ fn parameter(query: &str, name: &str) -> String {
     decoded.decode_utf8_lossy().into_owned()
 }
 
-/// The selectors of a request: label requirements of the forms `a=b` and `a`, and the fields
+/// The selectors of a request: label requirements of the forms `a=b`, `a` and `!a`, and the fields
 /// `spec.nodeName` and `metadata.name`.
 struct Selectors {
     labels: String,
@@ -342,7 +342,10 @@ impl Selectors {
         let labels = &object["metadata"]["labels"];
         let has_label = |requirement: &str| match requirement.split_once('=') {
             Some((key, value)) => labels[key] == value,
-            None => requirement.is_empty() || !labels[requirement].is_null(),
+            None => match requirement.strip_prefix('!') {
+                Some(key) => labels[key].is_null(),
+                None => requirement.is_empty() || !labels[requirement].is_null(),
+            },
         };
         let has_field = |requirement: &str| match requirement.split_once('=') {
             Some(("spec.nodeName", node)) => object["spec"]["nodeName"] == node,

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use system::{Clock, Context as _};
 use updates_runtime::ClusterClients;
 
-use super::cluster::Eviction;
+use super::cluster::{Behavior, Eviction};
 use super::model::{Model, Shared};
 use super::upstream;
 use crate::{HostId, Layer, State};
@@ -159,7 +159,7 @@ impl Model {
                     path: path.trim_end_matches("/status").to_owned(),
                     ..request.clone()
                 };
-                state.serve_api(server, 0, &request)
+                self.patch_pod(state, server, &request)
             }
             ("POST" | "PATCH", _) if path.contains(updates_api::names::GROUP) => {
                 let now = state.now;
@@ -192,11 +192,44 @@ impl Model {
         (201, state.cluster().objects.get(&path).unwrap().clone())
     }
 
+    /// Returns the index of the pod at `path`, if its application has `behavior`.
+    fn pod_with(&self, path: &str, behavior: Behavior) -> Option<usize> {
+        let workloads = &self.workloads;
+        let index = workloads.pods.iter().position(|pod| pod.path == path)?;
+        let app = &workloads.apps[workloads.pods[index].app()?];
+        app.has(behavior).then_some(index)
+    }
+
+    /// Patches a pod. Only the pods behind a Service keep the patch when their status changes.
+    fn patch_pod(
+        &mut self,
+        state: &mut State,
+        server: HostId,
+        request: &ApiRequest,
+    ) -> (u16, Value) {
+        let response = state.serve_api(server, 0, request);
+        let (200, Some(pod)) = (response.0, self.pod_with(&request.path, Behavior::Service)) else {
+            return response;
+        };
+
+        self.workloads.pods[pod].patch(&request.body, state.now);
+        self.workloads.publish(state);
+        (
+            200,
+            state.cluster().objects.get(&request.path).unwrap().clone(),
+        )
+    }
+
     fn evict_pod(&mut self, state: &mut State, request: &ApiRequest) -> (u16, Value) {
-        match self
-            .workloads
-            .check_eviction(request.path.trim_end_matches("/eviction"))
-        {
+        let path = request.path.trim_end_matches("/eviction");
+        if let Some(pod) = self.pod_with(path, Behavior::DrainCleaner) {
+            // A `dryRun` in the body of an eviction does not reach a webhook.
+            self.workloads.pods[pod].is_marked |= !request.query.contains("dryRun=All");
+            let message = "admission webhook \"drain-cleaner.example.com\" denied the request: the operator restarts this pod";
+            return status(500, message);
+        }
+
+        match self.workloads.check_eviction(path) {
             Eviction::NotFound => return status(404, "not found"),
             Eviction::Refused(reason) => {
                 let message = "Cannot evict pod as it would violate the pod's disruption budget.";

@@ -198,6 +198,8 @@ pub(super) struct Judge {
     pub harmful_builds: BTreeSet<usize>,
     /// The bad builds whose search has had its window.
     pub searched: BTreeSet<usize>,
+    /// True if a recovery of Ceph has been slow enough to make a drain time out.
+    pub has_slow_ceph: bool,
     pub limits: Limits,
     pub claims: Claims,
     pub window: Option<Window>,

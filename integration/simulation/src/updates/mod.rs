@@ -4,6 +4,7 @@
 //! behave, and which hosts fail. The result is a timeline, and the violations of the invariants. See
 //! docs/development/simulation.md.
 
+mod addons;
 mod api;
 mod calendar;
 mod claim;

@@ -16,7 +16,7 @@ use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE, RELEASE_ANNOTATION}
 
 use super::api::write_custom_resource;
 use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, WEEK, Windows};
-use super::cluster::{App, Node};
+use super::cluster::{App, Node, Storage};
 use super::footprint::{self, Footprint};
 use super::invariants::NOTICE_DELAY;
 use super::judge::{Invariant, Violation};
@@ -225,6 +225,10 @@ impl Run {
                 let (mut model, state) = self.shared.lock();
                 model.judge_cost(state.now, baseline);
             }
+            Command::NoOutage(app) => {
+                let (mut model, state) = self.shared.lock();
+                model.judge_no_outage(state.now, *app);
+            }
             Command::MeasureState => {
                 let (model, state) = self.shared.lock();
                 self.footprints
@@ -281,6 +285,12 @@ impl Run {
             }
             Command::Unban => lift_bans(&mut state),
             Command::Deploy(app) => model.workloads.deploy(app.clone(), &mut state),
+            Command::AddStorage(storage, apps) => {
+                model.workloads.storage.push(storage.clone());
+                for app in apps {
+                    model.workloads.deploy(app.clone(), &mut state);
+                }
+            }
             Command::LoseImage(app) => {
                 let hosts = model
                     .workloads
@@ -413,7 +423,9 @@ impl Run {
                 || host.has_own_problem() && !watch(*id).is_null()
                 || waits(*id).next().is_some()
         });
-        let patience = match (has_deadline, is_unwell) {
+        // smartup needs time to notice the end of a rebuild.
+        let has_storage = !model.workloads.storage.is_empty();
+        let patience = match (has_deadline, is_unwell || has_storage) {
             (true, _) => STUCK_TIMEOUT,
             (false, true) => REACTION_TIMEOUT,
             (false, false) => 2 * TICK_INTERVAL,
@@ -488,6 +500,7 @@ impl Run {
         if model.workloads.tick(&mut state) {
             model.timeline.last_change = state.now;
         }
+        model.tick_addons(&mut state);
         model.judge_tick(&state);
 
         if shares_status(&state) {
@@ -510,6 +523,7 @@ impl Run {
             model.judge_rest(&state);
         }
         model.judge_end(state.now);
+        model.judge_orphans(state.now);
         Outcome {
             timeline: format!("{}\n{}", model.timeline.text(), model.summary()),
             violations: model.judge.violations.clone(),
@@ -561,8 +575,14 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
         .map(|host| &node_update(state, *host)["spec"]["watch"])
         .filter(|watch| watch["subject"] != "Update")
         .filter_map(|watch| time(&watch["until"]));
+    let rebuilds = model
+        .workloads
+        .storage
+        .iter()
+        .flat_map(Storage::rebuild_ends);
     checks
         .chain(waits)
+        .chain(rebuilds)
         .chain(experiments)
         .chain(onsets)
         .filter(|stop| now < *stop)

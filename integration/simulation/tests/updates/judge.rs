@@ -90,6 +90,18 @@ fn detects_each_excess_over_a_baseline() {
 }
 
 #[test]
+fn detects_an_outage() {
+    assert_violates(
+        &[Invariant::OutagesAreLimited],
+        "cluster servers=1
+         app web
+         publish security kernel
+         run 3d
+         no-outage web",
+    );
+}
+
+#[test]
 fn detects_an_update_outside_the_window_of_the_cluster() {
     assert_violates(
         &[Invariant::WindowsAreRespected],

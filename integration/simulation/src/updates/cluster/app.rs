@@ -12,6 +12,8 @@ use crate::{HostId, NAMES};
 /// The `pod-template-hash` of every Deployment. No scenario changes a pod template.
 const TEMPLATE_HASH: &str = "5d4f";
 const PROBE_PERIOD_SECONDS: u64 = 10;
+pub(super) const LONGHORN_NAMESPACE: &str = "longhorn-system";
+pub(super) const ROOK_NAMESPACE: &str = "rook-ceph";
 
 /// The workload controller that owns the pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
@@ -28,6 +30,10 @@ pub(crate) enum Software {
     Dns,
     UpdateAgent,
     Controller,
+    /// The pod that serves the Longhorn replicas of a host. A custom resource owns the pod.
+    InstanceManager,
+    /// The pod that serves a disk of Rook.
+    Osd,
 }
 
 /// A behavior of an application that does not depend on smartup.
@@ -47,6 +53,10 @@ pub(crate) enum Behavior {
     NodeName,
     /// The pods tolerate all taints, so they can return to a cordoned node.
     ToleratesAll,
+    /// A Service selects the pods.
+    Service,
+    /// A webhook denies each eviction, and makes an operator restart the pod.
+    DrainCleaner,
 }
 
 /// A workload. An application has its own namespace.
@@ -62,8 +72,10 @@ pub(crate) struct App {
     pub first_hosts: Vec<HostId>,
     /// The only host that the `nodeSelector` permits.
     pub pinned: Option<HostId>,
-    /// The `maxUnavailable` of the `PodDisruptionBudget`, or `None` without a PDB.
+    /// The `maxUnavailable` of the `PodDisruptionBudget`.
     pub max_unavailable: Option<usize>,
+    /// The `minAvailable` of a PDB that has no `maxUnavailable`.
+    pub min_available: Option<usize>,
     /// The time from the start of a container until the container is ready.
     pub start: Duration,
     /// The time that the readiness probe needs to report a failure.
@@ -93,6 +105,7 @@ impl App {
             first_hosts: Vec::new(),
             pinned: None,
             max_unavailable: None,
+            min_available: None,
             start: Duration::from_secs(5),
             probe: Duration::from_secs(30),
             behaviors: BTreeSet::new(),
@@ -129,6 +142,25 @@ impl App {
                 Software::Controller,
             ),
         ]
+    }
+
+    pub fn instance_manager(host: HostId) -> Self {
+        Self {
+            namespace: LONGHORN_NAMESPACE.into(),
+            software: Software::InstanceManager,
+            pinned: Some(host),
+            behaviors: [Behavior::NodeName].into(),
+            ..Self::new(&format!("instance-manager-{}", NAMES[host]))
+        }
+    }
+
+    pub fn osd(host: HostId, disk: usize) -> Self {
+        Self {
+            namespace: ROOK_NAMESPACE.into(),
+            software: Software::Osd,
+            pinned: Some(host),
+            ..Self::new(&format!("osd-{}-{disk}", NAMES[host]))
+        }
     }
 
     pub fn has(&self, behavior: Behavior) -> bool {
@@ -172,22 +204,48 @@ impl App {
 
     /// Returns the number of ready pods that the PDB requires, or `None` without a PDB.
     pub fn required_pods(&self) -> Option<usize> {
-        Some(self.replicas.saturating_sub(self.max_unavailable?))
+        self.max_unavailable
+            .map(|count| self.replicas.saturating_sub(count))
+            .or(self.min_available)
     }
 
-    fn labels(&self) -> Value {
+    /// Returns true if an extra pod on another node would be ready, and would satisfy the PDB.
+    pub fn can_surge(&self) -> bool {
+        self.kind == Kind::Deployment
+            && self.has(Behavior::Service)
+            && self.pinned.is_none()
+            && self.max_unavailable != Some(0)
+            && self.min_available <= Some(self.replicas)
+            && !self.has_volume()
+            && !self.has_defect()
+            && !self.has(Behavior::LeaderOnly)
+            && !self.has(Behavior::ToleratesAll)
+    }
+
+    pub(super) fn labels(&self) -> Value {
+        let node = self.pinned.map(|host| NAMES[host]);
         let operator = |component| json!({ "app.kubernetes.io/name": "smartup-operator", "app.kubernetes.io/component": component });
         match self.software {
             Software::Application => json!({ "app": self.name }),
             Software::Dns => json!({ "k8s-app": "kube-dns" }),
             Software::UpdateAgent => operator("agent"),
             Software::Controller => operator("controller"),
+            Software::InstanceManager => {
+                json!({ "longhorn.io/component": "instance-manager", "longhorn.io/node": node })
+            }
+            Software::Osd => {
+                json!({ "app": "rook-ceph-osd", "osd": self.name, "topology-location-host": node })
+            }
         }
     }
 
     pub fn pod_template(&self) -> Value {
         let mut labels = self.labels();
-        let (kind, owner) = if self.kind == Kind::Deployment {
+        let mut version = "apps/v1";
+        let (kind, owner) = if self.software == Software::InstanceManager {
+            version = "longhorn.io/v1beta2";
+            ("InstanceManager".to_owned(), self.name.clone())
+        } else if self.kind == Kind::Deployment {
             labels["pod-template-hash"] = json!(TEMPLATE_HASH);
             (
                 "ReplicaSet".into(),
@@ -196,7 +254,7 @@ impl App {
         } else {
             (format!("{:?}", self.kind), self.name.clone())
         };
-        let owner = json!({ "apiVersion": "apps/v1", "kind": kind, "name": owner, "uid": owner, "controller": true });
+        let owner = json!({ "apiVersion": version, "kind": kind, "name": owner, "uid": owner, "controller": true });
 
         let probe = |time: Duration| {
             let failures = time.as_secs().div_ceil(PROBE_PERIOD_SECONDS);
@@ -214,6 +272,9 @@ impl App {
             metadata["managedFields"] = json!([{ "fieldsV1": { "f:spec": { "f:nodeName": {} } } }]);
         } else if let Some(host) = self.pinned {
             spec["nodeSelector"] = json!({ "kubernetes.io/hostname": NAMES[host] });
+        }
+        if self.software == Software::InstanceManager {
+            spec["restartPolicy"] = json!("Never");
         }
         if self.has_volume() {
             spec["volumes"] =
@@ -240,6 +301,13 @@ impl App {
         } else {
             object["spec"]["replicas"] = json!(self.replicas);
         }
+        if self.software == Software::Osd {
+            object["spec"]["strategy"] = json!({ "type": "Recreate" });
+        } else if self.kind == Kind::Deployment && self.has(Behavior::Service) {
+            let limits = json!({ "maxSurge": "25%", "maxUnavailable": "25%" });
+            object["spec"]["strategy"] =
+                json!({ "type": "RollingUpdate", "rollingUpdate": limits });
+        }
 
         let Self {
             namespace, name, ..
@@ -249,6 +317,40 @@ impl App {
             format!("/apis/apps/v1/namespaces/{namespace}/{plural}/{name}"),
             object,
         )
+    }
+
+    pub fn service(&self) -> Option<(String, Value)> {
+        let (namespace, name) = (&self.namespace, &self.name);
+        self.has(Behavior::Service).then(|| {
+            let spec = json!({ "selector": self.labels(), "ports": [{ "port": 80 }] });
+            (
+                format!("/api/v1/namespaces/{namespace}/services/{name}"),
+                json!({ "apiVersion": "v1", "kind": "Service", "spec": spec }),
+            )
+        })
+    }
+
+    /// Returns the path and the object of the `ReplicaSet`. The model stores that object only for a
+    /// Deployment with a Service.
+    pub fn replica_set(&self, owned: usize, available: usize) -> Option<(String, Value)> {
+        if self.kind != Kind::Deployment || !self.has(Behavior::Service) {
+            return None;
+        }
+
+        let (namespace, name) = (&self.namespace, format!("{}-{TEMPLATE_HASH}", self.name));
+        let mut labels = self.labels();
+        labels["pod-template-hash"] = json!(TEMPLATE_HASH);
+        let object = json!({
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "metadata": { "uid": name, "labels": labels },
+            "spec": { "replicas": self.replicas, "selector": { "matchLabels": labels }, "template": {} },
+            "status": { "replicas": owned, "readyReplicas": available, "availableReplicas": available },
+        });
+        Some((
+            format!("/apis/apps/v1/namespaces/{namespace}/replicasets/{name}"),
+            object,
+        ))
     }
 
     /// Returns the path and the object of the claim. Only a `StatefulSet` has exclusive volumes.
@@ -266,18 +368,22 @@ impl App {
             .then(|| (path, json!({ "spec": { "accessModes": [mode] } })))
     }
 
-    /// Returns the path and the object of the PDB while `healthy` pods are ready.
-    pub fn budget(&self, healthy: usize) -> Option<(String, Value)> {
+    /// Returns the path and the object of the PDB while `healthy` of `existing` pods are ready.
+    pub fn budget(&self, healthy: usize, existing: usize) -> Option<(String, Value)> {
         let required = self.required_pods()?;
+        let (field, limit, expected) = match self.max_unavailable {
+            Some(count) => ("maxUnavailable", count, self.replicas),
+            None => ("minAvailable", required, existing),
+        };
         let object = json!({
             "apiVersion": "policy/v1",
             "kind": "PodDisruptionBudget",
-            "spec": { "selector": { "matchLabels": self.labels() }, "maxUnavailable": self.max_unavailable },
+            "spec": { "selector": { "matchLabels": self.labels() }, field: limit },
             "status": {
                 "currentHealthy": healthy,
                 "desiredHealthy": required,
                 "disruptionsAllowed": healthy.saturating_sub(required),
-                "expectedPods": self.replicas,
+                "expectedPods": expected,
             },
         });
 

@@ -1,5 +1,6 @@
 //! The workload controllers, the eviction of pods from unreachable nodes, and the scheduler.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -20,10 +21,10 @@ const INITIAL_AGE: Duration = Duration::from_secs(24 * 3600);
 impl Workloads {
     /// Adds a workload whose pods have been running for a day.
     pub fn deploy(&mut self, app: App, state: &mut State) {
-        let (path, object) = app.object(self.nodes.len());
-        state.cluster_mut().objects.put(&path, object);
-        if let Some((path, claim)) = app.claim() {
-            state.cluster_mut().objects.put(&path, claim);
+        let owner =
+            (app.software != Software::InstanceManager).then(|| app.object(self.nodes.len()));
+        for (path, object) in [owner, app.claim(), app.service()].into_iter().flatten() {
+            state.cluster_mut().objects.put(&path, object);
         }
         let (index, first_pod, started) =
             (self.apps.len(), self.pods.len(), state.now - INITIAL_AGE);
@@ -49,6 +50,7 @@ impl Workloads {
         self.evict_from_unreachable_nodes(now);
 
         for app in 0..self.apps.len() {
+            self.delete_surplus_pods(app, now);
             while let Some((name, host)) = self.missing_pod(app)
                 && self.admission_error(&self.apps[app].namespace).is_none()
             {
@@ -60,6 +62,26 @@ impl Workloads {
             if let (None, Some(app)) = (self.pods[index].host(), self.pods[index].app()) {
                 self.pods[index].shown.host = self.best_host(app);
             }
+        }
+    }
+
+    /// Scales down a `ReplicaSet` that has adopted a pod.
+    fn delete_surplus_pods(&mut self, app: usize, now: Timestamp) {
+        if self.apps[app].kind != Kind::Deployment {
+            return;
+        }
+
+        let mut pods: Vec<_> = self
+            .pods
+            .iter_mut()
+            .filter(|pod| pod.app() == Some(app) && pod.is_replica())
+            .collect();
+        pods.sort_by_key(|pod| {
+            let state = (pod.host().is_some(), !pod.is_pending(), pod.seems_ready());
+            (Reverse(state), pod.created)
+        });
+        for pod in pods.into_iter().skip(self.apps[app].replicas) {
+            pod.shown.deleted = Some(now);
         }
     }
 
@@ -94,9 +116,16 @@ impl Workloads {
         let App { name, replicas, .. } = &self.apps[app];
         let generated = || format!("{name}-{}", self.created + 1);
 
+        // Longhorn creates no instance manager on a cordoned node.
+        if self.apps[app].software == Software::InstanceManager {
+            let host = self.apps[app].pinned?;
+            let is_missing = self.pods_of(app).next().is_none() && !self.nodes[&host].is_cordoned;
+            return is_missing.then(|| (name.clone(), Some(host)));
+        }
+
         match self.apps[app].kind {
             Kind::Deployment => {
-                let count = self.pods_of(app).filter(|pod| !pod.is_deleted()).count();
+                let count = self.pods_of(app).filter(|pod| pod.is_replica()).count();
                 (count < *replicas).then(|| (generated(), None))
             }
             Kind::DaemonSet => {

@@ -1,6 +1,6 @@
 //! The eviction API (pkg/registry/core/pod/storage/eviction.go).
 
-use super::{Container, Workloads};
+use super::Workloads;
 
 pub(crate) enum Eviction {
     NotFound,
@@ -17,22 +17,28 @@ impl Workloads {
             return Eviction::NotFound;
         };
         let pod = &self.pods[index];
-        let is_pending =
-            matches!(pod.shown.container, Container::Waiting(..)) && pod.shown.restarts == 0;
 
-        if !is_pending
+        if !pod.is_pending()
             && !pod.is_deleted()
-            && let Some(app) = pod.app()
-            && let Some(required) = self.apps[app].required_pods()
+            && let Some((name, required, healthy)) = pod.app().and_then(|app| self.budget_of(app))
+            && healthy - usize::from(pod.seems_ready()) < required
         {
-            let healthy = self.pods_of(app).filter(|pod| pod.seems_ready()).count();
-            if healthy - usize::from(pod.seems_ready()) < required {
-                return Eviction::Refused(format!(
-                    "The disruption budget {} needs {required} healthy pods and has {healthy} currently",
-                    self.apps[app].name
-                ));
-            }
+            return Eviction::Refused(format!(
+                "The disruption budget {name} needs {required} healthy pods and has {healthy} currently"
+            ));
         }
         Eviction::Allowed(index)
+    }
+
+    /// Returns the name of the PDB of a workload, with its required and its healthy pods.
+    fn budget_of(&self, app: usize) -> Option<(&str, usize, usize)> {
+        if let Some(required) = self.apps[app].required_pods() {
+            let name = self.apps[app].name.as_str();
+            return Some((name, required, self.healthy_pods(&[app])));
+        }
+
+        let budget = self.budgets.iter().find(|b| b.apps.contains(&app))?;
+        let healthy = self.healthy_pods(&budget.apps);
+        Some((budget.name.as_str(), budget.required, healthy))
     }
 }

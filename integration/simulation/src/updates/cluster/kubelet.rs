@@ -42,6 +42,7 @@ impl Workloads {
             if node.is_connected {
                 pod.shown.container = pod.container.clone();
                 pod.shown.restarts = pod.restarts;
+                pod.shown.withdrawn_until = pod.shown.withdrawn_until.filter(|until| now < *until);
                 pod.shown.is_starting = match (&pod.container, pod.app()) {
                     (Container::Running { started, .. }, Some(app)) => {
                         let app = &self.apps[app];

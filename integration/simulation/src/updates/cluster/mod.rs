@@ -4,15 +4,20 @@ mod app;
 mod controllers;
 mod eviction;
 mod kubelet;
+mod operators;
 mod pod;
+mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
+use serde_json::Value;
 
 pub(crate) use self::app::{App, Behavior, Kind, Software};
 pub(crate) use self::eviction::Eviction;
+use self::operators::Budget;
 pub(crate) use self::pod::{Container, Owner, Pod};
+pub(crate) use self::storage::{Provider, Storage};
 use super::truth::Effect;
 use crate::{HostId, State};
 
@@ -36,6 +41,10 @@ pub(crate) struct Workloads {
     pub nodes: BTreeMap<HostId, Node>,
     pub apps: Vec<App>,
     pub pods: Vec<Pod>,
+    pub storage: Vec<Storage>,
+    budgets: Vec<Budget>,
+    /// The objects that the operators have stored, by path.
+    operator_objects: BTreeMap<String, Value>,
     /// The number of pods that were ever created.
     created: u64,
 }
@@ -76,7 +85,7 @@ impl Workloads {
         }
     }
 
-    /// Stores the changed pods and their PDBs. Returns true if a pod of a workload has changed.
+    /// Stores the changed pods and dependent objects. Returns true if a pod of a workload has changed.
     pub fn publish(&mut self, state: &mut State) -> bool {
         let objects = &mut state.cluster_mut().objects;
         let mut changed = BTreeSet::new();
@@ -87,11 +96,19 @@ impl Workloads {
         }
 
         for app in &changed {
-            let healthy = self.pods_of(*app).filter(|pod| pod.seems_ready()).count();
-            if let Some((path, budget)) = self.apps[*app].budget(healthy) {
+            let existing = self.pods_of(*app).filter(|pod| !pod.is_deleted()).count();
+            let healthy = self.healthy_pods(&[*app]);
+            if let Some((path, budget)) = self.apps[*app].budget(healthy, existing) {
                 objects.put(&path, budget);
             }
+
+            let owned = || self.pods_of(*app).filter(|pod| pod.is_replica());
+            let available = owned().filter(|pod| pod.seems_ready()).count();
+            if let Some((path, set)) = self.apps[*app].replica_set(owned().count(), available) {
+                objects.put(&path, set);
+            }
         }
+        self.publish_operators(objects);
         !changed.is_empty()
     }
 
@@ -116,6 +133,12 @@ impl Workloads {
         self.pods_of(app).filter(|pod| pod.is_ready()).count()
     }
 
+    /// Returns the number of pods of these workloads that a PDB counts as healthy.
+    fn healthy_pods(&self, apps: &[usize]) -> usize {
+        let pods = apps.iter().flat_map(|app| self.pods_of(*app));
+        pods.filter(|pod| pod.seems_ready()).count()
+    }
+
     /// Returns true if a workload has fewer ready pods than usual.
     pub fn is_degraded(&self, index: usize) -> bool {
         let app = &self.apps[index];
@@ -130,6 +153,7 @@ impl Workloads {
     /// Returns true if a pod is ready, and its host lets the pod respond to its clients.
     pub fn serves(&self, pod: &Pod) -> bool {
         pod.is_ready()
+            && pod.shown.withdrawn_until.is_none()
             && pod.host().is_some_and(|host| {
                 !self.nodes[&host]
                     .effects

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k3s_fake_api::Objects;
+use k3s_fake_api::{Objects, apply_merge_patch};
 use serde_json::{Value, json};
 use updates_health::ProbeRequest;
 
@@ -13,6 +13,9 @@ use crate::{HostId, NAMES};
 /// The reason of a container that has exited. The model omits the further attempts of the kubelet,
 /// which would keep the time from jumping.
 pub(super) const CRASH_LOOP: &str = "CrashLoopBackOff";
+/// The time after which the kubelet restores the condition `Ready`. The real kubelet needs up to 10
+/// seconds. In the model, the writer of the condition must still see its value after one tick.
+const STATUS_SYNC_DELAY: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Owner {
@@ -52,6 +55,10 @@ pub(crate) struct Shown {
     pub restarts: u32,
     /// True if the container has not passed its startup probe yet.
     pub is_starting: bool,
+    /// True if the pod lacks the label by which its `ReplicaSet` selects pods.
+    pub is_orphan: bool,
+    /// The time until which a patch keeps the condition `Ready` false.
+    pub withdrawn_until: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone)]
@@ -64,6 +71,8 @@ pub(crate) struct Pod {
     pub restarts: u32,
     /// True if the container waits for a person.
     pub is_sealed: bool,
+    /// True if the Drain Cleaner has marked the pod for a restart.
+    pub is_marked: bool,
     pub shown: Shown,
     published: Option<Shown>,
     object: Value,
@@ -99,12 +108,15 @@ impl Pod {
             created: now,
             restarts: 0,
             is_sealed: false,
+            is_marked: false,
             shown: Shown {
                 host: None,
                 deleted: None,
                 container: container.clone(),
                 restarts: 0,
                 is_starting: false,
+                is_orphan: false,
+                withdrawn_until: None,
             },
             container,
             published: None,
@@ -128,6 +140,16 @@ impl Pod {
         self.shown.deleted.is_some()
     }
 
+    /// Returns true if the controller of the pod counts the pod as one of its replicas.
+    pub fn is_replica(&self) -> bool {
+        !self.is_deleted() && !self.shown.is_orphan
+    }
+
+    /// Returns true if the API shows the phase `Pending`.
+    pub fn is_pending(&self) -> bool {
+        matches!(self.shown.container, Container::Waiting(..)) && self.shown.restarts == 0
+    }
+
     pub fn is_running(&self) -> bool {
         matches!(self.container, Container::Running { .. })
     }
@@ -144,7 +166,32 @@ impl Pod {
 
     /// Returns true if the API shows the pod as ready and not terminating.
     pub fn seems_ready(&self) -> bool {
-        self.shown.container.is_ready() && !self.is_deleted()
+        self.has_ready_condition() && !self.is_deleted()
+    }
+
+    fn has_ready_condition(&self) -> bool {
+        self.shown.container.is_ready() && self.shown.withdrawn_until.is_none()
+    }
+
+    /// Applies the labels, the annotations and the condition `Ready=False` of a patch.
+    pub fn patch(&mut self, patch: &Value, now: Timestamp) {
+        let metadata = &mut self.object["metadata"];
+        for field in ["labels", "annotations"] {
+            if let Some(changes) = patch["metadata"].get(field) {
+                apply_merge_patch(&mut metadata[field], changes);
+            }
+        }
+        self.shown.is_orphan = metadata["ownerReferences"][0]["kind"] == "ReplicaSet"
+            && metadata["labels"]["pod-template-hash"].is_null();
+
+        let mut conditions = patch["status"]["conditions"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        if conditions.any(|found| found["type"] == "Ready" && found["status"] == "False") {
+            self.shown.withdrawn_until = Some(now + STATUS_SYNC_DELAY);
+        }
+        self.published = None;
     }
 
     /// Stops a running container. The kubelet starts the container again at `restart`.
@@ -167,6 +214,10 @@ impl Pod {
         }
         if let Some(deleted) = self.shown.deleted {
             object["metadata"]["deletionTimestamp"] = json!(deleted);
+        }
+        if self.shown.is_orphan {
+            let disown = json!({ "ownerReferences": null });
+            apply_merge_patch(&mut object["metadata"], &disown);
         }
         object["status"] = self.status();
 
@@ -221,7 +272,7 @@ impl Pod {
             "podIP": address_on(host),
             "conditions": [{
                 "type": "Ready",
-                "status": if is_ready { "True" } else { "False" },
+                "status": if self.has_ready_condition() { "True" } else { "False" },
                 "lastTransitionTime": changed,
             }, {
                 "type": "PodReadyToStartContainers",

@@ -49,7 +49,9 @@ impl Model {
         let stopped: Vec<_> = ids()
             .filter(|id| has_own_updater(state, *id) || self.must_wait(*id, now))
             .collect();
-        let undrainable: Vec<_> = ids().filter(|id| self.has_protected_pod(*id)).collect();
+        let undrainable: Vec<_> = ids()
+            .filter(|id| self.has_protected_pod(*id) || self.waits_for_storage(now, *id))
+            .collect();
         let mut withheld = self.withheld_builds(now);
         withheld.extend(self.builds_held_for_a_person(state));
 
@@ -211,8 +213,9 @@ impl Model {
                         .pods_of(index)
                         .any(|pod| pod.is_sealed && pod.is_running())
                     || self.hosts.values().any(Host::has_own_problem);
+                let can_surge = app.can_surge() && self.hosts.len() > 1;
                 (app.is_rejected && app.kind != Kind::DaemonSet)
-                    || is_weak && (cannot_recover || ready == app.replicas)
+                    || is_weak && (cannot_recover || (ready == app.replicas && !can_surge))
             })
     }
 

@@ -208,6 +208,15 @@ impl Model {
         }
     }
 
+    /// Checks that smartup has caused the workload `app` no outage so far.
+    pub(in crate::updates) fn judge_no_outage(&mut self, now: Timestamp, app: usize) {
+        let name = &self.workloads.apps[app].name;
+        if let Some(outage) = self.judge.limits.cost.outages.get(name) {
+            let text = format!("{name} has been down for {}s", outage.as_secs());
+            self.violate(now, Invariant::OutagesAreLimited, "outage", text);
+        }
+    }
+
     /// Compares the cost of the run so far with `baseline`.
     pub(in crate::updates) fn judge_cost(&mut self, now: Timestamp, baseline: &Cost) {
         let cost = self.judge.limits.cost.clone();

@@ -1,6 +1,7 @@
 //! The invariants. The checks use the hosts and the pods, and read smartup's status only to find
 //! out what smartup has reported.
 
+mod addons;
 mod concurrency;
 mod fixes;
 mod harm;
@@ -80,6 +81,7 @@ impl Model {
 
         self.track_harm(now);
         self.track_surprises(now);
+        self.track_storage(now);
         self.track_outages(now);
 
         let opened = self.windows.last_opening(now);
@@ -253,6 +255,8 @@ impl Model {
 
     /// Checks an eviction or a reboot that stops a pod.
     fn judge_pod_loss(&mut self, now: Timestamp, pod: usize, must_keep_budget: bool) {
+        self.judge_replica_loss(now, pod);
+
         let pod = &self.workloads.pods[pod];
         let (Some(index), Some(host), true) = (pod.app(), pod.host(), pod.is_ready()) else {
             return;
@@ -266,11 +270,11 @@ impl Model {
             return;
         }
 
-        let debt = *self
-            .judge
-            .debts
-            .entry(index)
-            .or_insert(Debt { host, ready });
+        // The extra pod of a surge does not have to return.
+        let debt = *self.judge.debts.entry(index).or_insert(Debt {
+            host,
+            ready: ready.min(app.replicas),
+        });
 
         // smartup cannot detect a power cut while the Node is still `Ready`.
         let unnoticed = self.workloads.pods_of(index).filter(|pod| {
@@ -285,7 +289,7 @@ impl Model {
         // The members of a store leave even the same node one at a time, if another node can take them.
         let is_movable_store = app.kind == Kind::StatefulSet
             && app.pinned.is_none()
-            && app.max_unavailable.is_none()
+            && app.required_pods().is_none()
             && self.hosts.len() > 1;
         let (class, text) = if must_keep_budget
             && app
@@ -361,6 +365,18 @@ impl Model {
         }
         self.judge_window(state);
         self.judge_status(state);
+    }
+
+    /// Checks that no pod is left without its `ReplicaSet` at the end of a run.
+    pub(super) fn judge_orphans(&mut self, now: Timestamp) {
+        let pods = self.workloads.pods.iter();
+        let violations: Vec<_> = pods
+            .filter(|pod| pod.shown.is_orphan && !pod.is_deleted())
+            .map(|pod| format!("{} is left without its ReplicaSet", pod.name))
+            .collect();
+        for text in violations {
+            self.violate(now, Invariant::NoNodeIsForgotten, "orphan", text);
+        }
     }
 
     /// Returns true if a controller can write the status.

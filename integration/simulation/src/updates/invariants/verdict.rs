@@ -79,9 +79,10 @@ impl Model {
                 .harm
                 .keys()
                 .any(|(_, id)| self.hosts[id].phase.is_none());
+            let is_for_storage = self.is_storage_alarm(state.now, concern);
             let claims = &mut self.judge.claims;
             claims.alarm = Some(state.now);
-            claims.is_alarm_required = has_harm || concern == Concern::OverdueFix;
+            claims.is_alarm_required = has_harm || is_for_storage || concern == Concern::OverdueFix;
             claims.is_alarm_for_workload = concern == Concern::Workload;
         }
         self.judge_claim(state, &claim);
@@ -153,6 +154,8 @@ impl Model {
         }
 
         let is_troubled = self.has_blocking_workload()
+            || self.has_blocking_storage(now)
+            || self.hosts.keys().any(|id| self.waits_for_storage(now, *id))
             || !self.judge.rolled_back.is_empty()
             || !self.judge.harmful_builds.is_empty()
             || !self.judge.interruptions.is_empty()
@@ -242,6 +245,7 @@ impl Model {
                     || spec["approval"] == "manual"
             }
         };
+        let has_cause = has_cause || self.is_storage_alarm(now, concern);
         if !has_cause && self.judge.claims.last_command + RECOVERY_DELAY < now {
             let (class, subject) = match concern {
                 Concern::Host => ("host", "a host that works"),
@@ -253,6 +257,10 @@ impl Model {
             let text = format!("a person is called for {subject}");
             self.violate(now, Invariant::AlarmsHaveACause, class, text);
         }
+    }
+
+    fn is_storage_alarm(&self, now: Timestamp, concern: Concern) -> bool {
+        matches!(concern, Concern::Workload | Concern::Other) && self.has_blocking_storage(now)
     }
 
     /// Returns true if a security fix is banned whose fault only a workload can show.
@@ -297,9 +305,9 @@ impl Model {
 
         self.workloads.apps.iter().enumerate().any(|(index, app)| {
             let cannot_move = usable_hosts < 2 || app.pinned.is_some();
-            let is_protected = app
-                .required_pods()
-                .is_some_and(|required| required == app.replicas || (required > 0 && cannot_move));
+            let is_protected = app.required_pods().is_some_and(|required| {
+                (required >= app.replicas && !app.can_surge()) || (required > 0 && cannot_move)
+            });
             is_protected
                 || self.workloads.admission_error(&app.namespace).is_some()
                 || self.workloads.is_degraded(index)

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 pub use self::words::Vocabulary;
 use self::words::{Words, duration, host};
 use super::calendar::{DAY, Windows};
-use super::cluster::{App, Behavior};
+use super::cluster::{App, Behavior, Provider, Storage};
 use super::judge::{Cost, Invariant};
 use super::truth::{Build, Effect, Fault, KERNEL, Versions};
 use crate::{A1, HostId};
@@ -24,6 +24,8 @@ enum Keyword {
     NightlyWindows,
     Set,
     App,
+    Longhorn,
+    Rook,
     Publish,
     DropOldBuilds,
     ForbidRebuilds,
@@ -47,6 +49,7 @@ enum Keyword {
     StartController,
     Faults,
     Baseline,
+    NoOutage,
     MeasureState,
     Run,
 }
@@ -57,6 +60,8 @@ pub(super) enum Command {
     /// A merge patch for the spec of the `UpdateManager`.
     Set(Value),
     Deploy(App),
+    /// Adds storage, and the workloads that serve its replicas.
+    AddStorage(Storage, Vec<App>),
     Publish(Build),
     DropOldBuilds,
     ForbidRebuilds,
@@ -86,6 +91,8 @@ pub(super) enum Command {
     Faults(Duration),
     /// Compares the cost of the run so far with this cost.
     Baseline(Cost),
+    /// Checks that the workload with this index has had no outage so far.
+    NoOutage(usize),
     MeasureState,
 }
 
@@ -184,6 +191,8 @@ impl Script {
             }
             Keyword::Set => Command::Set(setting(words.next()?)?),
             Keyword::App => Command::Deploy(self.new_app(words)?),
+            Keyword::Longhorn => self.new_volume(words)?,
+            Keyword::Rook => self.new_ceph_cluster(words)?,
             Keyword::Publish => Command::Publish(self.new_build(words)?),
             Keyword::DropOldBuilds => Command::DropOldBuilds,
             Keyword::Unban => Command::Unban,
@@ -214,6 +223,7 @@ impl Script {
             Keyword::StartController => Command::StartController,
             Keyword::Faults => Command::Faults(duration(words.next()?)?),
             Keyword::Baseline => Command::Baseline(self.cost(words)?),
+            Keyword::NoOutage => Command::NoOutage(self.app(words.next()?)?),
             Keyword::MeasureState => Command::MeasureState,
             Keyword::Run => match words
                 .value("until")
@@ -243,6 +253,10 @@ impl Script {
         app.kind = words.choice("kind")?.unwrap_or(app.kind);
         app.replicas = words.number("replicas")?.unwrap_or(app.replicas);
         app.max_unavailable = words.number("pdb")?;
+        app.min_available = words.number("min-available")?;
+        if app.max_unavailable.is_some() && app.min_available.is_some() {
+            return Err("expected either pdb or min-available".into());
+        }
         app.start = words.duration("start")?.unwrap_or(app.start);
         app.probe = words.duration("probe")?.unwrap_or(app.probe);
 
@@ -260,11 +274,52 @@ impl Script {
             ("volume", Behavior::Volume),
             ("node-name", Behavior::NodeName),
             ("tolerates-all", Behavior::ToleratesAll),
+            ("service", Behavior::Service),
+            ("drain-cleaner", Behavior::DrainCleaner),
         ];
         for (flag, behavior) in behaviors {
             app.behaviors.extend(words.flag(flag).then_some(behavior));
         }
         Ok(app)
+    }
+
+    fn new_volume(&mut self, words: &mut Words<'_>) -> Result<Command, String> {
+        let name = words.next()?;
+        let app = self.app(name)?;
+        let hosts = words.hosts("on", &self.hosts)?;
+        let desired = words.number("replicas")?.unwrap_or(hosts.len());
+        let rebuild = words
+            .duration("rebuild")?
+            .ok_or("expected rebuild=DURATION")?;
+        if hosts.is_empty() || desired < hosts.len() {
+            return Err("expected on=HOST,… with at most one host per replica".into());
+        }
+
+        let volume = Storage::new(name, Provider::Longhorn { app, desired }, &hosts, rebuild);
+        let managers = hosts.into_iter().map(App::instance_manager).collect();
+        Ok(self.add_storage(volume, managers))
+    }
+
+    fn new_ceph_cluster(&mut self, words: &mut Words<'_>) -> Result<Command, String> {
+        let disks = words.number("osds")?.unwrap_or(1);
+        let recovery = words
+            .duration("recovery")?
+            .ok_or("expected recovery=DURATION")?;
+
+        let ceph = Storage::new("ceph", Provider::Rook, &self.hosts, recovery);
+        let osds = self
+            .hosts
+            .iter()
+            .flat_map(|&host| (0..disks).map(move |disk| App::osd(host, disk)))
+            .collect();
+        Ok(self.add_storage(ceph, osds))
+    }
+
+    /// Omits the `apps` that exist already, because all volumes of a host share an instance manager.
+    fn add_storage(&mut self, storage: Storage, mut apps: Vec<App>) -> Command {
+        apps.retain(|app| !self.apps.contains(&app.name));
+        self.apps.extend(apps.iter().map(|app| app.name.clone()));
+        Command::AddStorage(storage, apps)
     }
 
     fn new_build(&mut self, words: &mut Words<'_>) -> Result<Build, String> {

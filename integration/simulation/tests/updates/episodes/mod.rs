@@ -181,14 +181,20 @@ mod edge_cases {
 #[test]
 fn the_generator_uses_the_whole_language() {
     // These words control a test. Invariant 5 would attribute a `cordon` to smartup, and
-    // `uncordon` undoes a `cordon`.
+    // `uncordon` undoes a `cordon`. The generator does not use Services and add-ons yet.
     let of_tests = [
+        "app drain-cleaner",
+        "app min-available",
+        "app service",
         "baseline",
         "cordon",
         "faults",
         "known-failure",
+        "longhorn",
         "measure-state",
+        "no-outage",
         "publish no-changelog",
+        "rook",
         "run until",
         "unban",
         "uncordon",
