@@ -77,7 +77,7 @@ struct Cli {
         default_value = "stopped,power,frozen,partition,cable,killed,hung,server-hung"
     )]
     faults: Vec<Fault>,
-    /// Static kured binary for the idle and incidents benchmarks. Without this flag, kured is not measured
+    /// Static kured binary for the idle, incidents and night benchmarks. Without this flag, kured is not measured
     #[arg(long, value_name = "PATH")]
     kured: Option<PathBuf>,
     /// kube-vip binary for the failover benchmark. Without this flag, kube-vip is not measured
@@ -125,6 +125,8 @@ enum Part {
     Applications,
     /// Effects of bad updates on applications, compared with unattended-upgrades and kured
     Incidents,
+    /// Cost of a good kernel for applications with one replica, compared with unattended-upgrades and kured
+    Night,
 }
 
 /// The binaries that the benchmarks run. All binaries are read before the first benchmark, so that
@@ -149,6 +151,7 @@ struct Results {
     fleets: Vec<fleet::Rollout>,
     applications: applications::results::ApplicationResults,
     incidents: Vec<incidents::results::Measurement>,
+    nights: Vec<incidents::night::Night>,
 }
 
 fn main() -> ExitCode {
@@ -220,6 +223,10 @@ impl Results {
                 let kured = binaries.kured.as_ref();
                 incidents::measure(current, kured, &cli.incidents, &mut self.incidents)?;
             }
+            Part::Night => {
+                let kured = binaries.kured.as_ref();
+                incidents::night::measure(current, kured, &cli.incidents, &mut self.nights)?;
+            }
             Part::Fleet => fleet::measure(current, &cli.fleet, &mut self.fleets)?,
         }
         Ok(())
@@ -245,6 +252,7 @@ impl Results {
             Part::Fleet => vec![fleet::table(&self.fleets)],
             Part::Applications => self.applications.tables(),
             Part::Incidents => incidents::tables(&self.incidents),
+            Part::Night if !self.nights.is_empty() => vec![incidents::night::table(&self.nights)],
             Part::Election if !self.elections.iter().any(Vec::is_empty) => {
                 vec![election::table(&self.elections)]
             }

@@ -130,7 +130,7 @@ impl Scene {
         }
         patch(
             "/apis/apps/v1/namespaces/default/deployments/single",
-            json!({"metadata": {"annotations": {"smartup/surge": null}}}),
+            json!({"metadata": {"annotations": {"smartup/surge": "false"}}}),
         )
     }
 

@@ -4,6 +4,7 @@
 mod hosts;
 mod incident;
 mod name_server;
+pub(crate) mod night;
 mod peer;
 pub(crate) mod results;
 mod rollout;
@@ -26,7 +27,7 @@ use results::Measurement;
 use smartup::Smartup;
 use updater::{Side, Updater};
 
-/// The flags of the benchmark `incidents`.
+/// The flags of the benchmarks `incidents` and `night`.
 #[derive(Debug, Args)]
 pub struct IncidentFlags {
     /// Updates of the incidents benchmark (comma-separated)
@@ -37,7 +38,7 @@ pub struct IncidentFlags {
         default_value = "immediate,path,latent,wrong-results,good,volumes,late"
     )]
     incidents: Vec<Incident>,
-    /// Tools to compare in the incidents benchmark (comma-separated)
+    /// Tools to compare in the incidents and night benchmarks (comma-separated)
     #[arg(
         long,
         value_name = "SIDE",
@@ -45,6 +46,9 @@ pub struct IncidentFlags {
         default_value = "smartup,kured"
     )]
     incident_sides: Vec<Side>,
+    /// Run the clusters of the night benchmark at the same time. The clusters then compete for the CPU cores
+    #[arg(long)]
+    parallel_sides: bool,
 }
 
 /// Runs the selected incidents on one cluster per side. Prints each measurement immediately, and
@@ -63,38 +67,54 @@ pub fn measure(
     let mut incidents = Incident::value_variants().to_vec();
     incidents.retain(|incident| flags.incidents.contains(incident));
 
-    run_all(flags.incident_sides.iter().copied(), |side| {
-        match (side, kured) {
-            (Side::Smartup, _) => measure_side(binary, &Smartup { binary }, &incidents, results),
-            (Side::Kured, Some(kured)) => {
-                measure_side(binary, &Peer { kured }, &incidents, results)
-            }
-            (Side::Kured, None) => {
-                eprintln!("warning: skipping unattended-upgrades with kured; hint: pass --kured");
-                Ok(())
-            }
-        }
-    })
+    run_all(
+        flags.incident_sides.iter().copied(),
+        |side| match updater_of(side, binary, kured) {
+            Some(updater) => measure_side(binary, updater.as_ref(), &incidents, results),
+            None => Ok(()),
+        },
+    )
 }
 
-fn measure_side(
-    binary: &Binary,
-    updater: &impl Updater,
-    incidents: &[Incident],
-    results: &mut Vec<Measurement>,
-) -> Result<()> {
+/// Prints a warning and returns `None` if the binary of the tool is missing.
+fn updater_of<'a>(
+    side: Side,
+    binary: &'a Binary,
+    kured: Option<&'a Binary>,
+) -> Option<Box<dyn Updater + 'a>> {
+    match (side, kured) {
+        (Side::Smartup, _) => Some(Box::new(Smartup { binary })),
+        (Side::Kured, Some(kured)) => Some(Box::new(Peer { kured })),
+        (Side::Kured, None) => {
+            eprintln!("warning: skipping unattended-upgrades with kured; hint: pass --kured");
+            None
+        }
+    }
+}
+
+/// Creates a cluster of three servers without applications, and installs `updater`.
+fn create_cluster(binary: &Binary, updater: &dyn Updater) -> Result<(NameServer, Scene)> {
     let lab = Lab::up(
         &LabSpec::hosts(3)
             .with_fastest_kubernetes()
             .without_smartup(),
     )?;
-    let _name_server = NameServer::start(&lab)?;
+    let name_server = NameServer::start(&lab)?;
     let scene = Scene::without_applications(lab, binary)?;
     updater
         .install(&scene)
         .inspect_err(|_| scene.print_diagnostics())?;
     hosts::set_up(&scene.lab)?;
+    Ok((name_server, scene))
+}
 
+fn measure_side(
+    binary: &Binary,
+    updater: &dyn Updater,
+    incidents: &[Incident],
+    results: &mut Vec<Measurement>,
+) -> Result<()> {
+    let (_name_server, scene) = create_cluster(binary, updater)?;
     run_all(incidents.iter().copied(), |incident| {
         eprintln!("{}: {}", updater.side().title(), incident.title());
         let measurement = rollout::measure(&scene, updater, incident)

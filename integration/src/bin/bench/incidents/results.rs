@@ -61,7 +61,7 @@ impl Outcome {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Failures {
     /// The number of seconds in which at least one request failed.
-    seconds: usize,
+    pub seconds: usize,
     /// Whether requests still failed at the end, so that `seconds` is a lower bound.
     is_ongoing: bool,
 }

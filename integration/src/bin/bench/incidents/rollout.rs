@@ -26,9 +26,9 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
-struct Ending {
-    outcome: Outcome,
-    at: Duration,
+pub struct Ending {
+    pub outcome: Outcome,
+    pub at: Duration,
     requested_action: bool,
 }
 
@@ -37,7 +37,7 @@ struct Ending {
 /// # Errors
 /// Fails if the cluster does not recover from the previous incident, or if the update takes effect
 /// on no host.
-pub fn measure(scene: &Scene, updater: &impl Updater, incident: Incident) -> Result<Measurement> {
+pub fn measure(scene: &Scene, updater: &dyn Updater, incident: Incident) -> Result<Measurement> {
     reset(scene, updater)?;
     hosts::publish(&scene.lab, incident)?;
     updater.prepare(scene, incident)?;
@@ -78,14 +78,14 @@ pub fn measure(scene: &Scene, updater: &impl Updater, incident: Incident) -> Res
     })
 }
 
-fn reset(scene: &Scene, updater: &impl Updater) -> Result<()> {
+fn reset(scene: &Scene, updater: &dyn Updater) -> Result<()> {
     updater.suspend(scene)?;
     hosts::withdraw(&scene.lab)?;
     wait_until_idle(scene, updater)?;
     workloads::recreate(scene)
 }
 
-fn wait_until_idle(scene: &Scene, updater: &impl Updater) -> Result<Status> {
+pub fn wait_until_idle(scene: &Scene, updater: &dyn Updater) -> Result<Status> {
     until("no update is in progress", IDLE_TIMEOUT, || {
         sleep(POLL_INTERVAL);
         let status = updater.status(scene)?;
@@ -95,9 +95,9 @@ fn wait_until_idle(scene: &Scene, updater: &impl Updater) -> Result<Status> {
 }
 
 /// Prints each change of the tool's status until the outcome is stable, or until the time limit.
-fn follow(
+pub fn follow(
     scene: &Scene,
-    updater: &impl Updater,
+    updater: &dyn Updater,
     incident: Incident,
     start: Duration,
     earlier_requests: &BTreeSet<String>,
@@ -148,7 +148,11 @@ fn follow(
 
 /// Returns the requests since `start`. A client does not count while its own node is cordoned,
 /// because a drain would have evicted a real client.
-fn counted_requests(scene: &Scene, nodes: &Recorder, start: Duration) -> Result<Vec<PodRequest>> {
+pub fn counted_requests(
+    scene: &Scene,
+    nodes: &Recorder,
+    start: Duration,
+) -> Result<Vec<PodRequest>> {
     sleep(CLIENT_TIMEOUT); // A client reports a request only after the request has ended.
     let hosts: Vec<&Host> = scene.lab.hosts().iter().collect();
     let mut requests = until("the clients report their requests", WAIT_TIMEOUT, || {
