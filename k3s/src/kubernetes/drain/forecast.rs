@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::budget::{Relief, list_budgets};
 use super::placement::{exclusive_claim, pinned_pods};
 use super::pod_filter::{
-    DrainPlan, DrainRules, PodName, SkipReason, controller_of, pod_reports_ready,
+    DrainPlan, DrainRules, PodName, SkipReason, controller_of, is_operator_pod, pod_reports_ready,
     termination_reason,
 };
 use super::session::{DrainSession, PodSource};
@@ -116,11 +116,14 @@ pub async fn forecast_drains(
         .await
 }
 
-/// Returns the ready pods of each workload except for Jobs, keyed by `KIND NAMESPACE/NAME`.
+/// Returns the ready pods of each workload except for Jobs and the operator, keyed by `KIND NAMESPACE/NAME`.
 fn serving_pods(pods: &[Pod]) -> BTreeMap<String, Vec<&Pod>> {
     let mut workloads: BTreeMap<String, Vec<&Pod>> = BTreeMap::new();
     for pod in pods {
-        if !pod_reports_ready(pod) || pod.metadata.deletion_timestamp.is_some() {
+        if !pod_reports_ready(pod)
+            || pod.metadata.deletion_timestamp.is_some()
+            || is_operator_pod(pod)
+        {
             continue;
         }
 
@@ -275,7 +278,10 @@ mod tests {
 
     #[tokio::test]
     async fn finds_blockers_and_outages_without_the_permission_to_write() {
-        let api = read_only_api(&["bare", "backup", "db-1", "dns-1", "web-1", "web-2"]);
+        let api = read_only_api(&["bare", "backup", "db-1", "dns-1", "own-1", "web-1", "web-2"]);
+        api.change(&path("own-1"), |p| {
+            p["metadata"]["labels"]["app.kubernetes.io/name"] = json!("smartup-operator");
+        });
         api.change(&path("bare"), |p| {
             p["metadata"]["ownerReferences"] = json!([]);
         });

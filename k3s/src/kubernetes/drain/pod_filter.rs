@@ -336,6 +336,10 @@ fn has_label(pod: &Pod, key: &str, value: &str) -> bool {
     pod.labels().get(key).is_some_and(|found| found == value)
 }
 
+pub(super) fn is_operator_pod(pod: &Pod) -> bool {
+    has_label(pod, "app.kubernetes.io/name", "smartup-operator")
+}
+
 /// Returns true if the pod is a health probe of smartup's operator. A probe never blocks a drain.
 /// A pod of a workload is not a probe, even with the same label.
 pub fn is_probe_pod(pod: &Pod) -> bool {
@@ -354,7 +358,7 @@ pub(super) fn running_job(pod: &Pod) -> Option<String> {
         .flatten()
         .any(|c| c.state.as_ref().is_some_and(|s| s.running.is_some()));
 
-    (is_running && !has_label(pod, "app.kubernetes.io/name", "smartup-operator"))
+    (is_running && !is_operator_pod(pod))
         .then(|| format!("{}/{}", PodName::of_pod(pod).namespace, job.name))
 }
 
