@@ -8,7 +8,7 @@ export RUST_LIB_BACKTRACE = 0
 # Unit tests connect to their own servers on this machine.
 TEST_NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 
-.PHONY: all help test lint lint-fuzz faults episodes core smoke e2e e2e-list e2e-setup vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all help test lint lint-fuzz faults episodes replay core smoke e2e e2e-list e2e-setup vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -59,9 +59,10 @@ faults:
 	SIM_ALL=1 cargo test --test scenarios -- --nocapture $(FILTER)
 
 # SEED=N selects the first episode. SHRINK=TEXT shrinks only the failures whose names contain TEXT.
+# KIND=Ordinary, OneBadVersion or Anything selects one kind of episode.
 ## Test: Run random episodes of simulated updates, and shrink their failures (EPISODES=100)
 episodes:
-	SIM_EPISODES=$(or $(EPISODES),100) SIM_SEED=$(or $(SEED),0) SIM_SHRINK='$(SHRINK)' \
+	SIM_EPISODES=$(or $(EPISODES),100) SIM_SEED=$(or $(SEED),0) SIM_SHRINK='$(SHRINK)' SIM_KIND='$(KIND)' \
 		cargo test --profile episodes -p integration-simulation --test updates -- --ignored --nocapture --exact episodes::search
 
 CORE_TREES = debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
@@ -153,6 +154,12 @@ bench: root lab all
 	integration/scripts/prepare-lab debian12 debian13 images coredns kubernetes kine
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)
+
+# DISTRO=ubuntu, WINDOWS=nightly and BAD_UPDATES=no vary the run.
+## Measure: Replay the real updates of a year in the simulation (YEAR=2026)
+replay:
+	SIM_YEAR=$(or $(YEAR),2026) SIM_DISTRO=$(or $(DISTRO),debian) SIM_WINDOWS=$(or $(WINDOWS),weekly) SIM_BAD_UPDATES=$(BAD_UPDATES) \
+		cargo test --profile episodes -p integration-simulation --test updates -- --ignored --nocapture --exact years::replay
 
 # ARGS="--seed 7 --minutes 60 --faults power,cut" passes flags to the test.
 ## Measure: Inject random faults into a cluster (as root)

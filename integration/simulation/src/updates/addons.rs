@@ -19,7 +19,7 @@ impl Model {
                     let text = format!("the operator of {} restarts the pod", pod.name);
                     self.timeline.change(now, host, text);
                 }
-                self.judge_restart(now, index);
+                self.ledger.cost.evictions += 1;
             }
         }
         self.workloads.publish(state);

@@ -149,7 +149,7 @@ impl Model {
             ("POST", _) if path.ends_with("/events") => (201, request.body.clone()),
             ("DELETE", _) if path.contains("/pods/") => {
                 if let Some(pod) = self.workloads.pods.iter().position(|pod| pod.path == path) {
-                    self.judge_eviction(state.now, pod);
+                    self.count_eviction(state.now, pod);
                     self.workloads.pods.remove(pod);
                 }
                 state.cluster_mut().objects.handle(request)

@@ -47,7 +47,7 @@ impl Default for Windows {
 }
 
 impl Windows {
-    /// Parses the setting `maintenanceWindows`. Fails for a schedule that the invariants cannot judge.
+    /// Parses the setting `maintenanceWindows`. Fails for a schedule that the judge does not know.
     pub fn of_setting(setting: &Value) -> Result<Self, String> {
         let window = match setting.as_array().map(Vec::as_slice) {
             None | Some([]) => {
@@ -75,8 +75,17 @@ impl Windows {
     }
 
     pub fn setting(self) -> Value {
-        let schedule = if self.period == WEEK { WEEKLY } else { NIGHTLY };
+        let schedule = if self.is_weekly() { WEEKLY } else { NIGHTLY };
         json!([{ "schedule": schedule, "duration": format!("{}m", self.duration.as_secs() / 60) }])
+    }
+
+    pub fn is_weekly(self) -> bool {
+        self.period == WEEK
+    }
+
+    /// Returns the end of the last of the next `count` windows that open after `now`.
+    pub fn closing_after(self, now: Timestamp, count: u32) -> Timestamp {
+        self.last_opening(now) + self.period * count + self.duration
     }
 
     pub fn next_opening(self, now: Timestamp) -> Timestamp {

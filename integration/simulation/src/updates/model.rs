@@ -10,7 +10,9 @@ use tokio::sync::Notify;
 
 use super::calendar::Windows;
 use super::cluster::{Container, Workloads};
-use super::judge::Judge;
+use super::cost::Ledger;
+use super::promises::{Action, Judge, Scene};
+use super::run::TICK_INTERVAL;
 use super::timeline::Timeline;
 use super::truth::{Build, Effect, Fault, KERNEL, Versions};
 use super::upstream::SharedStatus;
@@ -26,10 +28,14 @@ pub(super) fn manager(state: &State) -> &Value {
     state.cluster().objects.get(&manager_path()).unwrap()
 }
 
+pub(super) fn node_update_path(host: HostId) -> String {
+    format!("{RESOURCES}/nodeupdates/{}", NAMES[host])
+}
+
 /// Returns the `NodeUpdate` of a host, or null.
 pub(super) fn node_update(state: &State, host: HostId) -> &Value {
-    let path = format!("{RESOURCES}/nodeupdates/{}", NAMES[host]);
-    state.cluster().objects.get(&path).unwrap_or(&Value::Null)
+    let objects = &state.cluster().objects;
+    objects.get(&node_update_path(host)).unwrap_or(&Value::Null)
 }
 
 #[derive(Clone)]
@@ -67,8 +73,12 @@ pub(super) enum Source {
     Host,
 }
 
+/// The truth about a host.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
 pub(super) struct Host {
+    /// The time at which the host has joined the cluster. The Unix epoch for the first hosts.
+    pub joined: Timestamp,
     pub power: Power,
     pub is_partitioned: bool,
     /// The fault that no update has caused.
@@ -85,12 +95,20 @@ pub(super) struct Host {
     pub booted: Versions,
     /// The indexes of the builds that harm the host now.
     pub harmed_by: BTreeSet<usize>,
-    /// The phase of the node's update, as the `NodeUpdate` shows it.
-    pub phase: Option<String>,
-    /// The start of the phase `Broken`, while the node is in that phase.
-    pub broken_since: Option<Timestamp>,
-    is_cordoned: bool,
-    /// The reason for a postponed fallback in the status of the `NodeUpdate`.
+    pub is_cordoned: bool,
+    /// True if the script has set the cordon.
+    pub has_manual_cordon: bool,
+    /// The last start of the unit that changes the packages.
+    pub task_started: Timestamp,
+}
+
+/// What the `NodeUpdate` of a host shows. The timeline and the clock use these values, but not the judge.
+#[derive(Debug, Default)]
+pub(super) struct Shown {
+    /// The ID of the transaction.
+    job: Option<String>,
+    phase: Option<String>,
+    /// The reason for a postponed fallback.
     fallback_postponed: Option<String>,
 }
 
@@ -134,7 +152,9 @@ pub(super) struct Model {
     /// The builds after the first version, oldest first.
     pub builds: Vec<Build>,
     pub timeline: Timeline,
+    pub shown: BTreeMap<HostId, Shown>,
     pub judge: Judge,
+    pub ledger: Ledger,
     /// True while the script keeps all controllers from running.
     pub lacks_controller: bool,
     pub upstream_status: SharedStatus,
@@ -144,11 +164,58 @@ pub(super) struct Model {
     pub last_sample: Timestamp,
     /// The banned builds, in the form `name=version`.
     pub bans: BTreeSet<String>,
-    /// The builds that the administrator has banned, and the packages that the administrator has excluded.
-    acknowledged: BTreeSet<String>,
+    /// The spec of the `UpdateManager`, as the script has written it.
+    pub settings: Value,
 }
 
 impl Model {
+    /// Shows the truth to the judge, and adds the new violations to the timeline.
+    pub fn judge<T>(
+        &mut self,
+        now: Timestamp,
+        check: impl FnOnce(&mut Judge, &Scene<'_>) -> T,
+    ) -> T {
+        let scene = Scene {
+            now,
+            hosts: &self.hosts,
+            workloads: &self.workloads,
+            builds: &self.builds,
+            settings: &self.settings,
+            windows: self.windows,
+        };
+        let result = check(&mut self.judge, &scene);
+
+        for violation in self.judge.unreported.drain(..) {
+            let line = format_args!("violates {}: {}", violation.promise, violation.text);
+            self.timeline.note(now, "!!", line);
+        }
+        result
+    }
+
+    fn judge_action(&mut self, now: Timestamp, id: HostId, action: Action, started: Timestamp) {
+        self.judge(now, |judge, scene| {
+            judge.on_action(scene, id, action, started)
+        });
+    }
+
+    /// Lets the judge read the status, as a user can at any time.
+    pub fn judge_status(&mut self, state: &State) {
+        let status = self.read_status(state);
+        if let Some(status) = &status {
+            self.ledger.observe_verdict(&status.verdict);
+        }
+
+        self.track_arrivals(state.now);
+        self.judge(state.now, |judge, scene| {
+            judge.on_status(scene, status.as_ref())
+        });
+    }
+
+    /// Returns the phase of a host's update, or `None` for an idle host.
+    pub fn phase(&self, id: HostId) -> Option<&str> {
+        self.shown.get(&id)?.phase.as_deref()
+    }
+
     /// Returns true if the next round of a sample can still start.
     pub fn is_sampling(&self, now: Timestamp) -> bool {
         let has_pod = self
@@ -166,80 +233,64 @@ impl Model {
         }
         let path = path.trim_end_matches("/status");
         let name = path.rsplit('/').next().unwrap_or_default();
-        let Some((&id, host)) = self.hosts.iter_mut().find(|(id, _)| NAMES[**id] == name) else {
+        let Some(id) = self.hosts.keys().copied().find(|id| NAMES[*id] == name) else {
             return;
         };
 
-        let spec = &node_update(state, id)["spec"];
+        self.observe_update(state, id);
+        self.observe_cordon(state, id);
+    }
+
+    fn observe_update(&mut self, state: &State, id: HostId) {
+        let (update, now) = (node_update(state, id), state.now);
+        let (spec, shown) = (&update["spec"], self.shown.entry(id).or_default());
+
         let phase = match spec["transaction"]["mode"].as_str() {
             _ if !spec["brokenSince"].is_null() => Some("Broken"),
             Some("Isolation") => Some("Isolating"),
             _ => spec["transaction"]["phase"].as_str(),
         };
-        if phase != host.phase.as_deref() {
-            let before = std::mem::replace(&mut host.phase, phase.map(str::to_owned));
-            host.broken_since = (phase == Some("Broken")).then_some(state.now);
-            self.timeline.phase(state.now, id, phase.unwrap_or("end"));
-            self.track_job(state.now, id, before.is_none());
-            if before.is_none() {
-                self.judge_start(state, id);
-            } else if phase == Some("Checking") {
-                self.judge.witnesses.remove(&id);
-            }
+        if phase != shown.phase.as_deref() {
+            shown.phase = phase.map(str::to_owned);
+            self.timeline.phase(now, id, phase.unwrap_or("end"));
         }
 
-        let host = self.hosts.get_mut(&id).unwrap();
-        let trial_boot = &node_update(state, id)["status"]["boot"]["trialBoot"];
-        let postponed = trial_boot["fallbackPostponed"].as_str();
-        if postponed != host.fallback_postponed.as_deref() {
-            host.fallback_postponed = postponed.map(str::to_owned);
+        let postponed = update["status"]["boot"]["trialBoot"]["fallbackPostponed"].as_str();
+        if postponed != shown.fallback_postponed.as_deref() {
+            shown.fallback_postponed = postponed.map(str::to_owned);
             if let Some(reason) = postponed {
-                self.timeline.change(
-                    state.now,
-                    id,
-                    format_args!("postpone the fallback: {reason}"),
-                );
+                self.timeline
+                    .change(now, id, format_args!("postpone the fallback: {reason}"));
             }
         }
 
-        let is_cordoned = state.node(name).unwrap()["spec"]["unschedulable"] == true;
-        if is_cordoned != std::mem::replace(&mut host.is_cordoned, is_cordoned) {
-            let text = if is_cordoned { "cordon" } else { "uncordon" };
-            self.timeline.change(state.now, id, text);
+        let job = spec["transaction"]["id"].as_str();
+        if job != shown.job.as_deref() {
+            shown.job = job.map(str::to_owned);
+            self.judge(now, |judge, scene| judge.on_job(scene, id, job.is_some()));
         }
     }
 
-    /// Sets the label that suspends the updates of a node.
-    pub fn suspend(&mut self, state: &mut State, id: HostId) {
-        self.hosts.get_mut(&id).unwrap().is_suspended = true;
-
-        let path = format!("/api/v1/nodes/{}", state.hosts[id].name);
-        state.cluster_mut().objects.change(&path, |node| {
-            node["metadata"]["labels"][updates_api::names::SUSPEND_LABEL] = "".into();
-        });
-    }
-
-    /// Records what the administrator's merge patch for the spec means for the invariants.
-    pub fn observe_settings(&mut self, patch: &Value) {
-        if let Some(setting) = patch.get("maintenanceWindows") {
-            self.windows = Windows::of_setting(setting).unwrap();
+    pub fn observe_cordon(&mut self, state: &State, id: HostId) {
+        let host = self.hosts.get_mut(&id).unwrap();
+        let node = state.node(NAMES[id]);
+        let is_cordoned = node.is_some_and(|node| node["spec"]["unschedulable"] == true);
+        if is_cordoned == std::mem::replace(&mut host.is_cordoned, is_cordoned) {
+            return;
         }
 
-        for (field, has_versions) in [("bannedPackages", true), ("excludedPackages", false)] {
-            let Some(list) = patch.get(field) else {
-                continue;
-            };
-            self.acknowledged
-                .retain(|name| name.contains('=') != has_versions);
-            for name in list.as_array().into_iter().flatten() {
-                self.acknowledged
-                    .insert(script_name(name.as_str().unwrap()));
-            }
+        let is_own = is_cordoned && !host.has_manual_cordon;
+        let text = if is_cordoned { "cordon" } else { "uncordon" };
+        self.timeline.change(state.now, id, text);
+        if is_own {
+            self.judge_action(state.now, id, Action::Cordon, state.now);
         }
     }
 
-    pub fn is_acknowledged(&self, build: &Build) -> bool {
-        self.acknowledged.contains(&build.name) || self.acknowledged.contains(&build.to_string())
+    /// Records a reboot that smartup or the timer of a trial boot has requested during the last tick.
+    pub fn observe_reboot(&mut self, now: Timestamp, id: HostId) {
+        self.ledger.cost.reboots += 1;
+        self.judge_action(now, id, Action::Reboot, now - TICK_INTERVAL);
     }
 
     fn observe_bans(&mut self, state: &State) {
@@ -260,7 +311,10 @@ impl Model {
         }
         for ban in &bans - &self.bans {
             self.timeline.note(state.now, "", format_args!("ban {ban}"));
-            self.judge_ban(state.now, &ban);
+        }
+
+        if bans != self.bans {
+            self.judge(state.now, |judge, scene| judge.on_bans(scene, &bans));
         }
         self.bans = bans;
     }
@@ -271,7 +325,16 @@ impl Model {
             self.timeline
                 .change(now, host, format_args!("evict {}", evicted.name));
         }
-        self.judge_eviction(now, pod);
+        self.count_eviction(now, pod);
+    }
+
+    /// Records the eviction or the deletion of a pod, unless that is a probe pod.
+    pub fn count_eviction(&mut self, now: Timestamp, pod: usize) {
+        let evicted = &self.workloads.pods[pod];
+        if let (Some(host), Some(_)) = (evicted.host(), evicted.app()) {
+            self.ledger.cost.evictions += 1;
+            self.judge_action(now, host, Action::Eviction(pod), now);
+        }
     }
 
     pub fn observe_notification(&mut self, state: &State, text: &str) {
@@ -282,7 +345,9 @@ impl Model {
             format_args!("notify \"{}\"", text.replace('\n', CONTINUATION)),
         );
 
-        self.judge_notification(state, text.lines().next().unwrap_or_default());
+        let verdict = text.lines().next().unwrap_or_default();
+        self.ledger.observe_verdict(verdict);
+        self.judge(state.now, |judge, scene| judge.on_verdict(scene, verdict));
     }
 
     pub fn observe_packages(&mut self, now: Timestamp, id: HostId, installed: &Versions) {
@@ -298,11 +363,12 @@ impl Model {
                 .collect::<Vec<_>>()
         };
         let (newer, older) = (list(u32::gt), list(u32::lt));
+        let started = self.hosts[&id].task_started;
 
         if !newer.is_empty() {
             self.timeline
                 .change(now, id, format_args!("install {}", newer.join(" ")));
-            self.judge_installation(now, id, &before);
+            self.judge_action(now, id, Action::Installation, started);
 
             for (index, build) in self
                 .builds
@@ -322,7 +388,7 @@ impl Model {
         if !older.is_empty() {
             self.timeline
                 .change(now, id, format_args!("roll back to {}", older.join(" ")));
-            self.judge_rollback(now, id, &before);
+            self.judge_action(now, id, Action::Rollback, started);
         }
     }
 
@@ -336,7 +402,7 @@ impl Model {
                 .map(|(name, version)| format!("{name}={version}"))
                 .collect();
 
-            words.extend(host.phase.clone());
+            words.extend(self.phase(*id).map(str::to_owned));
             words.extend(host.is_cordoned.then(|| "cordoned".into()));
             words.extend(host.is_out().then(|| "down".into()));
             format!("{}  {}\n", NAMES[*id], words.join(" "))
@@ -355,6 +421,11 @@ impl Model {
                 (Some(id), _) => format!("not ready on {}", NAMES[id]),
             };
             writeln!(summary, "pod {}: {state}", pod.name).unwrap();
+        }
+
+        let orphans = self.workloads.pods.iter().filter(|pod| pod.shown.is_orphan);
+        for pod in orphans.filter(|pod| !pod.is_deleted()) {
+            writeln!(summary, "pod {}: without its ReplicaSet", pod.name).unwrap();
         }
         summary
     }

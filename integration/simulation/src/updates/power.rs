@@ -16,7 +16,7 @@ impl Model {
         for id in self.hosts.keys().copied().collect::<Vec<_>>() {
             if let Some(shutdown) = state.hosts[id].machine.shutdown {
                 self.timeline.change(state.now, id, "reboot");
-                self.judge_reboot(state, id);
+                self.observe_reboot(state.now, id);
                 self.workloads
                     .stop_host(id, shutdown == Shutdown::Graceful, state);
 
@@ -42,11 +42,7 @@ impl Model {
     }
 
     pub(super) fn cut_power(&mut self, state: &mut State, id: HostId) {
-        if self.hosts[&id].phase.is_some() {
-            *self.judge.interruptions.entry(id).or_default() += 1;
-        } else {
-            self.record_crash(state.now, id);
-        }
+        self.judge(state.now, |judge, scene| judge.on_crash(scene, id));
 
         self.workloads.stop_host(id, false, state);
         state.power_off(id);

@@ -141,6 +141,11 @@ impl Processes {
 
     fn spawn(&self, (host, id): &(HostId, Id), command: Command) -> Process {
         let (stop, is_alive) = (CancellationToken::new(), Arc::new(AtomicBool::new(true)));
+        if command == Command::Task(TaskUnit::Update) {
+            let (mut model, state) = self.shared.lock();
+            model.hosts.get_mut(host).unwrap().task_started = state.now;
+        }
+
         let (Id::Container(name, _) | Id::Unit(name, _)) = id;
         let pod = PodContext {
             name: name.clone(),

@@ -9,29 +9,30 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use jiff::Timestamp;
-use k3s_fake_api::ApiRequest;
+
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE, RELEASE_ANNOTATION};
+use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE};
 
-use super::api::write_custom_resource;
 use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, WEEK, Windows};
-use super::cluster::{App, Node, Storage};
+use super::cluster::{App, Storage};
+use super::cost::{Arrival, Cost};
 use super::footprint::{self, Footprint};
-use super::invariants::NOTICE_DELAY;
-use super::judge::{Invariant, Violation};
+use super::membership::detach;
 use super::model::{Host, Model, Power, Shared, manager, manager_path, node_update};
 use super::packages::{Packages, installed_versions};
+use super::person::{self, write_manager};
 use super::processes::Processes;
+use super::promises::{Judge, Promise, Violation};
 use super::script::{Command, Script};
 use super::truth::{Build, Versions};
 use super::upstream::{self, SharedStatus};
 use crate::faults::{Effect, Position, Trigger};
 use crate::world::Image;
-use crate::{API_PORT, HostId, NODES, SERVERS, State, World};
+use crate::{API_PORT, HostId, NODES, State, World};
 
 /// The leader must renew its Lease within 13 seconds.
-const TICK_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(10);
 /// The time for which the tasks run after a process has started or ended. The update agent polls its
 /// units every 100 ms.
 const SETTLE_DELAY: Duration = Duration::from_millis(110);
@@ -46,6 +47,11 @@ const REACTION_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 const PHASE_TIMEOUT: Duration = WEEK.saturating_mul(2);
 /// The time within which a cluster must come to rest: twice a window. Otherwise, the run ends early.
 const REST_TIMEOUT: Duration = HOUR.saturating_mul(8);
+/// The interval at which the judge reads the status while the cluster is not at rest.
+const STATUS_INTERVAL: Duration = MINUTE.saturating_mul(10);
+/// The number of times that a person reads the status in one sitting, each time after `ATTEND_DELAY`.
+const ATTEND_ROUNDS: usize = 3;
+const ATTEND_DELAY: Duration = MINUTE.saturating_mul(10);
 
 #[derive(Debug)]
 pub struct Outcome {
@@ -54,6 +60,13 @@ pub struct Outcome {
     pub violations: BTreeSet<Violation>,
     /// The number of bad builds whose harm a node check or an application has shown.
     pub harmful_builds: usize,
+    /// True if "Punctual" has applied to the whole run.
+    pub is_ordinary: bool,
+    pub cost: Cost,
+    /// The number of times that smartup has called for a person.
+    pub calls: usize,
+    /// The security fixes, oldest first.
+    pub arrivals: Vec<Arrival>,
     /// The stored state at each command `measure-state`.
     pub footprints: Vec<Footprint>,
     /// The queries and changes during the command `faults`.
@@ -80,7 +93,8 @@ impl Script {
     }
 
     fn run_cluster(&self, upstream: SharedStatus, fault: Option<&(Effect, Position)>) -> Outcome {
-        let world = new_cluster(&self.hosts);
+        let hosts = self.first_hosts.iter().copied().chain(self.joining_hosts());
+        let world = new_cluster(&Vec::from_iter(hosts));
         world.state().has_fine_clock = true;
 
         world.run_without_clock(async || {
@@ -119,6 +133,10 @@ struct Run {
     awake_until: Timestamp,
     /// The last time at which the cluster was at rest, or at which a command acted.
     rested: Timestamp,
+    /// The last time at which the judge has read the status, or at which the status has become outdated.
+    status_read: Timestamp,
+    /// The first version of each package.
+    first: Versions,
     stop_at: Option<String>,
     footprints: Vec<Footprint>,
     /// The hosts whose packages can have changed since the last tick.
@@ -138,15 +156,13 @@ impl Run {
         let packages = Packages::new(&first);
 
         let mut model = Model::default();
-        for &id in &script.hosts {
+        for &id in &script.first_hosts {
             packages.preinstall(world, id, &first);
-            let host = Host::with_versions(first.clone());
-            let node = Node {
-                is_server: SERVERS.contains(&id),
-                ..Node::default()
-            };
-            model.hosts.insert(id, host);
-            model.workloads.nodes.insert(id, node);
+            model.add_host(id, first.clone());
+        }
+        for id in script.joining_hosts() {
+            packages.preinstall(world, id, &first);
+            detach(&mut world.state(), id);
         }
 
         let mut state = world.state();
@@ -171,6 +187,8 @@ impl Run {
             cursor: START,
             awake_until: START + ROUND_DURATION,
             rested: START,
+            status_read: START,
+            first,
             stop_at: script.stop_at.clone(),
             footprints: Vec::new(),
             changing: BTreeSet::new(),
@@ -208,7 +226,7 @@ impl Run {
                 self.run_until(opening, |_| false).await;
             }
             Command::RunUntilPhase(host, phase) => {
-                let is_reached = |model: &Model| model.hosts[host].phase.as_ref() == Some(phase);
+                let is_reached = |model: &Model| model.phase(*host) == Some(phase);
                 self.run_until(self.cursor + PHASE_TIMEOUT, is_reached)
                     .await;
 
@@ -220,14 +238,35 @@ impl Run {
                 );
                 self.cursor = state.now;
             }
-            Command::Faults(duration) => self.run_with_fault(*duration, fault).await,
+            Command::Faults(duration) => {
+                {
+                    let (mut model, state) = self.shared.lock();
+                    model.judge(state.now, |judge, scene| judge.on_command(scene, command));
+                }
+                self.run_with_fault(*duration, fault).await;
+            }
+            Command::Attend => {
+                // The sitting does not delay the rest of the script.
+                let cursor = self.cursor;
+                self.act(text, command);
+                self.run_printed_commands().await;
+                self.cursor = cursor;
+            }
+            Command::Recover(corrections) => {
+                self.act(text, command);
+                self.recover(corrections).await;
+            }
+            Command::Patched => {
+                let (mut model, state) = self.shared.lock();
+                model.expect_patched(state.now);
+            }
             Command::Baseline(baseline) => {
                 let (mut model, state) = self.shared.lock();
-                model.judge_cost(state.now, baseline);
+                model.expect_cost(state.now, baseline);
             }
             Command::NoOutage(app) => {
                 let (mut model, state) = self.shared.lock();
-                model.judge_no_outage(state.now, *app);
+                model.expect_no_outage(state.now, *app);
             }
             Command::MeasureState => {
                 let (model, state) = self.shared.lock();
@@ -239,6 +278,52 @@ impl Run {
                 self.processes.kill(true);
             }
             _ => self.act(text, command),
+        }
+    }
+
+    /// Continues the command `recover` after the faults have ended.
+    async fn recover(&mut self, corrections: &[Build]) {
+        let now = self.now();
+        let deadline = self
+            .shared
+            .lock()
+            .0
+            .judge(now, |_, scene| scene.recovery_deadline());
+        for build in corrections {
+            self.act(
+                &format!("publish {build}"),
+                &Command::Publish(build.clone()),
+            );
+        }
+
+        self.run_printed_commands().await;
+        self.run_until(deadline, |_| false).await;
+        self.come_to_rest().await;
+
+        let (mut model, state) = self.shared.lock();
+        let status = model.read_status(&state);
+        model.judge(state.now, |judge, scene| {
+            judge.check_recovery(scene, status.as_ref())
+        });
+    }
+
+    /// Runs each command that the status prints once.
+    async fn run_printed_commands(&mut self) {
+        let mut done = BTreeSet::new();
+        for _ in 0..ATTEND_ROUNDS {
+            self.run_until(self.now() + ATTEND_DELAY, |_| false).await;
+            let mut commands = {
+                let (model, state) = self.shared.lock();
+                model.printed_commands(&state)
+            };
+
+            commands.retain(|(text, _)| done.insert(text.clone()));
+            if commands.is_empty() {
+                return;
+            }
+            for (text, command) in commands {
+                self.act(&text, &command);
+            }
         }
     }
 
@@ -274,16 +359,16 @@ impl Run {
                 model.forbids_rebuilds = true;
                 delay = Duration::ZERO;
             }
-            Command::Set(patch) => {
-                model.observe_settings(patch);
-                write_manager(
-                    &mut state,
-                    "PATCH",
-                    manager_path(),
-                    json!({ "spec": patch }),
-                );
-            }
-            Command::Unban => lift_bans(&mut state),
+            Command::Set(patch) => model.change_settings(&mut state, patch),
+            Command::Approve => model.approve(&mut state),
+            Command::Unban => person::unban(&mut state, None),
+            Command::Release(version) => person::unban(&mut state, Some(version)),
+            Command::Check => person::request_check(&mut state),
+            Command::UpdateNow(host) => person::request_update(&mut state, *host),
+            Command::Join(host) => model.join(&mut state, *host, self.first.clone()),
+            Command::Leave(host) => model.leave(&mut state, *host),
+            Command::Attend => model.revive_hosts(&mut state),
+            Command::Recover(_) => model.end_faults(&mut state),
             Command::Deploy(app) => model.workloads.deploy(app.clone(), &mut state),
             Command::AddStorage(storage, apps) => {
                 model.workloads.storage.push(storage.clone());
@@ -303,13 +388,10 @@ impl Run {
             Command::RejectPods(app) => model.workloads.apps[*app].is_rejected = true,
             Command::BreakApp(app, effect) => model.workloads.apps[*app].own_effect = Some(*effect),
             Command::Repair(app) => model.workloads.repair(*app),
-            Command::Suspend(host) => model.suspend(&mut state, *host),
-            Command::Cordon(host) | Command::Uncordon(host) => {
-                let cordons = matches!(command, Command::Cordon(_));
-                let path = format!("/api/v1/nodes/{}", state.hosts[*host].name);
-                let objects = &mut state.cluster_mut().objects;
-                objects.change(&path, |node| node["spec"]["unschedulable"] = cordons.into());
-            }
+            Command::Suspend(host) => model.suspend(&mut state, *host, true),
+            Command::Resume(host) => model.suspend(&mut state, *host, false),
+            Command::Cordon(host) => model.cordon(&mut state, *host, true),
+            Command::Uncordon(host) => model.cordon(&mut state, *host, false),
             Command::PowerOff(host) => model.cut_power(&mut state, *host),
             Command::PowerOn(host) => model.restore_power(&state, *host),
             Command::Partition(host) | Command::Heal(host) => {
@@ -324,16 +406,11 @@ impl Run {
             _ => {}
         }
 
-        match command {
-            Command::Publish(_) => model.record_publication(now),
-            Command::DropOldBuilds | Command::ForbidRebuilds | Command::RestartController => {}
-            _ => model.record_news(now, NOTICE_DELAY),
-        }
+        model.judge(now, |judge, scene| judge.on_command(scene, command));
         if !delay.is_zero() {
             model.timeline.last_change = now;
         }
-        model.judge.claims.last_command = now;
-        self.rested = now;
+        (self.rested, self.status_read) = (now, now);
         self.awake_until = self.awake_until.max(now + delay);
         drop((model, state));
         self.processes.sync();
@@ -347,11 +424,6 @@ impl Run {
             self.shared
                 .world
                 .arm(*effect, Trigger::At(position.clone()));
-
-            let (mut model, _state) = self.shared.lock();
-            model.judge.faults_until = end;
-            model.judge.claims.last_command = end;
-            model.record_news(end, NOTICE_DELAY);
         }
 
         self.run_until(end, |_| false).await;
@@ -409,16 +481,16 @@ impl Run {
         let watch = |id: HostId| &node_update(&state, id)["spec"]["watch"];
 
         // A broken node has no deadline, unless its guard still runs.
-        let is_updating = |(id, host): (&HostId, &Host)| {
-            host.phase.as_ref().is_some_and(|phase| phase != "Broken")
+        let is_updating = |id: &HostId| {
+            model.phase(*id).is_some_and(|phase| phase != "Broken")
                 || !node_update(&state, *id)["spec"]["download"].is_null()
                 || waits(*id).any(|wait| wait["announced"].is_null())
                 || !watch(*id)["failingSince"].is_null() && watch(*id)["failure"].is_null()
         };
         let has_deadline =
-            model.hosts.iter().any(is_updating) || self.processes.busy_hosts().next().is_some();
+            model.hosts.keys().any(is_updating) || self.processes.busy_hosts().next().is_some();
         let is_unwell = model.hosts.iter().any(|(id, host)| {
-            host.phase.is_some()
+            model.phase(*id).is_some()
                 || !host.harmed_by.is_empty()
                 || host.has_own_problem() && !watch(*id).is_null()
                 || waits(*id).next().is_some()
@@ -436,7 +508,7 @@ impl Run {
     /// Moves the wall clock to the next time at which something can happen, but not beyond `end`.
     fn jump(&mut self, end: Timestamp) {
         let (mut model, mut state) = self.shared.lock();
-        model.judge_rest(&state);
+        model.judge_status(&state);
 
         let now = state.now;
         let target = next_stop(&model, &state).min(end);
@@ -447,7 +519,8 @@ impl Run {
             .div_ceil(TICK_INTERVAL.as_secs());
         state.suspend(TICK_INTERVAL * u32::try_from(ticks).unwrap());
         self.awake_until = state.now + ROUND_DURATION;
-        self.rested = state.now;
+        (self.rested, self.status_read) = (state.now, state.now);
+        model.judge(state.now, Judge::on_tick);
     }
 
     /// Advances all models, and lets all tasks run. Stops early if `is_done` returns true.
@@ -478,6 +551,7 @@ impl Run {
 
     fn observe_packages(&mut self) {
         let (mut model, mut state) = self.shared.lock();
+        self.changing.retain(|host| model.hosts.contains_key(host));
         for host in std::mem::take(&mut self.changing) {
             let installed = installed_versions(&state.hosts[host].disk);
             model.observe_packages(state.now, host, &installed);
@@ -501,33 +575,46 @@ impl Run {
             model.timeline.last_change = state.now;
         }
         model.tick_addons(&mut state);
-        model.judge_tick(&state);
+        model.track_outages(state.now);
+        model.judge(state.now, Judge::on_tick);
+        if self.status_read + STATUS_INTERVAL <= state.now {
+            self.status_read = state.now;
+            model.judge_status(&state);
+        }
 
         if shares_status(&state) {
             self.shared_status.record(&state);
         }
     }
 
-    /// Runs until nothing happens anymore, and checks the final state.
-    async fn finish(mut self) -> Outcome {
+    async fn come_to_rest(&mut self) {
         while !self.is_at_rest() && !self.must_stop() {
             self.tick(&|_| false).await;
         }
+    }
+
+    /// Runs until nothing happens anymore, and checks the final state.
+    async fn finish(mut self) -> Outcome {
+        self.come_to_rest().await;
 
         let is_restless = self.is_restless();
         let (mut model, state) = self.shared.lock();
+        model.judge_status(&state);
         if is_restless {
             let text = "the cluster does not come to rest, so the run ends early".into();
-            model.violate(state.now, Invariant::CyclesEnd, "no rest", text);
-        } else {
-            model.judge_rest(&state);
+            model.judge(state.now, |judge, _| {
+                judge.violate(Promise::Recovers, "no rest", text)
+            });
         }
-        model.judge_end(state.now);
-        model.judge_orphans(state.now);
+
         Outcome {
             timeline: format!("{}\n{}", model.timeline.text(), model.summary()),
             violations: model.judge.violations.clone(),
-            harmful_builds: model.judge.harmful_builds.len(),
+            harmful_builds: model.judge.harmful_builds(),
+            is_ordinary: model.judge.is_ordinary(),
+            cost: model.ledger.cost.clone(),
+            calls: model.ledger.calls,
+            arrivals: model.arrivals(),
             footprints: self.footprints,
             positions: self.positions,
             has_fired: self.has_fired,
@@ -541,7 +628,8 @@ fn shares_status(state: &State) -> bool {
     manager(state)["spec"]["rollout"]["shareStatus"] == true
 }
 
-/// Returns the next time at which the wall clock can make smartup or a fault act.
+/// Returns the next time at which the wall clock can make smartup or a fault act, or at which
+/// the judge must look.
 fn next_stop(model: &Model, state: &State) -> Timestamp {
     let now = state.now;
     let time = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
@@ -585,6 +673,7 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
         .chain(rebuilds)
         .chain(experiments)
         .chain(onsets)
+        .chain(model.judge.deadlines())
         .filter(|stop| now < *stop)
         .fold(
             calendar::next_multiple(now, period).min(now + CHECK_INTERVAL),
@@ -617,40 +706,4 @@ fn enable_updates(state: &mut State) {
     });
     let collection = manager_path().trim_end_matches("/default").to_owned();
     write_manager(state, "POST", collection, manager);
-}
-
-fn write_manager(state: &mut State, method: &str, path: String, body: Value) {
-    let request = ApiRequest {
-        method: method.into(),
-        path,
-        query: String::new(),
-        body,
-    };
-    let now = state.now;
-    write_custom_resource(&mut state.cluster_mut().objects, &request, now);
-}
-
-/// Lifts all automatic bans and releases all suspects, as `smartup updates unban` does.
-fn lift_bans(state: &mut State) {
-    let canary = super::model::manager(state)["status"]["canary"].clone();
-    let canary: updates_api::api::CanaryStatus = serde_json::from_value(canary).unwrap();
-    let versions = canary
-        .bans
-        .iter()
-        .flat_map(|ban| ban.versions.clone())
-        .chain(
-            canary
-                .suspects
-                .iter()
-                .flat_map(|suspect| suspect.versions.clone()),
-        )
-        .collect();
-
-    let annotations = json!({ RELEASE_ANNOTATION: canary.release_annotation(&versions, "") });
-    write_manager(
-        state,
-        "PATCH",
-        manager_path(),
-        json!({ "metadata": { "annotations": annotations } }),
-    );
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::judge::Violation;
+use super::promises::Violation;
 use super::script::Script;
 use crate::sweep::{describe, faults_by_priority, sample_size};
 

@@ -74,23 +74,6 @@ impl Fault {
         !self.delay.is_zero()
     }
 
-    /// Returns the main reason why the fault is hard to find.
-    pub fn class(&self) -> &'static str {
-        if self.is_late() {
-            "late fault"
-        } else if self.effect.needs_application() {
-            "fault of an application"
-        } else if self.acts_at_boot {
-            "fault after a boot"
-        } else if self.needs_load {
-            "fault under load"
-        } else if self.partner.is_some() {
-            "fault of a pair"
-        } else {
-            "immediate fault"
-        }
-    }
-
     pub fn has_partner(&self, installed: &Versions, booted: &Versions) -> bool {
         self.partner
             .as_ref()
@@ -133,6 +116,8 @@ pub(super) struct Build {
     /// True if a host can neither download nor rebuild the previous version.
     pub lacks_predecessor: bool,
     pub installations: usize,
+    /// True after a person has made the build harmless on all hosts.
+    pub is_cured: bool,
     /// The time that a host needs for a boot while this build is installed.
     pub boot_time: Option<Duration>,
 }
@@ -144,10 +129,6 @@ impl Build {
 
     pub fn needs_reboot(&self) -> bool {
         self.is_kernel() || self.requests_reboot
-    }
-
-    pub fn needs_drain(&self) -> bool {
-        self.needs_reboot() || self.name == "containerd"
     }
 
     pub fn is_bad(&self) -> bool {
@@ -166,17 +147,42 @@ impl Build {
 
     /// Returns true if a host can return from this build without a person.
     pub fn is_reversible(&self) -> bool {
-        !self.breaks(Effect::Boot) || self.is_kernel()
+        self.is_kernel() || !self.breaks(Effect::Boot) && !self.lacks_predecessor
     }
 
-    /// Returns true if a host has the fault of this build, which can still wait for load or time. The
-    /// host has `installed` now, and had `booted` at its boot.
-    pub fn affects(&self, host: HostId, installed: &Versions, booted: &Versions) -> bool {
+    /// Returns the other half of a bad pair, in the form `name=version`.
+    pub fn partner(&self) -> Option<String> {
+        let (name, version) = self.fault.as_ref()?.partner.as_ref()?;
+        Some(format!("{name}={version}"))
+    }
+
+    /// Returns true if a ban of `bad`, or of its other half, can withhold this build.
+    pub fn depends_on(&self, bad: &Self) -> bool {
+        let partner = bad.bad().partner.iter().map(|(name, _)| name);
+        let mut withheld = partner.chain([&bad.name]);
+        withheld.any(|name| {
+            *name == self.name
+                || self
+                    .needs
+                    .as_ref()
+                    .is_some_and(|(needed, _)| needed == name)
+        })
+    }
+
+    /// Returns true if a bad build and its other half are in use on a host that has `installed` now, and had
+    /// `booted` at its boot.
+    pub fn is_active(&self, installed: &Versions, booted: &Versions) -> bool {
         self.fault.as_ref().is_some_and(|fault| {
             fault.active_version(&self.name, installed, booted) == self.version
                 && fault.has_partner(installed, booted)
-                && (self.only_on.is_empty() || self.only_on.contains(&host))
         })
+    }
+
+    /// Returns true if a host has the fault of this build, which can still wait for load or time.
+    pub fn affects(&self, host: HostId, installed: &Versions, booted: &Versions) -> bool {
+        self.is_active(installed, booted)
+            && !self.is_cured
+            && (self.only_on.is_empty() || self.only_on.contains(&host))
     }
 }
 

@@ -4,14 +4,14 @@
 
 mod episodes;
 mod faults;
-mod growth;
-mod judge;
+mod promises;
+mod years;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use integration_simulation::updates::{Invariant, Outcome, Script};
+use integration_simulation::updates::{Outcome, Promise, Script};
 
 fn path(directory: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -25,11 +25,11 @@ fn read_script(path: &Path) -> Script {
         .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-fn violated(outcome: &Outcome) -> BTreeSet<Invariant> {
+fn violated(outcome: &Outcome) -> BTreeSet<Promise> {
     outcome
         .violations
         .iter()
-        .map(|violation| violation.invariant)
+        .map(|violation| violation.promise)
         .collect()
 }
 
@@ -65,7 +65,7 @@ fn check_scenario(name: &str) {
     assert_eq!(
         violated(&outcome),
         known,
-        "the violated invariants must be the known failures"
+        "the broken promises must be the known failures"
     );
 }
 
@@ -288,7 +288,7 @@ fn check_sweep(file: &str, sample: usize) {
     let script = read_script(&path("sweeps").join(file));
     let mut violations = script.sweep(sample);
 
-    violations.retain(|violation, _| !script.known_failures.contains_key(&violation.invariant));
+    violations.retain(|violation, _| !script.known_failures.contains_key(&violation.promise));
     assert!(
         violations.is_empty(),
         "to replay a fault, set SIM_FAULT: {violations:#?}"

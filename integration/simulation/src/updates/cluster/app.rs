@@ -190,14 +190,6 @@ impl App {
                 .is_some_and(|hosts| !hosts.contains(&host))
     }
 
-    /// Returns true if a new container can fail on a healthy host.
-    pub fn has_defect(&self) -> bool {
-        self.lacks_config
-            || self.image_only_on.is_some()
-            || self.own_effect.is_some()
-            || self.has(Behavior::NeedsPerson)
-    }
-
     pub fn has_startup_probe(&self) -> bool {
         self.start > self.probe
     }
@@ -209,17 +201,29 @@ impl App {
             .or(self.min_available)
     }
 
-    /// Returns true if an extra pod on another node would be ready, and would satisfy the PDB.
-    pub fn can_surge(&self) -> bool {
+    /// Returns the number of ready pods in a healthy cluster with this number of nodes.
+    pub fn usual_pods(&self, nodes: usize) -> usize {
+        match self.kind {
+            Kind::DaemonSet => nodes,
+            _ if self.has(Behavior::LeaderOnly) => 1,
+            _ => self.replicas,
+        }
+    }
+
+    /// Returns true if the pods receive requests, and another node can run a second ready pod.
+    pub fn is_stateless_service(&self) -> bool {
         self.kind == Kind::Deployment
-            && self.has(Behavior::Service)
+            && (self.has(Behavior::Service) || self.software == Software::Dns)
             && self.pinned.is_none()
+            && !self.has_volume()
+            && !self.has(Behavior::LeaderOnly)
+    }
+
+    /// Returns true if an extra pod on another node would satisfy the PDB.
+    pub fn can_surge(&self) -> bool {
+        self.is_stateless_service()
             && self.max_unavailable != Some(0)
             && self.min_available <= Some(self.replicas)
-            && !self.has_volume()
-            && !self.has_defect()
-            && !self.has(Behavior::LeaderOnly)
-            && !self.has(Behavior::ToleratesAll)
     }
 
     pub(super) fn labels(&self) -> Value {

@@ -26,23 +26,51 @@ impl Workloads {
         for (path, object) in [owner, app.claim(), app.service()].into_iter().flatten() {
             state.cluster_mut().objects.put(&path, object);
         }
-        let (index, first_pod, started) =
-            (self.apps.len(), self.pods.len(), state.now - INITIAL_AGE);
         self.apps.push(app);
+        self.start_missing_pods(self.apps.len() - 1, state.now - INITIAL_AGE);
+    }
 
+    /// Creates the missing pods of a workload as if they had been ready since `started`.
+    fn start_missing_pods(&mut self, index: usize, started: Timestamp) {
         while let Some((name, host)) = self.missing_pod(index) {
             let first = self.apps[index]
                 .first_hosts
-                .get(self.pods.len() - first_pod);
-            let host = host.or(first.copied()).or_else(|| self.best_host(index));
+                .get(self.pods_of(index).count());
+            let first = first.copied().filter(|host| self.nodes.contains_key(host));
+            let Some(host) = host.or(first).or_else(|| self.best_host(index)) else {
+                return;
+            };
 
-            let pod = self.create_pod(index, &name, host, started);
+            let pod = self.create_pod(index, &name, Some(host), started);
             pod.container = Container::Running {
                 started,
                 is_ready: true,
                 changed: started,
             };
             pod.shown.container = pod.container.clone();
+        }
+    }
+
+    /// Removes a node whose pods already run elsewhere.
+    pub fn remove_node(&mut self, host: HostId, state: &mut State) {
+        self.nodes.remove(&host);
+        self.resize_daemon_sets(state);
+
+        let removed = Vec::from_iter(self.pods.extract_if(.., |pod| pod.host() == Some(host)));
+        for pod in &removed {
+            state.cluster_mut().objects.remove(&pod.path);
+        }
+        for app in removed.iter().filter_map(Pod::app) {
+            self.start_missing_pods(app, state.now - INITIAL_AGE);
+        }
+        self.publish(state);
+    }
+
+    /// Stores the number of nodes in the status of each `DaemonSet`.
+    pub fn resize_daemon_sets(&self, state: &mut State) {
+        for app in self.apps.iter().filter(|app| app.kind == Kind::DaemonSet) {
+            let (path, object) = app.object(self.nodes.len());
+            state.cluster_mut().objects.put(&path, object);
         }
     }
 
@@ -182,9 +210,8 @@ impl Workloads {
         let owner = Owner::Probe(request.parse().unwrap());
 
         let mut pod = Pod::new((namespace, &name), self.created, owner, object.clone(), now);
-        pod.shown.host = NAMES
-            .iter()
-            .position(|name| object["spec"]["nodeName"] == *name);
+        let mut hosts = self.nodes.keys().copied();
+        pod.shown.host = hosts.find(|host| object["spec"]["nodeName"] == NAMES[*host]);
         let path = pod.path.clone();
         self.pods.push(pod);
         path

@@ -20,7 +20,8 @@ impl Workloads {
 
         if !pod.is_pending()
             && !pod.is_deleted()
-            && let Some((name, required, healthy)) = pod.app().and_then(|app| self.budget_of(app))
+            && let Some((name, required, apps)) = pod.app().and_then(|app| self.budget_of(app))
+            && let healthy = self.healthy_pods(&apps)
             && healthy - usize::from(pod.seems_ready()) < required
         {
             return Eviction::Refused(format!(
@@ -30,15 +31,13 @@ impl Workloads {
         Eviction::Allowed(index)
     }
 
-    /// Returns the name of the PDB of a workload, with its required and its healthy pods.
-    fn budget_of(&self, app: usize) -> Option<(&str, usize, usize)> {
+    /// Returns the name of the PDB of a workload, its required pods, and the workloads that it selects.
+    pub fn budget_of(&self, app: usize) -> Option<(&str, usize, Vec<usize>)> {
         if let Some(required) = self.apps[app].required_pods() {
-            let name = self.apps[app].name.as_str();
-            return Some((name, required, self.healthy_pods(&[app])));
+            return Some((&self.apps[app].name, required, vec![app]));
         }
 
         let budget = self.budgets.iter().find(|b| b.apps.contains(&app))?;
-        let healthy = self.healthy_pods(&budget.apps);
-        Some((budget.name.as_str(), budget.required, healthy))
+        Some((&budget.name, budget.required, budget.apps.clone()))
     }
 }

@@ -65,8 +65,10 @@ impl Workloads {
     fn observe_nodes(&mut self, state: &State, has_api: bool) {
         for (host, node) in &mut self.nodes {
             let name = &state.hosts[*host].name;
-            let object = state.node(name).expect("the Node exists");
-            let is_ready = object["status"]["conditions"][0]["status"] == "True";
+            // A host that joins has no Node until its kubelet has started.
+            let is_ready = state
+                .node(name)
+                .is_some_and(|object| object["status"]["conditions"][0]["status"] == "True");
 
             node.is_connected = has_api && state.runs_kubelet(0, name);
             node.unready_since = (!is_ready).then(|| node.unready_since.unwrap_or(state.now));
@@ -76,9 +78,7 @@ impl Workloads {
 
     pub fn observe_taints(&mut self, state: &State) {
         for (host, node) in &mut self.nodes {
-            let object = state
-                .node(&state.hosts[*host].name)
-                .expect("the Node exists");
+            let object = state.node(&state.hosts[*host].name).unwrap_or(&Value::Null);
             let mut taints = object["spec"]["taints"].as_array().into_iter().flatten();
             node.is_cordoned = object["spec"]["unschedulable"] == true;
             node.is_avoided = taints.any(|taint| taint["effect"] == "PreferNoSchedule");
@@ -141,13 +141,7 @@ impl Workloads {
 
     /// Returns true if a workload has fewer ready pods than usual.
     pub fn is_degraded(&self, index: usize) -> bool {
-        let app = &self.apps[index];
-        let usual = match app.kind {
-            Kind::DaemonSet => self.nodes.len(),
-            _ if app.has(Behavior::LeaderOnly) => 1,
-            _ => app.replicas,
-        };
-        self.ready_pods(index) < usual
+        self.ready_pods(index) < self.apps[index].usual_pods(self.nodes.len())
     }
 
     /// Returns true if a pod is ready, and its host lets the pod respond to its clients.

@@ -9,12 +9,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 pub use self::words::Vocabulary;
-use self::words::{Words, duration, host};
+pub(super) use self::words::duration;
+use self::words::{Words, host};
 use super::calendar::{DAY, Windows};
 use super::cluster::{App, Behavior, Provider, Storage};
-use super::judge::{Cost, Invariant};
+use super::cost::Cost;
+use super::promises::Promise;
 use super::truth::{Build, Effect, Fault, KERNEL, Versions};
-use crate::{A1, HostId};
+use crate::{A1, A2, HostId};
 
 #[derive(Debug, Clone, Copy, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
@@ -36,6 +38,14 @@ enum Keyword {
     BreakApp,
     Repair,
     Suspend,
+    Resume,
+    EmergencyStop,
+    Approve,
+    UpdateNow,
+    Join,
+    Leave,
+    Attend,
+    Recover,
     Cordon,
     Uncordon,
     PowerOff,
@@ -50,6 +60,7 @@ enum Keyword {
     Faults,
     Baseline,
     NoOutage,
+    Patched,
     MeasureState,
     Run,
 }
@@ -66,12 +77,25 @@ pub(super) enum Command {
     DropOldBuilds,
     ForbidRebuilds,
     Unban,
+    /// Lifts the ban of one version, or releases its suspect. Only a printed command does this.
+    Release(String),
+    /// Requests a check for updates. Only a printed command does this.
+    Check,
     LoseImage(usize),
     LoseConfig(usize),
     RejectPods(usize),
     BreakApp(usize, Effect),
     Repair(usize),
     Suspend(HostId),
+    Resume(HostId),
+    Approve,
+    UpdateNow(HostId),
+    Join(HostId),
+    Leave(HostId),
+    /// Revives the hosts, and runs the commands that the status prints.
+    Attend,
+    /// Ends all faults, publishes these corrected builds, and checks "Recovers".
+    Recover(Vec<Build>),
     Cordon(HostId),
     Uncordon(HostId),
     PowerOff(HostId),
@@ -93,16 +117,20 @@ pub(super) enum Command {
     Baseline(Cost),
     /// Checks that the workload with this index has had no outage so far.
     NoOutage(usize),
+    Patched,
     MeasureState,
 }
 
 #[derive(Debug, Clone)]
 pub struct Script {
-    pub(super) hosts: Vec<HostId>,
+    /// The hosts at the start of the run.
+    pub(super) first_hosts: Vec<HostId>,
+    /// The hosts after the last command.
+    hosts: Vec<HostId>,
     pub(super) commands: Vec<(String, Command)>,
     pub(super) packages: Versions,
-    /// The invariants that smartup is known to violate, each with the name of its finding.
-    pub known_failures: BTreeMap<Invariant, String>,
+    /// The promises that smartup is known to break, each with the name of its finding.
+    pub known_failures: BTreeMap<Promise, String>,
     pub vocabulary: Vocabulary,
     /// The kind of violation that ends the run. The default is to run all commands.
     pub stop_at: Option<String>,
@@ -117,6 +145,7 @@ impl FromStr for Script {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let empty = |upstream| Self {
+            first_hosts: crate::NODES.into(),
             hosts: crate::NODES.into(),
             commands: Vec::new(),
             packages: [(KERNEL.into(), 1)].into(),
@@ -165,6 +194,7 @@ impl Script {
         }
 
         self.hosts = (0..servers).chain(A1..A1 + agents).collect();
+        self.first_hosts.clone_from(&self.hosts);
         Ok(())
     }
 
@@ -173,13 +203,11 @@ impl Script {
         Ok(Some(match words.command()? {
             Keyword::Cluster => return self.set_hosts(words).map(|()| None),
             Keyword::KnownFailure => {
-                let invariant = words
+                let promise = words
                     .next()?
                     .parse()
-                    .ok()
-                    .and_then(Invariant::from_repr)
-                    .ok_or("no invariant has this number")?;
-                self.known_failures.insert(invariant, words.next()?.into());
+                    .map_err(|_| "no promise has this name")?;
+                self.known_failures.insert(promise, words.next()?.into());
                 return Ok(None);
             }
             Keyword::NightlyWindows => {
@@ -210,6 +238,19 @@ impl Script {
             }
             Keyword::Repair => Command::Repair(self.app(words.next()?)?),
             Keyword::Suspend => Command::Suspend(host(words.next()?, &self.hosts)?),
+            Keyword::Resume => match words.next() {
+                Ok(name) => Command::Resume(host(name, &self.hosts)?),
+                Err(_) => Command::Set(json!({ "suspend": null, "suspension": null })),
+            },
+            Keyword::EmergencyStop => {
+                Command::Set(json!({ "suspend": true, "suspension": { "abort": true } }))
+            }
+            Keyword::Approve => Command::Approve,
+            Keyword::UpdateNow => Command::UpdateNow(host(words.next()?, &self.hosts)?),
+            Keyword::Join => self.join(words.next()?)?,
+            Keyword::Leave => self.leave(words.next()?)?,
+            Keyword::Attend => Command::Attend,
+            Keyword::Recover => Command::Recover(self.corrections()),
             Keyword::Cordon => Command::Cordon(host(words.next()?, &self.hosts)?),
             Keyword::Uncordon => Command::Uncordon(host(words.next()?, &self.hosts)?),
             Keyword::PowerOff => Command::PowerOff(host(words.next()?, &self.hosts)?),
@@ -224,6 +265,7 @@ impl Script {
             Keyword::Faults => Command::Faults(duration(words.next()?)?),
             Keyword::Baseline => Command::Baseline(self.cost(words)?),
             Keyword::NoOutage => Command::NoOutage(self.app(words.next()?)?),
+            Keyword::Patched => Command::Patched,
             Keyword::MeasureState => Command::MeasureState,
             Keyword::Run => match words
                 .value("until")
@@ -237,6 +279,65 @@ impl Script {
                 Some(Err(_)) => return Err("expected until=window or until=HOST:PHASE".into()),
             },
         }))
+    }
+
+    /// Returns the hosts that only join during the run.
+    pub(super) fn joining_hosts(&self) -> impl Iterator<Item = HostId> {
+        self.commands
+            .iter()
+            .filter_map(|(_, command)| match command {
+                Command::Join(host) => Some(*host),
+                _ => None,
+            })
+    }
+
+    fn join(&mut self, name: &str) -> Result<Command, String> {
+        let id = host(name, &[A1, A2])?;
+        if self.first_hosts.contains(&id) || self.joining_hosts().any(|other| other == id) {
+            return Err("only a new agent node can join".into());
+        }
+
+        self.hosts.push(id);
+        Ok(Command::Join(id))
+    }
+
+    fn leave(&mut self, name: &str) -> Result<Command, String> {
+        let id = host(name, &self.hosts)?;
+        if id < A1 {
+            return Err("only an agent node can leave".into());
+        }
+
+        self.hosts.retain(|other| *other != id);
+        Ok(Command::Leave(id))
+    }
+
+    /// Returns a new version of each package whose newest version is bad, or is one half of a bad pair.
+    fn corrections(&mut self) -> Vec<Build> {
+        let published = self
+            .commands
+            .iter()
+            .filter_map(|(_, command)| match command {
+                Command::Publish(build) => Some(build),
+                _ => None,
+            });
+
+        let mut corrections = Vec::new();
+        for build in published.clone() {
+            let is_half = published
+                .clone()
+                .any(|b| b.partner() == Some(build.to_string()));
+            let newest = self.packages.get_mut(&build.name).unwrap();
+            if (build.is_bad() || is_half) && *newest == build.version {
+                *newest += 1;
+                corrections.push(Build {
+                    version: *newest,
+                    fault: None,
+                    harmless_installation: None,
+                    ..build.clone()
+                });
+            }
+        }
+        corrections
     }
 
     fn app(&self, name: &str) -> Result<usize, String> {

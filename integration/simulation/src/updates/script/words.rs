@@ -114,7 +114,7 @@ impl<'a> Words<'a> {
 }
 
 /// Parses a duration such as `90s`, `12m` or `2d3h`.
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
+pub(in crate::updates) fn duration(text: &str) -> Result<Duration, String> {
     let span = text.parse::<jiff::Span>();
     let duration =
         span.and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()));

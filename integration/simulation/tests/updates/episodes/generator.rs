@@ -1,32 +1,45 @@
 //! Generates the script of a random episode. The first choice of each list is the simplest, so that
 //! proptest shrinks a script toward that choice.
-
-use std::collections::BTreeMap;
+//!
+//! The generator, and never the judge, keeps the conditions of a promise out of its class of episodes.
 
 use proptest::bool::weighted;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// All times are minutes after the start of the run, which is on Thursday at 12:00.
-const HOUR: u64 = 60;
-const DAY: u64 = 24 * HOUR;
-/// The time that a good update with a reboot takes on one node.
-const UPDATE_DURATION: u64 = 3;
+use super::plot::{BadBuild, Cluster, DAY, Episode, HOUR, Incident, Placed, Release};
 
-const CLUSTERS: [(&str, &[&str]); 5] = [
-    ("servers=1", &["s1"]),
-    ("servers=1 agents=1", &["a1", "s1"]),
-    ("servers=1 agents=2", &["a2", "a1", "s1"]),
-    ("servers=3", &["s2", "s3", "s1"]),
-    ("servers=3 agents=2", &["a2", "a1", "s2", "s3", "s1"]),
-];
-/// The applications with their options and probabilities. `HOST` stands for a random host.
+/// The faults that an episode can have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// No fault, and no setting that delays a fix. "Punctual" applies.
+    Ordinary,
+    /// One bad version with the default settings. "Undoes" applies.
+    OneBadVersion,
+    Anything,
+}
+
+impl Kind {
+    pub fn of_seed(seed: u64) -> Self {
+        match seed % 4 {
+            0 => Self::Ordinary,
+            1 => Self::OneBadVersion,
+            _ => Self::Anything,
+        }
+    }
+}
+
+const CLUSTERS: [Cluster; 5] = [(1, 0), (1, 1), (1, 2), (3, 0), (3, 2)];
+/// The applications that work, with their options and probabilities. `HOST` stands for a random host.
 const APPS: [(&str, &str, f64); 17] = [
     ("web", "replicas=3 pdb=1", 0.2),
-    ("wiki", "uses-host on=HOST", 0.4),
-    ("shop", "replicas=2 uses-host volume", 0.3),
-    ("logs", "kind=daemonset", 0.4),
+    ("ingress", "service on=HOST", 0.4),
+    ("api", "service min-available=1", 0.15),
+    ("front", "service replicas=2 uses-host", 0.15),
+    ("wiki", "uses-host on=HOST", 0.3),
+    ("shop", "replicas=2 uses-host volume", 0.2),
+    ("logs", "kind=daemonset", 0.3),
     ("storage", "kind=daemonset uses-host", 0.15),
     ("db", "kind=statefulset pinned=HOST", 0.35),
     ("store", "kind=statefulset replicas=3 start=1m", 0.1),
@@ -34,12 +47,21 @@ const APPS: [(&str, &str, f64); 17] = [
     ("metrics", "kind=statefulset start=15m", 0.04),
     ("billing", "kind=deployment probe=2m", 0.04),
     ("source", "replicas=2 leader-only", 0.08),
-    ("vault", "kind=statefulset replicas=3 needs-person", 0.04),
     ("zigbee", "pinned=HOST uses-host", 0.15),
     ("printer", "pinned=HOST node-name", 0.08),
-    ("policy", "replicas=2 pdb=1 webhook", 0.06),
     ("operator", "tolerates-all", 0.06),
+];
+/// The applications that need a person, or that can keep other pods from starting.
+const DIFFICULT_APPS: [(&str, &str, f64); 3] = [
+    ("vault", "kind=statefulset replicas=3 needs-person", 0.04),
+    ("policy", "replicas=2 pdb=1 webhook", 0.06),
     ("ledger", "pdb=0 on=HOST", 0.04),
+];
+/// `HOSTS` stands for up to three hosts.
+const ADD_ONS: [&str; 3] = [
+    "app files kind=statefulset\nlonghorn files on=HOSTS replicas=3 rebuild=10m",
+    "rook osds=2 recovery=5m",
+    "app kafka kind=statefulset replicas=3 pdb=0 drain-cleaner",
 ];
 const APP_DEFECTS: [&str; 7] = [
     "lose-config APP",
@@ -50,8 +72,52 @@ const APP_DEFECTS: [&str; 7] = [
     "break-app APP breaks=application",
     "break-app APP breaks=process",
 ];
+
+/// The settings that delay no fix beyond its window.
+const SETTINGS: [(&str, f64); 11] = [
+    ("set maxUnavailable=2", 0.2),
+    ("set reboot=always", 0.06),
+    ("set rollout.fitWindow=true", 0.08),
+    ("set healthChecks.watchTime=1h", 0.06),
+    ("set healthChecks.watchTime=0m", 0.04),
+    ("set healthChecks.settleTime=5m", 0.06),
+    ("set drain.preferNoScheduleTaint=false", 0.06),
+    ("set drain.forceReboot=true", 0.04),
+    ("set drain.disableEviction=true", 0.03),
+    ("set timeouts.drain=20m", 0.04),
+    ("set host.rollback=manual", 0.04),
+];
+const DELAYING_SETTINGS: [(&str, f64); 7] = [
+    (r#"set stageDelays={"fast":0,"slow":0,"stable":0}"#, 0.1),
+    (r#"set securityDelays={"fast":0,"slow":1,"stable":2}"#, 0.05),
+    (
+        r#"set groups=[{"name":"dev","nodeSelector":{"kubernetes.io/hostname":"HOST"},"soakTime":"2h"}]"#,
+        0.12,
+    ),
+    ("set approval=manual", 0.1),
+    ("set reboot=never", 0.05),
+    (r#"set pilotNodes=["HOST"]"#, 0.03),
+    (r#"set rollout.upstreamClusters=[{"name":"dev"}]"#, 0.02),
+];
+
+/// A point release of Debian has about 15 packages for a small host.
+const POINT_RELEASE: &str = "publish security apt
+publish base-files
+publish security dbus reboot
+publish security expat
+publish security glib
+publish security gnutls
+publish gzip
+publish security krb5
+publish nano
+publish security perl
+publish security python
+publish sed
+publish sqlite
+publish systemd
+publish security xz";
 /// The good part of a release, with the probabilities.
-const GOOD_BUILDS: [(&str, f64); 9] = [
+const GOOD_BUILDS: [(&str, f64); 10] = [
     ("publish security kernel", 0.6),
     ("publish security openssl", 0.6),
     ("publish security sudo", 0.3),
@@ -60,10 +126,11 @@ const GOOD_BUILDS: [(&str, f64); 9] = [
         "publish security zlib\npublish security curl needs=zlib",
         0.15,
     ),
-    ("publish security libc reboot", 0.1),
+    ("publish security libc reboot", 0.15),
     ("publish security containerd", 0.1),
     ("publish security driver reboot boot=5m", 0.03),
     ("publish tzdata", 0.2),
+    (POINT_RELEASE, 0.08),
 ];
 /// The names are at both ends of the alphabet, which is the order of a search.
 const BAD_PACKAGES: [&str; 5] = ["bind", "tool", "kernel", "firmware reboot", "containerd"];
@@ -87,70 +154,85 @@ const HOST_CONDITIONS: [&str; 6] = [
     "with=module",
 ];
 /// The start and the end of each incident, other than the fault of a host.
-const INCIDENTS: [(&str, &str); 6] = [
+const INCIDENTS: [(&str, &str); 4] = [
     ("restart-controller", ""),
     ("power-off HOST", "power-on HOST"),
     ("partition HOST", "heal HOST"),
     ("stop-controller", "start-controller"),
-    ("set maxUnavailable=2", ""),
-    ("suspend HOST", ""),
+];
+/// What an administrator does in any cluster. `NEW` stands for a new agent node, and `OLD` for one that leaves.
+const ROUTINES: [(&str, &str); 3] = [("update-now HOST", ""), ("join NEW", ""), ("leave OLD", "")];
+const SUSPENSIONS: [(&str, &str); 3] = [
+    ("emergency-stop", "resume"),
+    ("emergency-stop", "resume"),
+    ("suspend HOST", "resume HOST"),
 ];
 
-/// Commands in which `HOST` stands for the host with this index, modulo the size of the cluster.
-type Placed = (String, usize);
+/// Returns the scripts of the episodes of one kind.
+pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
+    // The factor for the probability of whatever only the last kind has.
+    let anything = if kind == Kind::Anything { 1.0 } else { 0.0 };
+    let (first_bad, custom) = match kind {
+        Kind::Ordinary => (0.0, 1.0),
+        Kind::OneBadVersion => (1.0, 0.0),
+        Kind::Anything => (0.65, 1.0),
+    };
 
-/// Something that goes wrong regardless of the updates.
-#[derive(Debug, Clone)]
-struct Incident {
-    start: String,
-    end: String,
-    host: usize,
-    /// The index of a release, and the part of its rollout that has passed, in tenths. `None` for the
-    /// start of the run.
-    during: Option<(u64, u64)>,
-    /// `None` if the incident outlasts the episode.
-    duration: Option<u64>,
-}
-
-#[derive(Debug, Clone)]
-struct Episode {
-    cluster: (&'static str, &'static [&'static str]),
-    /// The good builds for each window. The last window has no release, so that smartup can catch up.
-    releases: Vec<Vec<&'static str>>,
-    incident: Option<Incident>,
-    apps: Vec<Option<(Placed, Option<Incident>)>>,
-    bad: Option<Placed>,
-    repository: Vec<&'static str>,
-    is_nightly: bool,
-}
-
-/// Returns the scripts of episodes. Two thirds of the episodes have a bad version.
-pub fn scripts() -> impl Strategy<Value = String> {
+    let difficult =
+        DIFFICULT_APPS.map(|(name, options, chance)| (name, options, chance * anything));
     let apps: Vec<_> = APPS
         .into_iter()
-        .map(|(name, options, probability)| sometimes(probability, app(name, options)))
+        .chain(difficult)
+        .map(|(name, options, chance)| sometimes(chance, app(name, options, 0.15 * anything)))
         .collect();
+    let settings: Vec<_> = SETTINGS
+        .map(|(line, chance)| (line, chance * custom))
+        .into_iter()
+        .chain(DELAYING_SETTINGS.map(|(line, chance)| (line, chance * anything)))
+        .collect();
+    let incidents = [
+        sometimes(0.7 * anything, host_incident()).boxed(),
+        sometimes(0.25 * anything, incident(one_of(&SUSPENSIONS), 0.95)).boxed(),
+        sometimes(0.35, incident(one_of(&ROUTINES), 0.6)).boxed(),
+    ];
+
     let parts = (
-        // Every episode has an incident, but a shrunk episode does not need one.
-        sometimes(1.0, host_incident()),
+        incidents,
         apps,
+        sometimes(0.25, select(&ADD_ONS[..])),
+        (some_of(&settings), host()),
         releases(),
-        sometimes(2.0 / 3.0, bad_build()),
-        some_of(&[("forbid-rebuilds", 0.1), ("drop-old-builds", 0.1)]),
+        [first_bad, 0.15 * anything].map(|chance| sometimes(chance, bad_build())),
+        some_of(&[
+            ("forbid-rebuilds", 0.1 * anything),
+            ("drop-old-builds", 0.1),
+        ]),
         weighted(0.5),
         select(&CLUSTERS[..]),
     );
-
     parts.prop_map(
-        |(incident, apps, releases, bad, repository, is_nightly, cluster)| {
+        move |(
+            incidents,
+            apps,
+            add_on,
+            settings,
+            releases,
+            bad,
+            repository,
+            is_nightly,
+            cluster,
+        )| {
             Episode {
+                kind,
                 cluster,
-                releases,
-                incident,
-                apps,
-                bad,
-                repository,
                 is_nightly,
+                settings: (settings.0.join("\n"), settings.1),
+                apps: apps.into_iter().flatten().collect(),
+                add_on,
+                releases,
+                bad: bad.into_iter().flatten().collect(),
+                repository,
+                incidents: incidents.into_iter().flatten().collect(),
             }
             .script()
         },
@@ -158,19 +240,31 @@ pub fn scripts() -> impl Strategy<Value = String> {
 }
 
 /// A third of the episodes start without a reboot, so that a later boot activates several updates.
-fn releases() -> impl Strategy<Value = Vec<Vec<&'static str>>> {
-    (vec(some_of(&GOOD_BUILDS), 1..=3), weighted(1.0 / 3.0)).prop_map(
-        |(mut releases, boots_later)| {
-            if boots_later {
-                let needs_boot =
-                    |build: &mut &str| build.contains("kernel") || build.contains("reboot");
-                let later: Vec<_> = releases[0].extract_if(.., needs_boot).collect();
-                releases.insert(1, later);
-                releases.truncate(3);
-            }
-            releases
-        },
-    )
+fn releases() -> impl Strategy<Value = Vec<Release>> {
+    // A release can just make a window, just miss it, or appear while the window is open.
+    let delay = select(
+        &[
+            0,
+            5 * HOUR,
+            13 * HOUR + 10,
+            20 * HOUR,
+            DAY + 14 * HOUR,
+            4 * DAY,
+        ][..],
+    );
+    let release =
+        (some_of(&GOOD_BUILDS), delay).prop_map(|(builds, delay)| Release { builds, delay });
+
+    (vec(release, 1..=3), weighted(1.0 / 3.0)).prop_map(|(mut releases, boots_later)| {
+        if boots_later {
+            let needs_boot =
+                |build: &mut &str| build.contains("kernel") || build.contains("reboot");
+            let builds = releases[0].builds.extract_if(.., needs_boot).collect();
+            releases.insert(1, Release { builds, delay: 0 });
+            releases.truncate(3);
+        }
+        releases
+    })
 }
 
 /// Unlike `option::weighted`, tries `None` before shrinking the value, which saves many runs.
@@ -186,37 +280,41 @@ fn some_of(lines: &[(&'static str, f64)]) -> impl Strategy<Value = Vec<&'static 
     choices.prop_map(|lines| lines.into_iter().flatten().collect())
 }
 
-/// The end of the range is a multiple of the size of each cluster.
+fn one_of(commands: &'static [(&str, &str)]) -> impl Strategy<Value = (String, String)> {
+    select(commands).prop_map(|(start, end)| (start.to_owned(), end.to_owned()))
+}
+
+/// The end of the range is a multiple of every number of hosts.
 fn host() -> impl Strategy<Value = usize> {
-    0..30_usize
+    0..60_usize
 }
 
 fn app(
     name: &'static str,
     options: &'static str,
+    defects: f64,
 ) -> impl Strategy<Value = (Placed, Option<Incident>)> {
     let defect = select(&APP_DEFECTS[..])
         .prop_map(move |defect| (defect.replace("APP", name), format!("repair {name}")));
-    (sometimes(0.2, incident(defect, 0.3)), host())
+    (sometimes(defects, incident(defect, 0.3)), host())
         .prop_map(move |(defect, host)| ((format!("app {name} {options}"), host), defect))
 }
 
 fn host_incident() -> impl Strategy<Value = Incident> {
-    let event = select(&INCIDENTS[..]).prop_map(|(start, end)| (start.to_owned(), end.to_owned()));
     let own_fault = (select(&HOST_EFFECTS[..]), select(&HOST_CONDITIONS[..])).prop_map(
         |(effect, condition)| {
             let start = format!("break-host HOST {}", fault(effect, condition));
             (start, "repair-host HOST".to_owned())
         },
     );
-    incident(prop_oneof![2 => event, 1 => own_fault], 0.85)
+    incident(prop_oneof![3 => one_of(&INCIDENTS), 2 => own_fault], 0.85)
 }
 
 fn incident(
     commands: impl Strategy<Value = (String, String)>,
     in_rollout: f64,
 ) -> impl Strategy<Value = Incident> {
-    // The first release has the bad version, so its rollout has most incidents.
+    // The first release has the first bad version, so its rollout has most incidents.
     let during = sometimes(in_rollout, (select(&[0, 0, 0, 1, 2][..]), 0..=10_u64));
     let duration = sometimes(0.85, select(&[1, 10, 45, 6 * HOUR, 4 * DAY, 8 * DAY][..]));
 
@@ -231,10 +329,10 @@ fn incident(
     })
 }
 
-fn bad_build() -> impl Strategy<Value = Placed> {
-    let effects = [&HOST_EFFECTS[..], &["script", "boot"]].concat();
+fn bad_build() -> impl Strategy<Value = BadBuild> {
+    let effects = [&HOST_EFFECTS[..], &["dns", "pod-network", "script", "boot"]].concat();
     let conditions = [
-        &["", "", "", "after-boot", "after-boot"][..],
+        &["", "", "after-boot", "under-load", "after=7h"][..],
         &HOST_CONDITIONS,
         &["on=HOST", "except-installation=2"],
     ]
@@ -253,7 +351,11 @@ fn bad_build() -> impl Strategy<Value = Placed> {
             } else {
                 ""
             };
-            (format!("{partner}publish security {package} {fault}"), host)
+            BadBuild {
+                lines: format!("{partner}publish security {package} {fault}"),
+                effect,
+                host,
+            }
         })
 }
 
@@ -269,85 +371,4 @@ fn fault(effect: &str, condition: &str) -> String {
     format!("breaks={effect}{interval} {condition}")
         .trim_end()
         .to_owned()
-}
-
-impl Episode {
-    fn period(&self) -> u64 {
-        if self.is_nightly { DAY } else { 7 * DAY }
-    }
-
-    /// Returns the opening of the first window in which a release is due on all nodes.
-    fn window(&self, release: u64) -> u64 {
-        let days = if self.is_nightly { 1 } else { 2 };
-        days * DAY + 13 * HOUR + release * self.period()
-    }
-
-    fn script(&self) -> String {
-        let (cluster, hosts) = self.cluster;
-        let releases = u64::try_from(self.releases.len()).unwrap();
-        let end = self.window(releases) + 11 * HOUR;
-
-        let mut events: BTreeMap<u64, Vec<String>> = BTreeMap::new();
-        let mut add = |at, commands: &str, host: usize| {
-            if at < end && !commands.is_empty() {
-                let commands = commands.replace("HOST", hosts[host % hosts.len()]);
-                events.entry(at).or_default().push(commands);
-            }
-        };
-
-        add(0, &format!("cluster {cluster}"), 0);
-        if self.is_nightly {
-            add(0, "nightly-windows", 0);
-        }
-        let mut incidents = Vec::from_iter(&self.incident);
-        for ((app, host), defect) in self.apps.iter().flatten() {
-            add(0, app, *host);
-            incidents.extend(defect);
-        }
-
-        for (index, builds) in (0..).zip(&self.releases) {
-            add(index * self.period(), &builds.join("\n"), 0);
-        }
-        if let Some((bad, host)) = &self.bad {
-            add(0, bad, *host);
-        }
-        add(0, &self.repository.join("\n"), 0);
-
-        let rollout = UPDATE_DURATION * u64::try_from(hosts.len() + 1).unwrap();
-        for incident in incidents {
-            // The update agents need a few minutes for their first report.
-            let start = match incident.during {
-                Some((release, tenths)) => self.window(release % releases) + rollout * tenths / 10,
-                None => 10,
-            };
-            add(start, &incident.start, incident.host);
-            if let Some(duration) = incident.duration {
-                add(start + duration, &incident.end, incident.host);
-            }
-        }
-
-        events.insert(end, Vec::new());
-        let (mut lines, mut now) = (Vec::new(), 0);
-        for (at, commands) in events {
-            if at > now {
-                lines.push(format!("run {}", format_duration(at - now)));
-            }
-            lines.extend(commands);
-            now = at;
-        }
-        lines.join("\n") + "\n"
-    }
-}
-
-fn format_duration(minutes: u64) -> String {
-    let parts = [
-        (minutes / DAY, "d"),
-        (minutes % DAY / HOUR, "h"),
-        (minutes % HOUR, "m"),
-    ];
-    parts
-        .into_iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, unit)| count.to_string() + unit)
-        .collect()
 }

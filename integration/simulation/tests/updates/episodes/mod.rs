@@ -1,6 +1,7 @@
 //! Runs random episodes, and shrinks their failures.
 
 mod generator;
+mod plot;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use integration_simulation::updates::{Script, Violation, Vocabulary};
 use proptest::strategy::{Strategy as _, ValueTree};
 use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
 
+use self::generator::Kind;
 use crate::{assert_stored, path, setting};
 
 fn runner(seed: u64) -> TestRunner {
@@ -28,34 +30,38 @@ fn runner(seed: u64) -> TestRunner {
 }
 
 fn episode(seed: u64) -> impl ValueTree<Value = String> {
-    generator::scripts().new_tree(&mut runner(seed)).unwrap()
+    generator::scripts(Kind::of_seed(seed))
+        .new_tree(&mut runner(seed))
+        .unwrap()
 }
 
 struct Report {
-    /// The invariant and the class of each violation.
+    /// The promise and the condition of each violation.
     failures: BTreeSet<String>,
+    bad_builds: usize,
     harmful_builds: usize,
+    is_ordinary: bool,
     timeline: String,
     duration: Duration,
 }
 
 /// Runs a script. A panic is a failure, so that the panic can be shrunk.
-fn run(script: &str, stop_at: Option<&str>) -> Report {
-    let mut script: Script = script.parse().unwrap();
+fn run(text: &str, stop_at: Option<&str>) -> Report {
+    let mut script: Script = text.parse().unwrap();
     script.stop_at = stop_at.map(str::to_owned);
 
     let started = Instant::now();
-    let (failures, harmful_builds, timeline) = match catch_unwind(|| script.run()) {
-        Ok(outcome) => {
-            let failures = outcome.violations.iter().map(Violation::kind);
-            (failures.collect(), outcome.harmful_builds, outcome.timeline)
-        }
-        Err(_) => (["panic".to_owned()].into(), 0, String::new()),
-    };
+    let outcome = catch_unwind(|| script.run()).ok();
+    let is_bad = |line: &&str| line.starts_with("publish") && line.contains("breaks=");
     Report {
-        failures,
-        harmful_builds,
-        timeline,
+        failures: outcome.as_ref().map_or_else(
+            || ["panic".to_owned()].into(),
+            |outcome| outcome.violations.iter().map(Violation::kind).collect(),
+        ),
+        bad_builds: text.lines().filter(is_bad).count(),
+        harmful_builds: outcome.as_ref().map_or(0, |outcome| outcome.harmful_builds),
+        is_ordinary: outcome.as_ref().is_some_and(|outcome| outcome.is_ordinary),
+        timeline: outcome.map(|outcome| outcome.timeline).unwrap_or_default(),
         duration: started.elapsed(),
     }
 }
@@ -90,8 +96,8 @@ fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) + Syn
     });
 }
 
-/// Runs `SIM_EPISODES` episodes from the seed `SIM_SEED`. Then shrinks the fastest episode of each class
-/// of failure whose name contains `SIM_SHRINK`.
+/// Runs `SIM_EPISODES` episodes from the seed `SIM_SEED`, whose [`Kind`] starts with `SIM_KIND`. Then shrinks
+/// the fastest episode of each kind of failure whose name contains `SIM_SHRINK`.
 #[test]
 #[ignore = "takes a long time; run `make episodes`"]
 fn search() {
@@ -99,12 +105,22 @@ fn search() {
     let count = setting("SIM_EPISODES").unwrap_or(100);
     let selected = std::env::var("SIM_SHRINK").unwrap_or_default();
 
+    let kind = std::env::var("SIM_KIND").unwrap_or_default();
+    let is_selected = |seed: &u64| format!("{:?}", Kind::of_seed(*seed)).starts_with(&kind);
+    assert!(
+        (0..4).any(|seed| is_selected(&seed)),
+        "KIND must be Ordinary, OneBadVersion or Anything"
+    );
+
     let directory = concat!(env!("CARGO_TARGET_TMPDIR"), "/episodes");
     std::fs::create_dir_all(directory).unwrap();
     println!("the script and the timeline of each failure are stored in {directory}");
 
     let reports = Mutex::new(BTreeMap::new());
-    on_all_cores(first..first + count, |seed| {
+    let seeds = (first..)
+        .filter(is_selected)
+        .take(usize::try_from(count).unwrap());
+    on_all_cores(seeds, |seed| {
         let script = episode(seed).current();
         if count == 1 {
             println!("{script}");
@@ -129,12 +145,14 @@ fn search() {
             seeds.entry(failure).or_default().push(*seed);
         }
     }
-    let failed = reports
-        .values()
-        .filter(|report| !report.failures.is_empty())
-        .count();
-    let harmful: usize = reports.values().map(|report| report.harmful_builds).sum();
-    println!("\n{failed} of {count} episodes failed, and {harmful} bad versions caused harm");
+    let total = |count: fn(&Report) -> usize| reports.values().map(count).sum::<usize>();
+    let failed = total(|report| usize::from(!report.failures.is_empty()));
+    println!(
+        "\n{failed} of {count} episodes failed. {} had no fault and no delay. {} of {} bad versions showed their effect.",
+        total(|report| usize::from(report.is_ordinary)),
+        total(|report| report.harmful_builds),
+        total(|report| report.bad_builds),
+    );
     for (failure, seeds) in &seeds {
         println!("{:5}  {failure}", seeds.len());
     }
@@ -180,21 +198,18 @@ mod edge_cases {
 
 #[test]
 fn the_generator_uses_the_whole_language() {
-    // These words control a test. Invariant 5 would attribute a `cordon` to smartup, and
-    // `uncordon` undoes a `cordon`. The generator does not use Services and add-ons yet.
+    // These words control a test, or belong to the replay of a year. A cordon and a missing changelog are faults
+    // that no repair ends.
     let of_tests = [
-        "app drain-cleaner",
-        "app min-available",
-        "app service",
+        "attend",
         "baseline",
         "cordon",
         "faults",
         "known-failure",
-        "longhorn",
         "measure-state",
         "no-outage",
+        "patched",
         "publish no-changelog",
-        "rook",
         "run until",
         "unban",
         "uncordon",
@@ -211,7 +226,7 @@ fn the_generator_uses_the_whole_language() {
     };
 
     let (mut all, mut bad, mut clusters) = (Vocabulary::default(), 0, BTreeSet::new());
-    for seed in 0..300 {
+    for seed in 0..600 {
         let text = episode(seed).current();
         let script: Script = text
             .parse()
@@ -230,7 +245,7 @@ fn the_generator_uses_the_whole_language() {
     assert_eq!(unused, of_tests);
     assert_eq!(clusters.len(), 5);
     assert!(
-        (180..=220).contains(&bad),
+        (320..=390).contains(&bad),
         "{bad} episodes have a bad version"
     );
 }
@@ -239,11 +254,12 @@ fn the_generator_uses_the_whole_language() {
 fn shrinking_keeps_only_the_cause() {
     let fails = |script: &str| script.contains("app db") && script.contains("sudo");
     let seed = (0..300)
+        .step_by(4)
         .find(|seed| fails(&episode(*seed).current()))
         .unwrap();
 
     assert_eq!(
         shrink(seed, fails),
-        "cluster servers=1\napp db kind=statefulset pinned=s1\npublish security sudo\nrun 10d\n"
+        "cluster servers=1\napp db kind=statefulset pinned=s1\npublish security sudo\nrun 10d\nrecover\n"
     );
 }

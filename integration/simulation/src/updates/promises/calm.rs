@@ -1,0 +1,76 @@
+//! Calm: outside a window, smartup leaves a working node alone.
+
+use std::time::Duration;
+
+use super::harm::works;
+use super::{Action, Judge, Promise, Scene, is_within};
+use crate::updates::calendar::{DAY, HOUR};
+use crate::{HostId, NAMES};
+
+const MAX_REBOOTS_PER_DAY: usize = 20;
+/// The time for which `smartup updates run` says that its request is valid.
+const REQUEST_TTL: Duration = HOUR;
+
+/// An entry in `smartup updates history`. Each trial has its own entry.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Job {
+    has_started_in_window: bool,
+    pub is_requested: bool,
+}
+
+impl Judge {
+    /// Records that a job has started on a host, or that the host is idle again.
+    pub fn on_job(&mut self, scene: &Scene<'_>, id: HostId, has_started: bool) {
+        if !has_started {
+            self.jobs.remove(&id);
+            return;
+        }
+
+        let job = Job {
+            has_started_in_window: scene.windows.is_open(scene.now),
+            is_requested: is_within(self.requests.get(&id).copied(), REQUEST_TTL, scene.now),
+        };
+        self.jobs.insert(id, job);
+    }
+
+    pub(super) fn check_calm(&mut self, scene: &Scene<'_>, id: HostId, action: Action) {
+        if action == Action::Reboot {
+            self.count_reboot(scene, id);
+        }
+
+        let job = self.jobs.get(&id);
+        let may_act = scene.windows.is_open(scene.now)
+            || job.is_some_and(|job| job.has_started_in_window || job.is_requested);
+        let is_disturbance = match action {
+            Action::Installation => true,
+            // Each of these can be the start of a rollback.
+            Action::Cordon | Action::Rollback | Action::Reboot => {
+                self.has_worked_for(scene, id, HOUR)
+            }
+            Action::Eviction(_) => false,
+        };
+        if is_disturbance && !may_act {
+            let text = format!("{} on {} outside a window", action.name(), NAMES[id]);
+            self.violate(Promise::Calm, action.name(), text);
+        }
+    }
+
+    pub(super) fn has_worked_for(&self, scene: &Scene<'_>, id: HostId, time: Duration) -> bool {
+        let last_harm = self.harm.hosts.get(&id).and_then(|record| record.last_harm);
+        works(scene, id) && !is_within(last_harm, time, scene.now)
+    }
+
+    fn count_reboot(&mut self, scene: &Scene<'_>, id: HostId) {
+        let reboots = self.reboots.entry(id).or_default();
+        reboots.retain(|at| scene.now < *at + DAY);
+        reboots.push(scene.now);
+
+        if reboots.len() > MAX_REBOOTS_PER_DAY {
+            let text = format!(
+                "{} reboots more than {MAX_REBOOTS_PER_DAY} times in a day",
+                NAMES[id]
+            );
+            self.violate(Promise::Calm, "reboots", text);
+        }
+    }
+}

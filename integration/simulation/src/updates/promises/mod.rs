@@ -1,0 +1,232 @@
+//! The judge of the seven promises. docs/development/simulation.md has the condition of each promise.
+//!
+//! The judge receives only a [`Scene`], the actions on the hosts, and the text that a user sees. None of
+//! them has a phase, a suspect or a timeout of smartup. A promise has no exemptions. [`Class`] only decides
+//! whether an episode belongs to the class of a promise.
+
+mod calm;
+mod class;
+mod fair;
+mod harm;
+mod honest;
+mod punctual;
+mod recovers;
+mod safe;
+mod undoes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use self::calm::Job;
+use self::class::Class;
+pub(super) use self::class::blocks_drains;
+use self::harm::Harm;
+use self::punctual::StatedDate;
+use self::undoes::Course;
+use super::calendar::{HOUR, Windows};
+use super::cluster::Workloads;
+use super::model::Host;
+use super::script::Command;
+use super::truth::Build;
+use crate::HostId;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
+pub enum Promise {
+    Safe,
+    Calm,
+    Honest,
+    Recovers,
+    Undoes,
+    Fair,
+    Punctual,
+    /// An expectation that the script itself states, such as a `baseline`.
+    Script,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Violation {
+    pub promise: Promise,
+    /// The broken condition, without names and times. A shrunk script keeps the condition.
+    pub condition: &'static str,
+    pub text: String,
+}
+
+impl Violation {
+    /// Returns the promise with the condition, for example `Safe (quorum)`.
+    pub fn kind(&self) -> String {
+        format!("{} ({})", self.promise, self.condition)
+    }
+}
+
+/// The truth at one time.
+pub(super) struct Scene<'a> {
+    pub now: Timestamp,
+    pub hosts: &'a BTreeMap<HostId, Host>,
+    pub workloads: &'a Workloads,
+    pub builds: &'a [Build],
+    /// The spec of the `UpdateManager`, as the script has written it.
+    pub settings: &'a Value,
+    pub windows: Windows,
+}
+
+impl Scene<'_> {
+    /// Returns each security fix with each host that does not run the fix.
+    pub fn missing_fixes(&self) -> impl Iterator<Item = (&Build, HostId)> {
+        let fixes = self.builds.iter().filter(|build| build.is_security_fix);
+        fixes.flat_map(|fix| {
+            let lacking = self.hosts.iter().filter(move |(_, host)| !host.has(fix));
+            lacking.map(move |(id, _)| (fix, *id))
+        })
+    }
+
+    /// Returns the time from which a host could have had a build.
+    fn available_since(&self, build: &Build, host: HostId) -> Timestamp {
+        build.published.max(self.hosts[&host].joined)
+    }
+}
+
+/// Something that smartup does to a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
+pub(super) enum Action {
+    Cordon,
+    /// The eviction or the deletion of the pod with this index.
+    Eviction(usize),
+    Installation,
+    Rollback,
+    Reboot,
+}
+
+impl Action {
+    fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The output of `smartup updates status`.
+pub(super) struct Status {
+    pub verdict: String,
+    /// The text of each finding that needs action.
+    pub alarms: Vec<String>,
+    /// The text of the other findings.
+    pub notes: Vec<String>,
+}
+
+/// Returns true if a verdict calls for a person.
+///
+/// Panics for an unknown advice, so that a new wording cannot turn off a promise.
+pub(super) fn needs_action(verdict: &str) -> bool {
+    let is_alarm = verdict.contains(" Action is needed");
+    assert!(
+        is_alarm || verdict.contains(" No action is needed"),
+        "unknown advice in the verdict: {verdict}"
+    );
+    is_alarm
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Judge {
+    pub violations: BTreeSet<Violation>,
+    /// The violations that the timeline does not show yet.
+    pub unreported: Vec<Violation>,
+    class: Class,
+    harm: Harm,
+    /// The start of the emergency stop that is in force.
+    stopped_at: Option<Timestamp>,
+    /// The time of the last `smartup updates run` for each host.
+    requests: BTreeMap<HostId, Timestamp>,
+    jobs: BTreeMap<HostId, Job>,
+    /// The times of smartup's reboots of each host.
+    reboots: BTreeMap<HostId, Vec<Timestamp>>,
+    /// The opening of the last window in which each host has rebooted without a request.
+    reboot_windows: BTreeMap<HostId, Timestamp>,
+    dates: Vec<StatedDate>,
+    course: Course,
+}
+
+impl Judge {
+    pub fn violate(&mut self, promise: Promise, condition: &'static str, text: String) {
+        let violation = Violation {
+            promise,
+            condition,
+            text,
+        };
+        if self.violations.insert(violation.clone()) {
+            self.unreported.push(violation);
+        }
+    }
+
+    /// Records a command of the script, after its effect.
+    pub fn on_command(&mut self, scene: &Scene<'_>, command: &Command) {
+        self.class.observe(scene, command);
+        if let Command::UpdateNow(host) = command {
+            self.requests.insert(*host, scene.now);
+        }
+
+        let settings = scene.settings;
+        let is_stopped = settings["suspend"] == true && settings["suspension"]["abort"] == true;
+        self.stopped_at = is_stopped.then_some(self.stopped_at.unwrap_or(scene.now));
+    }
+
+    /// Checks an action that has started at `started`. The scene precedes an eviction and a reboot, and
+    /// follows the other actions.
+    pub fn on_action(
+        &mut self,
+        scene: &Scene<'_>,
+        host: HostId,
+        action: Action,
+        started: Timestamp,
+    ) {
+        self.check_safety(scene, host, action, started);
+        self.check_calm(scene, host, action);
+        self.check_routine(scene, host, action);
+    }
+
+    pub fn on_crash(&mut self, scene: &Scene<'_>, host: HostId) {
+        self.harm.record_crash(scene.now, host);
+    }
+
+    /// Checks the hosts and the pods after time has passed.
+    pub fn on_tick(&mut self, scene: &Scene<'_>) {
+        self.harm.observe(scene);
+        self.check_undoing(scene);
+        self.check_service(scene);
+    }
+
+    /// Checks the deadlines, and the output of `smartup updates status` unless the API is down.
+    pub fn on_status(&mut self, scene: &Scene<'_>, status: Option<&Status>) {
+        self.check_arrival(scene);
+        self.check_other_fixes(scene);
+
+        if let Some(status) = status {
+            self.on_verdict(scene, &status.verdict);
+            self.check_honesty(scene, status);
+        }
+    }
+
+    /// Returns the times at which a harm has lasted one hour and two hours. The clock stops there.
+    pub fn deadlines(&self) -> impl Iterator<Item = Timestamp> {
+        self.harm
+            .starts()
+            .chain(self.course.starts())
+            .flat_map(|start| [start + HOUR, start + 2 * HOUR])
+    }
+
+    /// Returns the number of bad builds whose effect a probe or an application has shown.
+    pub fn harmful_builds(&self) -> usize {
+        self.harm.shown_builds.len()
+    }
+
+    /// Returns true if "Punctual" has applied to the whole run.
+    pub fn is_ordinary(&self) -> bool {
+        self.class.is_ordinary()
+    }
+}
+
+/// Returns true if less than `duration` has passed from `then` until `now`.
+fn is_within(then: Option<Timestamp>, duration: Duration, now: Timestamp) -> bool {
+    then.is_some_and(|then| now < then + duration)
+}
