@@ -4,7 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::canary::CanaryStatus;
+use super::diagnosis::CanaryStatus;
 use crate::schema;
 use crate::{GroupName, PackageName, PatchName};
 

@@ -11,7 +11,7 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::canary::Ban;
+use super::diagnosis::Ban;
 use super::download::DownloadSettings;
 use super::group_status::RolloutStatuses;
 use super::overview::{Notified, Overview};

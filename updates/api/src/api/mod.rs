@@ -1,9 +1,9 @@
 //! Custom resources of smart updates: `UpdateManager` and `NodeUpdate`.
 
 mod baseline;
-mod canary;
 mod change;
 mod condition;
+mod diagnosis;
 pub(crate) mod disrupted;
 mod download;
 mod fix;
@@ -25,13 +25,13 @@ mod version;
 
 pub use crate::node_request::RollbackTarget;
 pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
-pub use canary::watch::{CanaryHold, Watch, WatchFailure, WatchSubject, WatchTime};
-pub use canary::{Ban, CanaryStatus, Suspect, Symptom, describe_versions};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NODES_AVAILABLE,
     NOTIFICATIONS_DELIVERED, SPEC_VALID, UPDATES_ALLOWED, make_condition,
 };
+pub use diagnosis::watch::{CanaryHold, Watch, WatchFailure, WatchSubject, WatchTime};
+pub use diagnosis::{Ban, CanaryStatus, Suspect, Symptom, describe_versions};
 pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
 pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
 pub use group_status::{Exposure, GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};

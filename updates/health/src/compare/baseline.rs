@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::CheckPattern;
 use updates_api::api::{Baseline, Probe, WorkloadBaseline};
 
-use super::finding::{self, Finding};
+use super::problem::{self, Finding};
 use super::snapshot::{ProbeResult, Snapshot, Stability, Workload};
 
 impl Snapshot {
@@ -61,7 +61,7 @@ impl Snapshot {
         unknown.retain(|finding| !finding.is_excluded(excluded));
         skipped.retain(|finding| !finding.is_excluded(excluded));
         if !unknown.is_empty() {
-            return Err(finding::describe(&unknown));
+            return Err(problem::describe(&unknown));
         }
 
         let probes_with = |has_result: fn(&ProbeResult) -> bool| {
@@ -83,7 +83,7 @@ impl Snapshot {
             skipped_probes: probes_with(|result| {
                 matches!(result, ProbeResult::Prevented(_) | ProbeResult::Unknown(_))
             }),
-            skipped_checks: (!skipped.is_empty()).then(|| finding::describe(&skipped)),
+            skipped_checks: (!skipped.is_empty()).then(|| problem::describe(&skipped)),
             network_policies: network_policies.clone(),
             faults: self.node.faults.iter().cloned().collect(),
             reboot_blocked: false,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use updates_api::api::{Baseline, Probe, WorkloadBaseline, WorkloadName};
 use updates_api::{CheckPattern, Fault, HealthResult};
 
-use super::finding::{self, Finding, Severity};
+use super::problem::{self, Finding, Severity};
 use super::snapshot::{ProbeResult, Snapshot, Workload};
 use super::workloads::{self, PodHistory};
 
@@ -96,7 +96,7 @@ impl Comparison {
             return HealthResult::Passed;
         };
         findings.retain(|finding| finding.severity == severity);
-        let checks = finding::failed_checks(&findings);
+        let checks = problem::failed_checks(&findings);
         match severity {
             Severity::Failed(fault)
                 if fault == Fault::Network || self.record_failure(elapsed) >= MIN_FAILURE =>

@@ -5,8 +5,8 @@
 
 mod baseline;
 mod comparison;
-mod finding;
 mod objects;
+mod problem;
 mod sample;
 mod snapshot;
 mod startup;

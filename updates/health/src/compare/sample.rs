@@ -5,7 +5,7 @@ use updates_api::api::{Baseline, Probe};
 use updates_api::{CheckPattern, SampleResult};
 
 use super::comparison::{check_node, remaining_workloads};
-use super::finding::{self, Finding};
+use super::problem::{self, Finding};
 use super::{ProbeResult, ProbeResults, Snapshot, workloads};
 
 /// The conditions under which the kubelet rejects, evicts or starves a probe pod.
@@ -75,7 +75,7 @@ pub(crate) fn sample_result(
 
     let describe = |mut findings: Vec<Finding>| {
         findings.retain(|finding| !finding.is_excluded(excluded));
-        (!findings.is_empty()).then(|| finding::failed_checks(&findings))
+        (!findings.is_empty()).then(|| problem::failed_checks(&findings))
     };
     Some(
         match (describe(failed), describe(uncompared), describe(unknown)) {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use updates_api::Fault;
 use updates_api::api::WorkloadBaseline;
 
-use super::finding::Finding;
 use super::objects::MIN_READY;
+use super::problem::Finding;
 use super::snapshot::{Placement, PodState, Workload};
 
 /// Time for which a pod must stay ready after a container has restarted during the comparison.

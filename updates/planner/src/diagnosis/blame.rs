@@ -14,7 +14,7 @@ use updates_api::api::Change;
 use updates_api::api::{Period, PeriodResult, Version};
 
 use super::reading::{self, Aftermath, Failure, Reading};
-use crate::input::activation;
+use crate::input::software;
 
 /// Time within which crashes of two hosts can have a common cause, such as a power failure.
 pub(crate) const COMMON_CAUSE_WINDOW: SignedDuration = SignedDuration::from_mins(15);
@@ -261,7 +261,7 @@ impl Failures {
             needs_boot: symptom.is_some_and(|other| other.period.booted),
             needs_restart: related.iter().any(|other| {
                 other.period.result == PeriodResult::ApplicationFailed
-                    && activation::needs_drain(&other.period)
+                    && software::needs_drain(&other.period)
             }),
             failure: failure.clone(),
             versions,

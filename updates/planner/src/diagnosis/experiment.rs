@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::input::activation;
+use crate::input::software;
 use jiff::Timestamp;
 use updates_api::api::WatchSubject;
 use updates_api::api::{
@@ -14,7 +14,7 @@ use super::blame::{Case, Ruling};
 use super::evidence;
 use super::reading::Aftermath;
 use crate::input::outage::{can_spare_server, needs_remaining_servers};
-use crate::input::{NodeInput, PlanInput, groups, listed_updates, versions};
+use crate::input::{NodeInput, PlanInput, listed_updates, package_sets, versions};
 use crate::node_status::hold_reasons;
 
 /// A case that withholds versions from the nodes.
@@ -65,7 +65,7 @@ impl Experiment {
 
         let is_irreversible = |node: &NodeInput<'_>| {
             node.transaction().is_none()
-                && activation::reversible_updates(node, &case.failure.versions, input).is_empty()
+                && software::reversible_updates(node, &case.failure.versions, input).is_empty()
         };
         if case.awaits_rollback() && own.is_none_or(is_irreversible) {
             case.ruling = Ruling::AskPerson;
@@ -98,7 +98,7 @@ impl Experiment {
             || is_on_hosts
             || running.is_some()
             || case.awaits_rollback()
-                && own.is_some_and(|node| activation::runs_any(node, &case.versions))
+                && own.is_some_and(|node| software::runs_any(node, &case.versions))
             || own.is_some_and(|node| case.installed_kernel(node).is_some());
         if case.versions.is_empty() || is_installed || !may_be_needed {
             return None;
@@ -262,7 +262,7 @@ impl Case {
             .filter(|build| is_banned(build))
             .collect();
         builds.extend(self.lacking_builds(node));
-        groups::dependent_builds(&builds, is_banned)
+        package_sets::dependent_builds(&builds, is_banned)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::{Choice, Permission};
 use crate::due::selection;
 use crate::input::NodeInput;
-use crate::input::{groups, listed_updates, versions};
+use crate::input::{listed_updates, package_sets, versions};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Eligibility {
@@ -256,7 +256,7 @@ fn next_packages(
     let mut due: Vec<_> = due_builds(status, scope, rules).collect();
     let mut postpone = |is_last: &dyn Fn(&AvailableUpdate<PackageName>) -> bool| {
         if due.iter().any(|build| is_last(build)) {
-            let last = groups::dependent_groups(&due, is_last);
+            let last = package_sets::dependent_groups(&due, is_last);
             if last.len() < due.len() {
                 due.retain(|build| !last.contains(&build.name));
             }

@@ -1,7 +1,7 @@
 //! Decides what follows from the updates that a node already has: a rollback of a version that an
 //! experiment has banned since, or probes that have not run yet.
 
-use crate::input::{activation, versions};
+use crate::input::{software, versions};
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Ban, Change, Probe, RecordState, Rollbacks, Symptom, Version};
 use updates_api::{PackageName, TransactionId};
@@ -79,7 +79,7 @@ pub(crate) fn recalls<'a>(
         // A host does not boot a banned kernel, so only a kernel that runs is a concern.
         let mut has_newer_kernel = false;
         for update in node.installed_updates() {
-            let runs_kernel = !has_newer_kernel && activation::runs_any(node, &ban.versions);
+            let runs_kernel = !has_newer_kernel && software::runs_any(node, &ban.versions);
             has_newer_kernel |=
                 update.has_good_boot && update.packages.iter().any(|package| package.is_kernel());
             let Some(package) = update.packages.iter().find(|package| {
@@ -90,7 +90,7 @@ pub(crate) fn recalls<'a>(
                 continue;
             };
 
-            let has_booted = activation::has_booted_with(node, update.period);
+            let has_booted = software::has_booted_with(node, update.period);
             let awaits_reboot = versions::awaiting_reboot(node)
                 .iter()
                 .any(|version| ban.versions.contains(version));
@@ -107,7 +107,7 @@ pub(crate) fn recalls<'a>(
                 _ => Urgency::Never,
             };
             // An eviction could move the failing workload to another node with the same version.
-            let drains = urgency != Urgency::Now || activation::needs_drain(update.period);
+            let drains = urgency != Urgency::Now || software::needs_drain(update.period);
             recalls.push(Recall {
                 ban,
                 package,

@@ -12,7 +12,7 @@ use updates_api::api::{AvailableUpdate, Version};
 
 use crate::diagnosis::{Aftermath, Case, Diagnosis};
 use crate::input::NodeInput;
-use crate::input::groups::{self, Group};
+use crate::input::package_sets::{self, Group};
 
 type Build = AvailableUpdate<PackageName>;
 
@@ -41,7 +41,7 @@ pub(super) fn next_part(
     ];
     let likely = clues
         .into_iter()
-        .map(|is_likely| groups::dependent_groups(&builds, is_likely))
+        .map(|is_likely| package_sets::dependent_groups(&builds, is_likely))
         .find(|likely| {
             !likely.is_empty()
                 && builds.iter().any(|build| {
@@ -56,7 +56,7 @@ pub(super) fn next_part(
             .is_none_or(|likely| likely.contains(&build.name) == tries_likely)
     });
 
-    let mut groups = groups::ordered(&builds);
+    let mut groups = package_sets::ordered(&builds);
     merge_inseparable(&mut groups, diagnosis);
     if divides && likely.is_none() && case.installed_kernel(node).is_none() {
         groups.truncate(first_half(&groups));
@@ -81,7 +81,7 @@ pub(crate) fn is_indivisible(
         .iter()
         .filter(|build| packages.contains(&build.name))
         .collect();
-    let mut groups = groups::ordered(&builds);
+    let mut groups = package_sets::ordered(&builds);
     merge_inseparable(&mut groups, diagnosis);
 
     builds.len() == packages.len() && groups.len() == 1
@@ -104,7 +104,7 @@ fn installable_builds<'a>(
         .flat_map(|other| other.lacking_builds(node))
         .collect();
     let blocked =
-        groups::dependent_builds(&suspects, |build| !contains(&case.versions, &build.name));
+        package_sets::dependent_builds(&suspects, |build| !contains(&case.versions, &build.name));
 
     let mut builds = case.lacking_builds(node);
     builds.retain(|build| !blocked.contains(&build.name));

@@ -1,11 +1,11 @@
 //! Input of the planner.
 
-pub(crate) mod activation;
 pub(crate) mod graph;
-pub(crate) mod groups;
 pub(crate) mod outage;
+pub(crate) mod package_sets;
 pub(crate) mod quorum_hold;
 pub(crate) mod rank;
+pub(crate) mod software;
 pub(crate) mod versions;
 
 use std::collections::HashSet;

@@ -19,7 +19,7 @@ use super::route::Route;
 use super::{ActiveUpdate, store};
 use crate::due::filter::canary_wait::{canary_versions, first_in_order};
 use crate::due::undo;
-use crate::input::activation::{self, Activation};
+use crate::input::software::{self, Activation};
 use crate::input::{NodeInput, versions};
 use crate::plan::{NextStep, PlanAction};
 
@@ -30,14 +30,14 @@ impl<'i> ActiveUpdate<'i, '_> {
     /// Returns true if another node runs a version that this node lacks.
     pub(super) fn tests_other_nodes(&self) -> bool {
         let t = self.transaction;
-        let lacking = activation::lacking(self.node);
+        let lacking = software::lacking(self.node);
         matches!(t.work, Work::Install | Work::Reboot)
             && t.request.is_none()
             && self
                 .ctx
                 .input
                 .other_nodes(self.node)
-                .any(|other| activation::newest_with(other, &lacking).is_some())
+                .any(|other| software::newest_with(other, &lacking).is_some())
     }
 
     /// Returns true if the pods should leave before the installation, because a reboot will follow. Any
@@ -49,7 +49,7 @@ impl<'i> ActiveUpdate<'i, '_> {
             .ctx
             .input
             .other_nodes(self.node)
-            .filter_map(|other| activation::newest_with(other, &own))
+            .filter_map(|other| software::newest_with(other, &own))
             .take(2)
             .collect();
         let has_rebooted_others = !elsewhere.is_empty()
@@ -76,7 +76,7 @@ impl<'i> ActiveUpdate<'i, '_> {
             .filter(|node| node.name() != self.node.name())?;
         Some((
             node,
-            activation::newest_with(node, &activation::lacking(self.node))?,
+            software::newest_with(node, &software::lacking(self.node))?,
         ))
     }
 
@@ -207,7 +207,7 @@ impl<'i> ActiveUpdate<'i, '_> {
             return None;
         }
         let later = ctx.input.other_nodes(self.node).filter(|other| {
-            other.transaction().is_none() && !activation::lacking(other).is_disjoint(&versions)
+            other.transaction().is_none() && !software::lacking(other).is_disjoint(&versions)
         });
         Some(MoveRequest::Replicas(
             first_in_order(later, ctx.input, ctx.rules)?
@@ -392,7 +392,7 @@ impl<'i> ActiveUpdate<'i, '_> {
 
         Some(NextStep::Act(PlanAction::RecordPeriod(Box::new(Period {
             versions: activation.versions.into_iter().cloned().collect(),
-            booted: activation::has_booted_with(node, activation.period),
+            booted: software::has_booted_with(node, activation.period),
             boot_id: node.evidence().last()?.boot_id.clone(),
             result: PeriodResult::ApplicationFailed,
             workload: Some(Box::new(witness.tested_workload())),

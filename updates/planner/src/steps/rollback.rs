@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::due::undo;
-use crate::input::activation;
+use crate::input::software;
 use jiff::SignedDuration;
 use updates_api::api::{
     Change, DrainMode, Outcome, Period, PeriodResult, Phase, Reason, Reboots, RecordState,
@@ -282,7 +282,7 @@ impl ActiveUpdate<'_, '_> {
         }
 
         let updates = match t.late_failure() {
-            Some(failure) => activation::reversible_updates(
+            Some(failure) => software::reversible_updates(
                 self.node,
                 &undo::other_candidates(self.node, failure, self.ctx.input),
                 self.ctx.input,

@@ -19,7 +19,7 @@ use crate::due::eligibility::transaction_id;
 use crate::due::filter::UpdateFilter;
 use crate::due::undo;
 use crate::input::NodeInput;
-use crate::input::activation::{self, Activation};
+use crate::input::software::{self, Activation};
 use crate::plan::WatchStep;
 
 /// The interval between two samples is a tenth of the age of the watch, within these limits.
@@ -126,7 +126,7 @@ impl Watched<'_> {
         let counts = self.watch.subject != WatchSubject::Update
             || at >= self.watch.since.0
             || self.ctx.now.duration_since(at) < start::length(self.node, self.ctx)
-                && activation::of_node(self.node)
+                && software::of_node(self.node)
                     .iter()
                     .any(|update| update.period.since.0 <= at);
         counts.then_some(at)
@@ -136,7 +136,7 @@ impl Watched<'_> {
     fn activations(&self) -> Vec<Activation<'_>> {
         let length = start::length(self.node, self.ctx);
         let watched_at = self.first_outage().unwrap_or(self.ctx.now);
-        let mut activations = activation::of_node(self.node);
+        let mut activations = software::of_node(self.node);
         activations.retain(|Activation { period, .. }| {
             period.transaction == self.watch.transaction
                 || self.watch.subject == WatchSubject::Update
@@ -166,7 +166,7 @@ impl Watched<'_> {
         self.ctx
             .input
             .other_nodes(self.node)
-            .filter(move |other| !activation::runs_any(other, &versions))
+            .filter(move |other| !software::runs_any(other, &versions))
     }
 
     fn is_obsolete(&self) -> bool {
@@ -353,7 +353,7 @@ impl Watched<'_> {
         self.ctx
             .input
             .other_nodes(self.node)
-            .any(|other| may_be_faulty(other) || activation::runs_any(other, &removed))
+            .any(|other| may_be_faulty(other) || software::runs_any(other, &removed))
     }
 
     /// Returns true if a sample without a result would clear a recent failure, or end the wait of other nodes.
@@ -434,7 +434,7 @@ impl Watched<'_> {
         };
         let period = Period {
             result,
-            booted: activation::has_booted_with(self.node, oldest),
+            booted: software::has_booted_with(self.node, oldest),
             indivisible: change == Change::TrialEnd && own.indivisible,
             workload: self
                 .node
@@ -466,7 +466,7 @@ impl Watched<'_> {
     /// all versions that the node has rolled back without success.
     fn remaining_candidates(&self) -> (Change, BTreeSet<Version>) {
         let mut versions = self.versions();
-        let earlier = activation::first_booted_with(self.node, &versions);
+        let earlier = software::first_booted_with(self.node, &versions);
         if !earlier.is_empty() {
             return (Change::LateFailure, earlier);
         }

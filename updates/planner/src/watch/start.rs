@@ -12,7 +12,7 @@ use crate::context::PlanContext;
 use crate::diagnosis::time_to_fail;
 use crate::due::filter::canary_wait::{SHORT_WAIT, canary_versions, retain_untried};
 use crate::due::trial;
-use crate::input::{NodeInput, activation};
+use crate::input::{NodeInput, software};
 
 /// The number of probed nodes from which only a canary is probed in addition.
 const MAX_PROBED_NODES: usize = 5;
@@ -71,7 +71,7 @@ pub(crate) fn after_transaction(
         || !ctx
             .input
             .other_nodes(node)
-            .any(|other| activation::runs_any(other, &first.versions))
+            .any(|other| software::runs_any(other, &first.versions))
         || hold.is_some();
 
     Some(Watch {
@@ -110,7 +110,7 @@ pub(super) fn after_release(
     let mut versions = period.versions.clone();
     retain_untried(&mut versions, node, ctx.input);
     let until = hold_end(node, SignedDuration::ZERO, ctx);
-    let holds = activation::needs_drain(period) && !versions.is_empty() && until > ctx.now;
+    let holds = software::needs_drain(period) && !versions.is_empty() && until > ctx.now;
 
     Some(Watch {
         subject: WatchSubject::Update,
@@ -151,7 +151,7 @@ fn subject_of<'a>(
         }
         _ if length(node, ctx).is_zero() => None,
         _ => Some((
-            *activation::of_transaction(node, t).first()?,
+            *software::of_transaction(node, t).first()?,
             WatchSubject::Update,
             length(node, ctx),
         )),

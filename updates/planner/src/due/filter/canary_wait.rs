@@ -10,7 +10,7 @@ use updates_api::{PackageName, WindowGate, window_gate};
 use super::UpdateFilter;
 use crate::due::group_rules::GroupRules;
 use crate::input::rank::Rank;
-use crate::input::{NodeInput, PlanInput, activation};
+use crate::input::{NodeInput, PlanInput, software};
 
 /// The wait of the other nodes if no window opens within a day.
 pub(crate) const SHORT_WAIT: SignedDuration = SignedDuration::from_hours(1);
@@ -44,7 +44,7 @@ impl<'a> CanaryWaits<'a> {
                 waits.add_older_builds(node, &canaries, rules);
 
                 // A reboot before the installation would have to be repeated.
-                let pending = activation::lacking(node);
+                let pending = software::lacking(node);
                 let end = pending
                     .iter()
                     .filter_map(|version| waits.end(version))
@@ -126,7 +126,7 @@ impl<'a> CanaryWaits<'a> {
                         .iter()
                         .flat_map(|canary| canary.evidence())
                         .any(|period| {
-                            activation::activates(period) && period.versions.contains(&older)
+                            software::activates(period) && period.versions.contains(&older)
                         });
                 if !has_run || end.duration_since(rules.now) <= SHORT_WAIT {
                     self.until.entry(older).or_insert(end);
@@ -151,7 +151,7 @@ impl<'a> CanaryWaits<'a> {
                     .iter()
                     .flat_map(|canary| canary.evidence())
                     .any(|period| {
-                        activation::activates(period)
+                        software::activates(period)
                             && period.since.0 >= since
                             && period.packages().any(|older| {
                                 older.is_same_package(&build.name)
@@ -214,10 +214,10 @@ pub(crate) fn canary_versions(
     }
 
     // The drain of a trial only protects the applications.
-    let mut versions = activation::of_transaction(node, t)
+    let mut versions = software::of_transaction(node, t)
         .into_iter()
         .filter(|period| {
-            period.failure.is_none() && (t.work != Work::Trial || activation::needs_drain(period))
+            period.failure.is_none() && (t.work != Work::Trial || software::needs_drain(period))
         })
         .flat_map(|period| period.versions.clone())
         .collect();
@@ -238,10 +238,10 @@ pub(crate) fn retain_untried(
         for earlier in other
             .evidence()
             .iter()
-            .filter(|earlier| activation::activates(earlier))
+            .filter(|earlier| software::activates(earlier))
         {
             if !earlier.versions.is_disjoint(versions)
-                && activation::newest_with(other, &earlier.versions).is_some()
+                && software::newest_with(other, &earlier.versions).is_some()
             {
                 let has_kernel = earlier
                     .versions

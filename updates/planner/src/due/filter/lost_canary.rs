@@ -9,7 +9,7 @@ use updates_api::api::Version;
 
 use super::UpdateFilter;
 use crate::input::outage::can_spare_server;
-use crate::input::{NodeInput, PlanInput, activation};
+use crate::input::{NodeInput, PlanInput, software};
 use crate::node_status::{Hold, hold_reasons};
 
 /// The time in which an administrator can react before another node tries the versions.
@@ -48,7 +48,7 @@ impl<'a> LostCanaries<'a> {
             .filter(|node| {
                 (!may_try || node.server && !has_spare_server)
                     && super::canary_wait::may_wait(node, rules)
-                    && !activation::lacking(node).is_disjoint(&versions)
+                    && !software::lacking(node).is_disjoint(&versions)
             })
             .map(NodeInput::name)
             .collect();
@@ -62,8 +62,8 @@ fn loss(
     input: &PlanInput<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Option<(Timestamp, BTreeSet<Version>)> {
-    let (since, update) = activation::before_outage(node, rules.spec)?;
-    if !activation::needs_drain(update.period)
+    let (since, update) = software::before_outage(node, rules.spec)?;
+    if !software::needs_drain(update.period)
         || hold_reasons(input.spec, &node.node, rules.now).contains(&Hold::NodeSuspended)
     {
         return None;

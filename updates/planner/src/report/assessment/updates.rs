@@ -9,7 +9,7 @@ use updates_api::time_format::TIME_FORMAT;
 
 use super::{Assessor, PackageBuilds};
 use crate::due::undo;
-use crate::input::activation::{self, Activation};
+use crate::input::software::{self, Activation};
 use crate::node_status::Cause;
 use crate::plan::{NextStep, PlanAction};
 
@@ -80,7 +80,7 @@ impl Assessor<'_> {
             });
         }
 
-        let update = self.describe_update(activation::of_node(self.node).first()?);
+        let update = self.describe_update(software::of_node(self.node).first()?);
         if let Some(since) = &watch.degraded_since {
             return Some(Cause {
                 remedy: Some(format!(
@@ -182,7 +182,7 @@ impl Assessor<'_> {
 
     /// Returns the advice for a node that has gone down soon after an update.
     pub(super) fn outage_remedy(&self) -> Option<String> {
-        let (_, update) = activation::before_outage(self.node, self.rules.spec)?;
+        let (_, update) = software::before_outage(self.node, self.rules.spec)?;
         Some(format!(
             "Check the host, which got {}. If that update is the cause, run `smartup updates rollback --offline` on the host. \
              To continue without the node, run `smartup updates suspend {}`.",
@@ -197,7 +197,7 @@ impl Assessor<'_> {
             .failing
             .iter()
             .filter_map(|name| self.input.node(name))
-            .filter_map(|node| activation::of_node(node).into_iter().next())
+            .filter_map(|node| software::of_node(node).into_iter().next())
             .max_by_key(|update| &update.period.since)?;
 
         let name = &update.period.node;
