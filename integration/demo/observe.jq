@@ -24,7 +24,7 @@ def groups:
     else ["event", "\(.transaction)/end", $node, "ends its update with \(.failure.reason): \(.failure | summary)"]
     end
 ), (
-  $manager.status.canary.bans[]?.versions[] | ["ban", ., "-", .]
+  $manager.status.diagnosis.bans[]?.versions[] | ["ban", ., "-", .]
 ), (
   $updates.items[] | .metadata.name as $node
   | (.status.packages.available // [] | select(length > 0) | ["listing", length, $node, groups]),

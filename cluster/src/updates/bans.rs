@@ -10,7 +10,7 @@ use jiff::tz::TimeZone;
 use serde::Serialize;
 use serde_json::{Value, json};
 use system::{Error, Result};
-use updates_api::api::{CanaryStatus, NodeUpdate, UpdateManagerSpec, Version};
+use updates_api::api::{DiagnosisStatus, NodeUpdate, UpdateManagerSpec, Version};
 use updates_api::edit::ManagerEdit;
 use updates_api::names::{INSTANCE, RELEASE_ANNOTATION};
 use updates_api::{BanLists, BannedPackages, UpdateItem, suggest_item, time_format};
@@ -27,7 +27,7 @@ pub async fn ban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str
     let manager = objects.read_manager().await?;
     let mut available = available_items(objects.read_node_updates().await?);
     // The node on which a version failed may no longer list the version.
-    let suspects = withheld_versions(&manager.status()?.standings.canary);
+    let suspects = withheld_versions(&manager.status()?.rollout_statuses.diagnosis);
     available.extend(suspects.iter().filter_map(Version::to_item));
 
     let available = Vec::from_iter(available);
@@ -50,9 +50,9 @@ pub async fn unban(
     report: impl Fn(&str),
 ) -> Result<()> {
     let manager = objects.read_manager().await?;
-    let canary = &manager.status()?.standings.canary;
+    let diagnosis = &manager.status()?.rollout_statuses.diagnosis;
     let banned = banned_items(&manager.spec.valid);
-    let (edits, released) = plan_unban(versions, &banned, &withheld_versions(canary))?;
+    let (edits, released) = plan_unban(versions, &banned, &withheld_versions(diagnosis))?;
 
     patch_manager(objects, &edits, &report).await?;
     if released.is_empty() {
@@ -65,18 +65,18 @@ pub async fn unban(
         .annotations
         .as_ref()
         .and_then(|all| all.get(RELEASE_ANNOTATION));
-    let annotation = canary.release_annotation(&released, previous.map_or("", String::as_str));
+    let annotation = diagnosis.release_annotation(&released, previous.map_or("", String::as_str));
     let patch = json!({ "metadata": { "annotations": { RELEASE_ANNOTATION: annotation } } });
     objects
         .patch(&objects.managers, INSTANCE, &patch)
         .await?
         .ok_or_else(missing_manager)?;
 
-    let suspects = canary
+    let suspects = diagnosis
         .suspects
         .iter()
         .map(|s| ("released", &s.versions, &s.node));
-    let bans = canary
+    let bans = diagnosis
         .bans
         .iter()
         .map(|ban| ("unbanned", &ban.versions, &ban.node));
@@ -121,9 +121,12 @@ fn plan_unban(
     Ok((edits, released))
 }
 
-fn withheld_versions(canary: &CanaryStatus) -> BTreeSet<Version> {
-    let suspects = canary.suspects.iter().flat_map(|suspect| &suspect.versions);
-    let bans = canary.bans.iter().flat_map(|ban| &ban.versions);
+fn withheld_versions(diagnosis: &DiagnosisStatus) -> BTreeSet<Version> {
+    let suspects = diagnosis
+        .suspects
+        .iter()
+        .flat_map(|suspect| &suspect.versions);
+    let bans = diagnosis.bans.iter().flat_map(|ban| &ban.versions);
     suspects.chain(bans).cloned().collect()
 }
 
@@ -186,13 +189,13 @@ pub struct ListedBan {
 pub fn list_bans(manager: &StoredManager) -> Result<Vec<ListedBan>> {
     Ok(list_withheld(
         &manager.json,
-        &manager.status()?.standings.canary,
+        &manager.status()?.rollout_statuses.diagnosis,
     ))
 }
 
-fn list_withheld(manager: &Value, canary: &CanaryStatus) -> Vec<ListedBan> {
+fn list_withheld(manager: &Value, diagnosis: &DiagnosisStatus) -> Vec<ListedBan> {
     let mut bans = Vec::new();
-    for ban in &canary.bans {
+    for ban in &diagnosis.bans {
         bans.extend(ban.versions.iter().map(|version| ListedBan {
             item: version.to_string(),
             kind: kind_of(version),
@@ -215,7 +218,7 @@ fn list_withheld(manager: &Value, canary: &CanaryStatus) -> Vec<ListedBan> {
         }
     }
 
-    let suspects = canary.suspects.iter().flat_map(|suspect| {
+    let suspects = diagnosis.suspects.iter().flat_map(|suspect| {
         suspect.versions.iter().map(|version| ListedBan {
             item: version.to_string(),
             kind: kind_of(version),
@@ -335,24 +338,25 @@ mod tests {
             automatic_ban(1, &["ssl=1", "libssl=1"]),
             automatic_ban(2, &["vim=2"]),
         ];
-        let mut canary: CanaryStatus = serde_json::from_value(json!({ "bans": bans })).unwrap();
-        let listed = |canary: &CanaryStatus| -> Vec<_> {
-            list_withheld(&json!({}), canary)
+        let mut diagnosis: DiagnosisStatus =
+            serde_json::from_value(json!({ "bans": bans })).unwrap();
+        let listed = |diagnosis: &DiagnosisStatus| -> Vec<_> {
+            list_withheld(&json!({}), diagnosis)
                 .iter()
                 .map(|ban| format!("{} {}", ban.item, ban.state))
                 .collect()
         };
         assert_eq!(
-            listed(&canary),
+            listed(&diagnosis),
             ["libssl=1 banned", "ssl=1 banned", "vim=2 banned"]
         );
 
         let (edits, released) =
-            plan_unban(&["ssl=1".into()], &[], &withheld_versions(&canary)).unwrap();
+            plan_unban(&["ssl=1".into()], &[], &withheld_versions(&diagnosis)).unwrap();
         assert!(edits.is_empty());
 
-        canary.apply_release(&canary.release_annotation(&released, ""));
-        assert_eq!(listed(&canary), ["vim=2 banned"]);
+        diagnosis.apply_release(&diagnosis.release_annotation(&released, ""));
+        assert_eq!(listed(&diagnosis), ["vim=2 banned"]);
     }
 
     #[test]
@@ -380,10 +384,10 @@ mod tests {
 
     #[test]
     fn lists_bans_as_structured_data() {
-        let canary =
+        let diagnosis =
             serde_json::from_value(json!({ "bans": [automatic_ban(1, &["ssl=1"])] })).unwrap();
         let manager = json!({ "spec": { "bannedPackages": ["ssl=1", "vim=2"] } });
-        let bans = json!(list_withheld(&manager, &canary));
+        let bans = json!(list_withheld(&manager, &diagnosis));
         assert_eq!(bans[0]["node"], "h4");
         assert_eq!(
             bans[1],
@@ -457,12 +461,13 @@ mod tests {
     fn lists_bans_as_a_table() {
         assert_eq!(describe_bans(&[], &TimeZone::UTC), "No bans found.");
 
-        let canary = json!({ "bans": [automatic_ban(1, &["bash-4.2.46-34.vl7.x86_64"])], "suspects": [{
+        let diagnosis = json!({ "bans": [automatic_ban(1, &["bash-4.2.46-34.vl7.x86_64"])], "suspects": [{
             "node": "h1", "transaction": "0123456789abcdef", "versions": ["kernel/6.2"], "nextStep": "Decide",
             "failure": { "reason": "InstallFailed", "message": "m", "at": "2026-11-22T12:00:00Z" },
         }] });
-        let canary = serde_json::from_value(canary).unwrap();
-        let describe = |manager| describe_bans(&list_withheld(&manager, &canary), &TimeZone::UTC);
+        let diagnosis = serde_json::from_value(diagnosis).unwrap();
+        let describe =
+            |manager| describe_bans(&list_withheld(&manager, &diagnosis), &TimeZone::UTC);
         insta::assert_snapshot!(describe(json!({
             "spec": { "bannedPackages": ["not a package"], "bannedPatches": ["123-4-r5"] },
         })), @"

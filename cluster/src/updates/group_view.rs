@@ -12,11 +12,11 @@ pub fn groups_table(
     status: &UpdateManagerStatus,
     now: Timestamp,
 ) -> Option<String> {
-    let standings = &status.standings;
-    let is_unhealthy = standings
+    let rollout_statuses = &status.rollout_statuses;
+    let is_unhealthy = rollout_statuses
         .upstream_clusters
         .iter()
-        .chain(&standings.groups)
+        .chain(&rollout_statuses.groups)
         .any(|group| group.unhealthy_reason.is_some());
     let holds_up_fix = status.overview.as_ref().is_some_and(|overview| {
         overview
@@ -28,7 +28,7 @@ pub fn groups_table(
         return None;
     }
 
-    let rows: Vec<_> = standings
+    let rows: Vec<_> = rollout_statuses
         .upstream_clusters
         .iter()
         .map(|cluster| cluster_row(cluster, now))
@@ -46,7 +46,7 @@ fn group_row(group: &NodeGroup, status: &UpdateManagerStatus, now: Timestamp) ->
     let name = Some(&group.name);
     let nodes = status.nodes.iter().filter(|n| n.group.as_ref() == name);
     let rollout = status
-        .standings
+        .rollout_statuses
         .groups
         .iter()
         .find(|g| g.name.as_ref() == name);

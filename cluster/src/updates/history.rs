@@ -9,7 +9,7 @@ use jiff::tz::TimeZone;
 use serde::Serialize;
 use updates_agent::UpdateRecord;
 use updates_api::api::{Rollback, RollbackOutcome};
-use updates_api::{PackageName, time_format};
+use updates_api::{PackageId, time_format};
 
 use super::audit::NodeRecords;
 
@@ -24,7 +24,7 @@ pub struct PastUpdate {
 impl PastUpdate {
     /// Returns the update's rows in the table of versions. `smartup updates ban` accepts the builds.
     fn change_rows(&self, zone: &TimeZone) -> impl Iterator<Item = Vec<String>> {
-        let build = |name: Option<&PackageName>| name.map_or("-".into(), ToString::to_string);
+        let build = |name: Option<&PackageId>| name.map_or("-".into(), ToString::to_string);
         self.record.changes().iter().map(move |change| {
             vec![
                 change

@@ -6,7 +6,7 @@ use host::compact_table;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use updates_api::api::{
-    CanaryStatus, Finding, ItemsStatus, NODES_AVAILABLE, NodeStatus, NodeUpdateSpec,
+    DiagnosisStatus, Finding, ItemsStatus, NODES_AVAILABLE, NodeStatus, NodeUpdateSpec,
     NodeUpdateStatus, Overview, PeriodResult, Reason, Rollback, RollbackOutcome, State, Suspect,
     TrialBoot, TrialBootState, Tristate, UpdateManagerSpec, UpdateManagerStatus, describe_versions,
 };
@@ -71,7 +71,7 @@ pub fn format_status(view: StatusView<'_>) -> String {
     }
     notes.extend(describe_unreported(
         manager,
-        &status.standings.canary,
+        &status.rollout_statuses.diagnosis,
         findings,
         now,
     ));
@@ -220,7 +220,7 @@ fn describe_waits(nodes: &[NodeStatus], findings: &[Finding]) -> Vec<String> {
 /// report them. Those findings are missing while no controller runs.
 fn describe_unreported(
     manager: &StoredManager,
-    canary: &CanaryStatus,
+    diagnosis: &DiagnosisStatus,
     findings: &[Finding],
     now: Timestamp,
 ) -> Vec<String> {
@@ -231,11 +231,11 @@ fn describe_unreported(
     let until = end.map(|end| format!(" until {end}")).unwrap_or_default();
 
     let banned: Vec<_> = spec
-        .banned_versions(&canary.bans)
+        .banned_versions(&diagnosis.bans)
         .iter()
         .map(ToString::to_string)
         .collect();
-    let suspects: Vec<_> = canary.suspects.iter().map(Suspect::describe).collect();
+    let suspects: Vec<_> = diagnosis.suspects.iter().map(Suspect::describe).collect();
 
     let invalid = manager.spec.error.as_ref();
     let lines = [

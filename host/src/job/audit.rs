@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use system::{Error, Host, Result, RunEvent};
 use updates_agent::StoredHistory;
 use updates_api::api::{FixBuilds, UpdateListing};
-use updates_api::{CveId, Distribution, PackageName};
+use updates_api::{CveId, Distribution, PackageId};
 
 use super::{Job, JobContext};
 
@@ -49,7 +49,7 @@ pub struct CheckPackages {
 #[serde(rename_all = "camelCase")]
 pub struct PackageCheck {
     /// The updates that the host lacks.
-    pub listing: UpdateListing<PackageName>,
+    pub listing: UpdateListing<PackageId>,
     /// The builds that fix each requested vulnerability.
     pub cves: Vec<FixBuilds>,
     /// The command with which an administrator installs the fixes. `None` if the host runs the

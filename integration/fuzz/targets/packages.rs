@@ -15,7 +15,7 @@ use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
 use serde_json::json;
 use system::{CommandOutput, Commands, Machine};
-use updates_api::{BannedPackages, FoundUpdate, PackageName};
+use updates_api::{BannedPackages, FoundUpdate, PackageId};
 use updates_packages::{
     PackageManager, ReadyKernel, ReplacedFiles, needs_reboot, rollback, supported_managers,
     updates_not_running,
@@ -95,7 +95,7 @@ fn host(text: &str) -> Machine {
 
 /// Looks up the builds that contain a fix, and the builds that a service does not run yet.
 async fn look_up_builds(manager: &dyn PackageManager, text: &str) {
-    let build = |name: &str| name.parse::<PackageName>().expect("a package");
+    let build = |name: &str| name.parse::<PackageId>().expect("a package");
     let listed = [FoundUpdate {
         installed: Some(build("lab-good=1-1")),
         ..FoundUpdate::from(build("lab-good=2-1"))
@@ -118,9 +118,9 @@ async fn run_all_operations(manager: &dyn PackageManager, text: &str) {
     let _ = manager.recover(&host(text), None).await;
     let _ = ReadyKernel.available(&host(text)).await;
     for package in manager.installed(&host(text)).await.unwrap_or_default() {
-        round_trip::<PackageName>(&package.to_string());
+        round_trip::<PackageId>(&package.to_string());
     }
-    let mut desired: BTreeSet<PackageName> = ["lab-good-2-1.noarch", "lab-good=2-1"]
+    let mut desired: BTreeSet<PackageId> = ["lab-good-2-1.noarch", "lab-good=2-1"]
         .iter()
         .filter_map(|name| name.parse().ok())
         .collect();

@@ -21,7 +21,7 @@ use updates_api::edit::{ManagerEdit, apply_edits};
 use updates_api::{
     AlertPattern, BootId, CronSchedule, HealthExpression, HostCommand, HostPath, IntOrPercent,
     LabelValue, MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, NodeRequest,
-    NotifyTemplate, PackageName, PatchName, PodSelector, PublicationDates, ServiceName,
+    NotifyTemplate, PackageId, PatchName, PodSelector, PublicationDates, ServiceName,
     TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration, WindowGate, window_gate,
 };
 use updates_health::compare::ProbeResults;
@@ -62,7 +62,7 @@ fn scalar_values(text: &str) {
     }
     round_trip::<WindowDuration>(text);
     round_trip::<TimeZoneName>(text);
-    round_trip::<PackageName>(text);
+    round_trip::<PackageId>(text);
     round_trip::<PatchName>(text);
     round_trip::<UpdateItem>(text);
     round_trip::<NodePolicy>(text);
@@ -240,7 +240,7 @@ fn plan(update: &NodeUpdate) {
     let spec = UpdateManagerSpec::default();
     let input = PlanInput {
         spec: Some(&spec),
-        standings: &RolloutStatuses::default(),
+        rollout_statuses: &RolloutStatuses::default(),
         cluster_reports: &[],
         nodes: &nodes,
         locks: &[],

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use system::{Error, ErrorKind, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::RollbackTrigger;
 use updates_packages::{
     PackageManager, PackageTransaction, RebootSentinel, needs_reboot, rollback,
@@ -26,8 +26,8 @@ fn hang_timeout() -> Duration {
 
 #[derive(Deserialize)]
 struct ResolveRequest {
-    wanted: BTreeSet<PackageName>,
-    banned: Vec<PackageName>,
+    wanted: BTreeSet<PackageId>,
+    banned: Vec<PackageId>,
 }
 
 fn main() -> ExitCode {

@@ -247,7 +247,7 @@ fn rolls_back_and_withholds_a_broken_release(
     // A ban needs a second host, and agent nodes are upgraded only after the servers.
     until("the release has failed twice", ROLLOUT_TIMEOUT * 2, || {
         let manager = admin.get("updatemanager default")?;
-        let failures = manager["status"]["canary"]["evidence"]
+        let failures = manager["status"]["diagnosis"]["evidence"]
             .as_array()
             .into_iter()
             .flatten()

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use integration::{Lab, LabSpec, Variant};
 use system::Machine;
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use self::checks::{Fixture, Package};
 
@@ -48,7 +48,7 @@ impl LocalRepository {
 
 #[expect(clippy::unwrap_used, reason = "a panic is how a check fails")]
 impl Fixture for LocalRepository {
-    fn id(&self, name: &str, version: u8) -> PackageName {
+    fn id(&self, name: &str, version: u8) -> PackageId {
         let id = match self.kind {
             "apt" => format!("{name}={version}-1"),
             "pacman" => format!("{name}-{version}-1.any"),

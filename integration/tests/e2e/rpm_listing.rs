@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, ensure};
 use integration::Variant;
 use serde_json::{Value, json};
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_packages::{AvailableUpgrades, PackageUpgrade};
 
 use crate::common::manager::{ManagerClient, manager_lab};
@@ -233,7 +233,7 @@ fn compare_with_dry_runs(tried: &ManagerClient<'_>, found: &AvailableUpgrades) -
 
         let resolved = tried.run_json("resolve", &json!({ "wanted": wanted, "banned": [] }))?;
         let resolved: updates_packages::ResolvedUpdate = serde_json::from_value(resolved)?;
-        let installs: BTreeSet<&PackageName> = resolved.transaction.packages().collect();
+        let installs: BTreeSet<&PackageId> = resolved.transaction.packages().collect();
         ensure!(installs == closure, "{}: {resolved:?}", upgrade.package);
     }
     Ok(())

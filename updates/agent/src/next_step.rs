@@ -54,7 +54,7 @@ pub(super) struct Observed<'a> {
     /// True if the list of available updates may predate the last installation.
     pub listing_stale: bool,
     /// The packages that the transaction has skipped, according to the stored progress.
-    pub skipped: &'a [updates_api::PackageName],
+    pub skipped: &'a [updates_api::PackageId],
     /// The state of the trial boot, or `None` if the host has no trial.
     pub trial_boot: Option<TrialBootState>,
     /// True if smartup overrides the default kernel of the boot loader.

@@ -8,7 +8,7 @@ use updates_api::api::{
     NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord, StoredSnapshots, TrialBoot,
     UpdateListing, UpdateRun, UpdateTransaction,
 };
-use updates_api::{BootId, Distribution, PackageName, PatchName, ServiceName};
+use updates_api::{BootId, Distribution, PackageId, PatchName, ServiceName};
 
 use super::next_step::ProgressReport;
 use super::task::{RecoveryOutlook, TaskOutput, shorten_text};
@@ -48,7 +48,7 @@ pub(super) struct HostObservation {
 pub(super) struct FoundListings {
     /// The value of `spec.check` for which the listings were made.
     pub check: String,
-    pub packages: Option<UpdateListing<PackageName>>,
+    pub packages: Option<UpdateListing<PackageId>>,
     pub patches: Option<UpdateListing<PatchName>>,
     pub fix: Option<FixLookup>,
     pub recovery: Option<RecoveryOutlook>,
@@ -249,7 +249,7 @@ fn transaction_progress(
         None | Some(Part::Patches) => (skipped, drain_first),
         // k3s and the packages are separate parts, so a refusal skips only one of the two.
         Some(part) => {
-            let is_skipped = |package: &&PackageName| {
+            let is_skipped = |package: &&PackageId| {
                 (part == Part::K3s) == package.is_k3s_update() || skipped.contains(package)
             };
             let all = transaction.packages.iter().filter(is_skipped).cloned();

@@ -15,7 +15,7 @@ use updates_api::api::{
     FailureCause, FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase,
     RebootNeed, RollbackForecast, RollbackTarget, Tristate, WithheldKernels,
 };
-use updates_api::{BootId, FoundUpdate, K3sUpdate, PackageName, PatchName, TransactionId};
+use updates_api::{BootId, FoundUpdate, K3sUpdate, PackageId, PatchName, TransactionId};
 
 use super::outdated_services::OutdatedServices;
 
@@ -73,7 +73,7 @@ pub(super) enum TaskKind {
         command: HostCommand,
     },
     Download {
-        packages: BTreeSet<PackageName>,
+        packages: BTreeSet<PackageId>,
     },
     /// A task that installs only the given live patches, packages or k3s update.
     Install {
@@ -182,7 +182,7 @@ impl FixTask {
 #[serde(rename_all = "camelCase")]
 pub(super) enum InstallItems {
     Patches(BTreeSet<PatchName>),
-    Packages(BTreeSet<PackageName>),
+    Packages(BTreeSet<PackageId>),
     K3s(K3sUpdate),
 }
 
@@ -280,7 +280,7 @@ pub(super) enum TaskOutput {
     Downloaded {
         /// The requested packages that the download skipped, for example because of dependencies
         /// that were not requested.
-        left_out: Vec<PackageName>,
+        left_out: Vec<PackageId>,
         /// The reasons why packages were skipped.
         message: Option<String>,
         /// True if the installation of the downloaded updates disrupts the services that run the
@@ -307,7 +307,7 @@ pub(super) enum TaskOutput {
 pub(super) struct CheckResult {
     /// The available package updates, or the error from the package manager. `None` if the check
     /// did not list updates, or if the host has no supported package manager.
-    pub packages: Option<Result<Vec<FoundUpdate<PackageName>>, String>>,
+    pub packages: Option<Result<Vec<FoundUpdate<PackageId>>, String>>,
     /// The unreachable package repositories, each with the error message.
     #[serde(default)]
     pub unreachable: Vec<String>,
@@ -324,7 +324,7 @@ pub(super) struct CheckResult {
     pub patches: Option<Result<BTreeSet<PatchName>, String>>,
     /// The renewal of the k3s certificates, if a renewal is due.
     #[serde(default)]
-    pub certificates: Option<FoundUpdate<PackageName>>,
+    pub certificates: Option<FoundUpdate<PackageId>>,
     /// The result of the [`FixTask`], if the check had such a task.
     pub fix: Option<FixLookup>,
     /// The host's means of recovery from a bad update. `None` if the check did not list updates.

@@ -11,7 +11,7 @@ use updates_api::api::{
     UpdateTransaction, WithheldKernels,
 };
 use updates_api::{
-    CveId, FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId, UpdateImpact,
+    CveId, FoundUpdate, HostPath, K3sUpdate, PackageId, TransactionId, UpdateImpact,
     is_kernel_source,
 };
 use updates_packages::{
@@ -224,10 +224,10 @@ pub(super) fn delays_uncordon(transaction: &UpdateTransaction, uptime: SignedDur
 /// Adds the pending k3s updates to the packages that a check found. The k3s updates are the
 /// certificate renewal and the node's next k3s release.
 pub(super) fn with_k3s(
-    found: Option<Result<Vec<FoundUpdate<PackageName>>, String>>,
-    certificates: Option<FoundUpdate<PackageName>>,
+    found: Option<Result<Vec<FoundUpdate<PackageId>>, String>>,
+    certificates: Option<FoundUpdate<PackageId>>,
     request: Option<&K3sRequest>,
-) -> Option<Result<Vec<FoundUpdate<PackageName>>, String>> {
+) -> Option<Result<Vec<FoundUpdate<PackageId>>, String>> {
     let release = request.and_then(|request| {
         Some(FoundUpdate {
             published: Some(request.since.0),
@@ -276,7 +276,7 @@ pub(super) async fn find_packages(
     manager: &dyn PackageManager,
     available: AvailableUpgrades,
     unreachable: &mut Vec<String>,
-) -> system::Result<Vec<FoundUpdate<PackageName>>> {
+) -> system::Result<Vec<FoundUpdate<PackageId>>> {
     unreachable.extend(
         available
             .unreachable
@@ -342,7 +342,7 @@ pub(super) async fn find_packages(
 }
 
 /// Removes the kernel's IDs from its headers and tools, unless the host also lacks a kernel.
-fn omit_unrelated_kernel_ids(found: &mut [FoundUpdate<PackageName>]) {
+fn omit_unrelated_kernel_ids(found: &mut [FoundUpdate<PackageId>]) {
     if found.iter().any(|update| update.name.is_kernel()) {
         return;
     }
@@ -363,7 +363,7 @@ fn omit_unrelated_kernel_ids(found: &mut [FoundUpdate<PackageName>]) {
 async fn mark_fixes_in_use(
     host: &Machine,
     manager: &dyn PackageManager,
-    found: &mut [FoundUpdate<PackageName>],
+    found: &mut [FoundUpdate<PackageId>],
 ) -> system::Result<()> {
     let vulnerable: BTreeSet<_> = found
         .iter()
@@ -388,7 +388,7 @@ async fn mark_fixes_in_use(
     Ok(())
 }
 
-fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageName> {
+fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageId> {
     FoundUpdate {
         disruptive_trigger: upgrade.impact != UpdateImpact::of_package(upgrade.package.name()),
         published: upgrade.published,
@@ -400,7 +400,7 @@ fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageName> {
 }
 
 /// Links all builds in one cycle, so that the builds are only installed together.
-fn require_each_other(found: &mut [FoundUpdate<PackageName>]) {
+fn require_each_other(found: &mut [FoundUpdate<PackageId>]) {
     let mut previous = found.last().map(|last| last.name.clone());
     for update in found {
         update.requires = previous.replace(update.name.clone()).into_iter().collect();
@@ -420,7 +420,7 @@ pub async fn check_packages(
     manager: &dyn PackageManager,
     cves: Vec<CveId>,
     progress: impl Fn(&str),
-) -> system::Result<(UpdateListing<PackageName>, Vec<FixBuilds>)> {
+) -> system::Result<(UpdateListing<PackageId>, Vec<FixBuilds>)> {
     progress("reading the package lists and the changelogs or advisories");
     let mut unreachable = Vec::new();
     let available = query_upgrades(host, manager, &PackageSelection::default()).await?;

@@ -34,7 +34,7 @@ pub use bans::BanLists;
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;
-pub use builds::package::{BannedPackages, PackageName, advisory_name, is_kernel_source};
+pub use builds::package::{BannedPackages, PackageId, advisory_name, is_kernel_source};
 pub use dates::publication_dates::PublicationDates;
 pub use dates::seen::{FoundUpdate, SeenUpdates};
 pub use drain::{DrainObservation, NodeCordon, OtherMaintenance, PodBlocker, ResourceState};

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::schema;
-use crate::{HostCommand, PackageName, TransactionId};
+use crate::{HostCommand, PackageId, TransactionId};
 
 /// Update to roll back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -16,8 +16,8 @@ pub struct RollbackTarget {
     pub transaction: TransactionId,
     /// Package version that the administrator named. The entire update is rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "PackageName")]
-    pub package: Option<PackageName>,
+    #[schemars(with = "PackageId")]
+    pub package: Option<PackageId>,
 }
 
 /// Request for a command, a reboot or a rollback on a node. The request is stored as JSON in the

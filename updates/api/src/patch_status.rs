@@ -4,7 +4,7 @@ use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
 
-use crate::PackageName;
+use crate::PackageId;
 use crate::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, Reason, SecurityFix, Severity, State, UpdateListing,
 };
@@ -108,9 +108,9 @@ impl fmt::Display for PatchStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingFix {
     /// Newest build with the fix.
-    pub build: PackageName,
+    pub build: PackageId,
     /// Build that the fix replaces, if known.
-    pub installed: Option<PackageName>,
+    pub installed: Option<PackageId>,
     /// Name of the source package. The packages of one source share their fixes.
     pub source: String,
     /// Up to 16 vulnerability or advisory IDs.
@@ -131,7 +131,7 @@ pub struct MissingFix {
 
 impl MissingFix {
     /// Combines the builds of one package, oldest first. Returns `None` if no build is a fix.
-    pub fn of_builds(builds: &[AvailableUpdate<PackageName>]) -> Option<Self> {
+    pub fn of_builds(builds: &[AvailableUpdate<PackageId>]) -> Option<Self> {
         let newest = builds.iter().rfind(|build| build.security.is_some())?;
         let fix = SecurityFix::combine(builds.iter().filter_map(|build| build.security.as_ref()));
 
@@ -150,7 +150,7 @@ impl MissingFix {
     }
 
     /// Converts an update that the host cannot install. Returns `None` if the update is not a fix.
-    pub fn of_blocked(blocked: &BlockedUpdate<PackageName>) -> Option<Self> {
+    pub fn of_blocked(blocked: &BlockedUpdate<PackageId>) -> Option<Self> {
         let fix = Self::of_builds(std::slice::from_ref(&blocked.update))?;
         Some(Self {
             block: Some((blocked.cause, blocked.message.clone())),
@@ -205,8 +205,8 @@ impl<T> UpdateListing<T> {
     }
 }
 
-impl UpdateListing<PackageName> {
-    pub fn builds_by_package(&self) -> impl Iterator<Item = &[AvailableUpdate<PackageName>]> {
+impl UpdateListing<PackageId> {
+    pub fn builds_by_package(&self) -> impl Iterator<Item = &[AvailableUpdate<PackageId>]> {
         self.available
             .chunk_by(|a, b| a.name.is_same_package(&b.name))
     }
@@ -235,7 +235,7 @@ pub struct FixReport {
 
 impl FixReport {
     /// Returns the report for a host without the schedule of a cluster.
-    pub fn of_listing(listing: &UpdateListing<PackageName>, now: Timestamp) -> Self {
+    pub fn of_listing(listing: &UpdateListing<PackageId>, now: Timestamp) -> Self {
         let available = PatchStatus::of(Reason::HostManaged, None);
         let with_status = |fix: MissingFix| {
             let blocked = fix

@@ -17,7 +17,7 @@ const MAX_OBJECTS: usize = 10_000;
 const MAX_LISTED: usize = 4;
 
 #[derive(Debug)]
-enum Finding {
+enum Measurement {
     /// The result of the expression of a check.
     Checked(bool),
     Volume(Replicas),
@@ -27,12 +27,12 @@ enum Finding {
 
 /// The current state of the volumes and of the checked objects, by the name of their check.
 #[derive(Debug)]
-pub struct Resources(Vec<(String, Finding)>);
+pub struct Resources(Vec<(String, Measurement)>);
 
 impl Resources {
     /// Queries all objects that `healthChecks.excluded` does not match. A failed query is part of the result.
     pub async fn query(client: &Client, spec: &UpdateManagerSpec) -> Self {
-        let unknown = |check: &str, error| vec![(check.to_owned(), Finding::Unknown(error))];
+        let unknown = |check: &str, error| vec![(check.to_owned(), Measurement::Unknown(error))];
 
         let mut findings = match longhorn::volumes(client).await {
             Ok(volumes) => volumes
@@ -40,7 +40,7 @@ impl Resources {
                 .map(|(name, replicas)| {
                     (
                         name,
-                        replicas.map_or(Finding::DetachedVolume, Finding::Volume),
+                        replicas.map_or(Measurement::DetachedVolume, Measurement::Volume),
                     )
                 })
                 .collect(),
@@ -89,7 +89,7 @@ impl Resources {
     }
 }
 
-impl Finding {
+impl Measurement {
     /// Returns the number of healthy replicas, or the reason to wait for the `required` number.
     fn health(self, required: usize) -> Result<usize, String> {
         match self {
@@ -116,7 +116,7 @@ impl Finding {
 async fn run_check(
     client: &Client,
     check: &ResourceCheck,
-) -> Result<Vec<(String, Finding)>, String> {
+) -> Result<Vec<(String, Measurement)>, String> {
     let version = check.api_version.as_str();
     let resource = check.resource.as_str();
     let (root, full_name) = match version.split_once('/') {
@@ -164,11 +164,11 @@ async fn run_check(
 
 /// An evaluation error is unknown instead of unhealthy, because a misspelled field would otherwise count
 /// as a fault that existed before the drain.
-fn evaluate(check: &ResourceCheck, object: &DynamicObject) -> Finding {
+fn evaluate(check: &ResourceCheck, object: &DynamicObject) -> Measurement {
     let json = serde_json::to_value(object).map_err(|error| error.to_string());
     match json.and_then(|json| check.expression.evaluate(&json)) {
-        Ok(is_healthy) => Finding::Checked(is_healthy),
-        Err(error) => Finding::Unknown(format!(
+        Ok(is_healthy) => Measurement::Checked(is_healthy),
+        Err(error) => Measurement::Unknown(format!(
             "cannot evaluate the expression in spec.healthChecks.resources: {error}"
         )),
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use system::{Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::PackageTransaction;
 
@@ -46,14 +46,14 @@ pub trait Downgrader {
     async fn offered_sizes(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
-    ) -> Result<BTreeMap<PackageName, u64>>;
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<BTreeMap<PackageId, u64>>;
 
     /// Downloads the installed `builds` into the existing `directory`, or into its subdirectories.
     async fn download_installed(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
+        builds: &BTreeSet<PackageId>,
         directory: &str,
     ) -> Result<()>;
 
@@ -62,14 +62,14 @@ pub trait Downgrader {
         &self,
         host: &Machine,
         files: Vec<PathBuf>,
-        builds: &BTreeSet<PackageName>,
-    ) -> Result<BTreeMap<PackageName, PathBuf>>;
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<BTreeMap<PackageId, PathBuf>>;
 
     /// Returns true if `file` is an intact package of the installed `build`.
-    async fn is_original(&self, host: &Machine, build: &PackageName, file: &Path) -> Result<bool>;
+    async fn is_original(&self, host: &Machine, build: &PackageId, file: &Path) -> Result<bool>;
 
     /// Returns the builds that are at least partially installed.
-    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>>;
+    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageId>>;
 
     /// Returns `Refused` if `changes` would affect a held package, or would break another package.
     /// Changes nothing.
@@ -103,7 +103,7 @@ pub trait Downgrader {
     async fn rebuild(
         &self,
         _host: &Machine,
-        build: &PackageName,
+        build: &PackageId,
         _successor: Option<&Path>,
         _directory: &str,
     ) -> Result<PathBuf> {
@@ -113,7 +113,7 @@ pub trait Downgrader {
     }
 
     /// Returns true if an update leaves `build` installed next to the new build.
-    fn keeps_installed(&self, _build: &PackageName) -> bool {
+    fn keeps_installed(&self, _build: &PackageId) -> bool {
         false
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Machine, Result};
 use updates_api::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
-use updates_api::{FoundUpdate, NamePattern, PackageName, advisory_name, matches_wildcard};
+use updates_api::{FoundUpdate, NamePattern, PackageId, advisory_name, matches_wildcard};
 
 use crate::PackageManager;
 
@@ -19,7 +19,7 @@ impl dyn PackageManager + '_ {
         &self,
         host: &Machine,
         request: &FixRequest,
-        listed: &[FoundUpdate<PackageName>],
+        listed: &[FoundUpdate<PackageId>],
     ) -> Result<FixLookup> {
         let listed: Vec<_> = listed
             .iter()
@@ -51,11 +51,11 @@ impl dyn PackageManager + '_ {
 /// package also matches, because an update of `openssl` alone would leave `libssl3` vulnerable.
 fn named_builds(
     name: &NamePattern,
-    listed: &[&FoundUpdate<PackageName>],
-    installed: &BTreeSet<PackageName>,
+    listed: &[&FoundUpdate<PackageId>],
+    installed: &BTreeSet<PackageId>,
     sources: &BTreeMap<String, String>,
 ) -> FixBuilds {
-    let is_named = |build: &PackageName| {
+    let is_named = |build: &PackageId| {
         let source = sources.get(build.name()).map(String::as_str);
         std::iter::once(build.name())
             .chain(source)
@@ -82,7 +82,7 @@ fn named_builds(
         next.name.name() == kept.name.name() && !adds_fix
     });
 
-    let is_current = |build: &&PackageName| {
+    let is_current = |build: &&PackageId| {
         // apt also lists a build as `NAME:ARCH=VERSION`.
         let is_alias = build.to_string().starts_with(&format!("{}:", build.name()));
         !is_alias && is_named(build) && updates.iter().all(|u| u.name.name() != build.name())
@@ -103,7 +103,7 @@ fn named_builds(
 
 /// Returns true if the missing builds contain no kernel, and are newer than every installed kernel.
 fn leaves_kernel_behind(builds: &FixBuilds) -> bool {
-    let has_kernel = |new: &PackageName| {
+    let has_kernel = |new: &PackageId| {
         new.is_kernel()
             || builds
                 .installed
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_source_name_selects_the_newest_build_of_its_libraries() {
-        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        let build = |text: &str| text.parse::<PackageId>().unwrap();
         let update = |old, new| FoundUpdate {
             installed: Some(build(old)),
             ..build(new).into()
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn newer_headers_do_not_update_the_kernel() {
-        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        let build = |text: &str| text.parse::<PackageId>().unwrap();
         let headers = FoundUpdate {
             installed: Some(build("linux-libc-dev=1")),
             ..build("linux-libc-dev=2").into()
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn linux_selects_the_signed_kernel_and_its_newer_blocked_fix() {
-        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        let build = |text: &str| text.parse::<PackageId>().unwrap();
         let old = build("linux-image-amd64=1");
         let installable = FoundUpdate {
             installed: Some(old.clone()),
@@ -192,8 +192,8 @@ mod tests {
     #[test]
     fn kernel_selects_the_extra_modules_of_rhel() {
         let name = "kernel-modules-extra";
-        let old: PackageName = format!("{name}-6.12.0-1.el10.x86_64").parse().unwrap();
-        let new: PackageName = format!("{name}-6.12.0-2.el10.x86_64").parse().unwrap();
+        let old: PackageId = format!("{name}-6.12.0-1.el10.x86_64").parse().unwrap();
+        let new: PackageId = format!("{name}-6.12.0-2.el10.x86_64").parse().unwrap();
         let update = FoundUpdate {
             installed: Some(old.clone()),
             ..new.clone().into()

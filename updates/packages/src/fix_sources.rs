@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use system::{Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_boot::supersedes;
 
 use crate::reboot::kernel::{MODULES, installed_kernels};
@@ -35,14 +35,14 @@ pub(crate) fn missing_security_source(name: &str, problem: &str) -> UnreachableR
 pub(crate) struct KernelPackages {
     pub releases: BTreeSet<String>,
     /// The builds that contain the images or the modules.
-    pub builds: Vec<PackageName>,
+    pub builds: Vec<PackageId>,
 }
 
 impl KernelPackages {
     pub(crate) async fn of_host(
         manager: &dyn PackageManager,
         host: &Machine,
-        installed: &BTreeSet<PackageName>,
+        installed: &BTreeSet<PackageId>,
     ) -> Result<Self> {
         let running = host.kernel_release();
         let releases: BTreeSet<_> = installed_kernels(host)?

@@ -1,6 +1,6 @@
 //! Matches the names of packages with the release of a kernel.
 
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 /// Returns true if `NAME[:ARCH]` contains the whole `uname -r`. Debian's names are in lowercase.
 pub(crate) fn has_release_in_name(package: &str, release: &str) -> bool {
@@ -9,7 +9,7 @@ pub(crate) fn has_release_in_name(package: &str, release: &str) -> bool {
 }
 
 /// Returns true if `package` has the image or the modules of the kernel with the given `uname -r`.
-pub fn is_part_of_kernel(package: &PackageName, release: &str) -> bool {
+pub fn is_part_of_kernel(package: &PackageId, release: &str) -> bool {
     let name = package.name();
     if name.starts_with("linux-headers-") || name.starts_with("linux-tools-") {
         return false;

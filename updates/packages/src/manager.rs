@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use system::{Error, Machine, Result};
 use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
-use updates_api::{CveId, FoundUpdate, PackageName};
+use updates_api::{CveId, FoundUpdate, PackageId};
 
 use crate::{
     AvailableUpgrades, Downgrader, DryRun, PackageTransaction, RebootStatus, UnreachableRepository,
@@ -25,9 +25,9 @@ pub struct CacheDirectory {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DownloadRetry {
     /// The builds whose download is known to have failed.
-    pub missing: BTreeSet<PackageName>,
+    pub missing: BTreeSet<PackageId>,
     /// The builds to request again.
-    pub requested: BTreeSet<PackageName>,
+    pub requested: BTreeSet<PackageId>,
 }
 
 /// The queries and commands of a tool that installs updates, such as apt.
@@ -57,11 +57,11 @@ pub trait PackageManager {
         &self,
         host: &Machine,
         selection: &PackageSelection,
-        known_fixes: &[(PackageName, SecurityFix)],
+        known_fixes: &[(PackageId, SecurityFix)],
     ) -> Result<AvailableUpgrades>;
 
     /// Returns all installed builds, except for builds whose names cannot be expressed as a ban.
-    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>>;
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageId>>;
 
     /// Returns the `installed` builds that contain any of the `paths`. Ignores a path without an
     /// owner.
@@ -69,11 +69,11 @@ pub trait PackageManager {
         &self,
         host: &Machine,
         paths: &BTreeSet<&str>,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>>;
+        installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>>;
 
     /// Simulates the installation of exactly the `requested` builds and of their dependencies.
-    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun>;
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun>;
 
     /// Returns the size in bytes of the download of a transaction. May omit the cached files.
     async fn download_size(&self, host: &Machine, transaction: &PackageTransaction) -> Result<u64>;
@@ -82,7 +82,7 @@ pub trait PackageManager {
     async fn download_packages(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<()>;
 
     /// Installs a downloaded transaction that a dry run has just returned. Fails if a package script
@@ -128,7 +128,7 @@ pub trait PackageManager {
 
     /// Returns a map from each obsoleting build to the replaced installed build, which has a
     /// different name.
-    async fn successors(&self, _host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+    async fn successors(&self, _host: &Machine) -> Result<BTreeMap<PackageId, PackageId>> {
         Ok(BTreeMap::new())
     }
 
@@ -141,7 +141,7 @@ pub trait PackageManager {
     async fn omitted_upgrades(
         &self,
         _host: &Machine,
-        _requested: &BTreeSet<PackageName>,
+        _requested: &BTreeSet<PackageId>,
     ) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
@@ -151,9 +151,9 @@ pub trait PackageManager {
     async fn new_dependencies(
         &self,
         _host: &Machine,
-        _requested: &BTreeSet<PackageName>,
-        _new_packages: &BTreeSet<PackageName>,
-    ) -> Result<BTreeSet<PackageName>> {
+        _requested: &BTreeSet<PackageId>,
+        _new_packages: &BTreeSet<PackageId>,
+    ) -> Result<BTreeSet<PackageId>> {
         Ok(BTreeSet::new())
     }
 
@@ -162,7 +162,7 @@ pub trait PackageManager {
     async fn ensure_consistent(
         &self,
         host: &Machine,
-        _requested: &BTreeSet<PackageName>,
+        _requested: &BTreeSet<PackageId>,
     ) -> Result<()> {
         self.recover(host, None).await
     }
@@ -222,8 +222,8 @@ pub trait PackageManager {
         &self,
         _host: &Machine,
         _cves: &[CveId],
-        _listed: &[&FoundUpdate<PackageName>],
-        _installed: &BTreeSet<PackageName>,
+        _listed: &[&FoundUpdate<PackageId>],
+        _installed: &BTreeSet<PackageId>,
     ) -> Result<Vec<FixBuilds>> {
         Err(Error::failed(
             "the package manager of the host has no CVE data; use --package",

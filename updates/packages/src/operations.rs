@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use system::{Error, Machine, Result};
 use updates_api::api::BootCheck;
-use updates_api::{BannedPackages, PackageName};
+use updates_api::{BannedPackages, PackageId};
 
 use crate::download_space::check_cache_space;
 use crate::reboot::boot_checks;
@@ -22,7 +22,7 @@ impl dyn PackageManager + '_ {
     pub async fn resolve(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
         bans: &BannedPackages<'_>,
     ) -> Result<ResolvedUpdate> {
         resolve_requested(requested, bans, async |subset| {
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn describes_the_difference_between_transactions() {
-        let name = |text: &str| text.parse::<PackageName>().unwrap();
+        let name = |text: &str| text.parse::<PackageId>().unwrap();
         let mut planned = PackageTransaction {
             wanted: [name("bash=2-1")].into(),
             ..PackageTransaction::default()

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{CommandOutput, Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::prepare::first_cause::{first_cause, script_failure};
 
@@ -36,7 +36,7 @@ pub(crate) fn unexpected_output(subject: &str, line: &str) -> Error {
     Error::failed(format!("cannot parse {subject}: '{line}'"))
 }
 
-pub(crate) fn by_name(installed: &BTreeSet<PackageName>) -> BTreeMap<&str, Vec<&PackageName>> {
+pub(crate) fn by_name(installed: &BTreeSet<PackageId>) -> BTreeMap<&str, Vec<&PackageId>> {
     let mut names: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for package in installed {
         names.entry(package.name()).or_default().push(package);
@@ -82,8 +82,8 @@ pub(crate) async fn query_owners(
     host: &Machine,
     command: &[&str],
     paths: &BTreeSet<&str>,
-    installed: &BTreeSet<PackageName>,
-) -> Result<Vec<PackageName>> {
+    installed: &BTreeSet<PackageId>,
+) -> Result<Vec<PackageId>> {
     let argv: Vec<_> = command.iter().chain(paths).collect();
     // The tools fail if any path has no owner, but still print the other owners.
     let output = host.run_monitored(&argv).await?.stdout;
@@ -94,7 +94,7 @@ pub(crate) async fn query_owners(
         .filter_map(|owner| owner.split(':').next())
         .map(|owner| owner.split_once('=').unwrap_or((owner, "")))
         .collect();
-    let is_owner = |build: &&PackageName| {
+    let is_owner = |build: &&PackageId| {
         owners
             .iter()
             .any(|(name, end)| build.name() == *name && build.to_string().ends_with(end))

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use system::Result;
-use updates_api::{BannedPackages, PackageName};
+use updates_api::{BannedPackages, PackageId};
 
 use crate::PackageTransaction;
 
@@ -17,7 +17,7 @@ pub type DryRun = std::result::Result<PackageTransaction, String>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExcludedPackage {
     /// The requested package build that was excluded from the transaction.
-    pub package: PackageName,
+    pub package: PackageId,
     /// The reason for the exclusion: the package is banned, depends on a banned package, or cannot
     /// be installed.
     pub reason: String,
@@ -39,12 +39,12 @@ pub struct ResolvedUpdate {
 /// Blocking packages are found by bisection, so n blocking packages among m packages take about
 /// n·log₂(m) dry runs.
 pub(crate) async fn resolve_requested<F>(
-    requested: &BTreeSet<PackageName>,
+    requested: &BTreeSet<PackageId>,
     bans: &BannedPackages<'_>,
     mut dry_run: F,
 ) -> Result<ResolvedUpdate>
 where
-    F: AsyncFnMut(&BTreeSet<PackageName>) -> Result<DryRun>,
+    F: AsyncFnMut(&BTreeSet<PackageId>) -> Result<DryRun>,
 {
     let (banned, requested): (Vec<_>, Vec<_>) =
         requested.iter().cloned().partition(|p| bans.includes(p));
@@ -119,12 +119,12 @@ where
 }
 
 /// Returns true if `text` contains the name of `package`, alone or as part of any build.
-fn names_package(text: &str, package: &PackageName) -> bool {
+fn names_package(text: &str, package: &PackageId) -> bool {
     text.split([' ', ',', ';']).any(|word| {
         word.split(':').next() == Some(package.name())
             || word
                 .parse()
-                .is_ok_and(|build: PackageName| build.name() == package.name())
+                .is_ok_and(|build: PackageId| build.name() == package.name())
     })
 }
 
@@ -141,7 +141,7 @@ mod tests {
     /// A map from each test package (p0, p1, …) to the direct dependencies of that package.
     type DependencyGraph = BTreeMap<u8, BTreeSet<u8>>;
 
-    fn name(number: u8) -> PackageName {
+    fn name(number: u8) -> PackageId {
         format!("p{number}-2-1.noarch").parse().unwrap()
     }
 
@@ -164,7 +164,7 @@ mod tests {
         missing: &BTreeSet<u8>,
     ) -> (ResolvedUpdate, usize) {
         let mut dry_runs = 0;
-        let dry_run = async |subset: &BTreeSet<PackageName>| {
+        let dry_run = async |subset: &BTreeSet<PackageId>| {
             dry_runs += 1;
             let numbers = (0..=u8::MAX).filter(|n| subset.contains(&name(*n)));
             let all = closure(graph, numbers);
@@ -240,7 +240,7 @@ mod tests {
     async fn a_package_pulled_in_by_another_is_not_excluded() {
         // This models dnf, where p0 is the i686 build of p1. p2 is not installable, so the
         // bisection separates p0 from p1.
-        let dry_run = async |subset: &BTreeSet<PackageName>| {
+        let dry_run = async |subset: &BTreeSet<PackageId>| {
             if subset.contains(&name(2)) || !subset.contains(&name(1)) {
                 return Ok(Err("Nothing to do".into()));
             }
@@ -255,7 +255,7 @@ mod tests {
             }))
         };
         let requested: BTreeSet<_> = (0..3).map(name).collect();
-        let banned = BTreeSet::<PackageName>::new();
+        let banned = BTreeSet::<PackageId>::new();
         let bans: BannedPackages<'_> = banned.iter().collect();
         let resolved = resolve_requested(&requested, &bans, dry_run).await.unwrap();
         let excluded: Vec<_> = resolved.excluded.into_iter().map(|e| e.package).collect();

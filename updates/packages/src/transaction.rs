@@ -7,16 +7,16 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use system::Error;
 use updates_api::api::{BlockCause, SecurityFix};
-use updates_api::{BannedPackages, PackageName, UpdateImpact};
+use updates_api::{BannedPackages, PackageId, UpdateImpact};
 
 /// An available build of a package that is newer than the installed build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PackageUpgrade {
-    pub package: PackageName,
+    pub package: PackageId,
     /// The installed build that the upgrade would replace, or `None` if no such build was
     /// identified.
-    pub installed: Option<PackageName>,
+    pub installed: Option<PackageId>,
     /// The time at which the new package was built, or `None` if the repository does not report a
     /// build time. The package was published at that time or shortly afterwards.
     pub published: Option<Timestamp>,
@@ -29,7 +29,7 @@ pub struct PackageUpgrade {
     pub security: Option<SecurityFix>,
     /// The other builds, new packages included, that an installation of this build pulls in
     /// directly.
-    pub requires: Vec<PackageName>,
+    pub requires: Vec<PackageId>,
 }
 
 /// An upgrade that the host's configuration or a dependency prevents.
@@ -83,8 +83,8 @@ impl UnreachableRepository {
 pub struct PackageChange {
     /// The installed package build that the change replaces. `None` if the package is new, or if
     /// the existing builds remain installed, as with kernels.
-    pub from: Option<PackageName>,
-    pub to: PackageName,
+    pub from: Option<PackageId>,
+    pub to: PackageId,
 }
 
 /// The exact set of changes that a package manager would make or has made.
@@ -92,12 +92,12 @@ pub struct PackageChange {
 pub struct PackageTransaction {
     /// The requested builds. All other changes in the transaction are dependencies of the requested
     /// builds.
-    pub wanted: BTreeSet<PackageName>,
+    pub wanted: BTreeSet<PackageId>,
     /// All installations and upgrades in the transaction, including dependencies.
     pub changes: BTreeSet<PackageChange>,
     /// The builds that are removed without a new build of the same name, such as obsoleted packages
     /// or the oldest kernel.
-    pub removed: BTreeSet<PackageName>,
+    pub removed: BTreeSet<PackageId>,
 }
 
 impl PackageTransaction {
@@ -106,7 +106,7 @@ impl PackageTransaction {
         self.changes.is_empty() && self.removed.is_empty()
     }
 
-    pub fn packages(&self) -> impl Iterator<Item = &PackageName> {
+    pub fn packages(&self) -> impl Iterator<Item = &PackageId> {
         self.changes.iter().map(|change| &change.to)
     }
 
@@ -155,7 +155,7 @@ pub(crate) mod tests {
 
     #[test]
     fn rejects_banned_and_missing_builds() {
-        let name = |text: &str| text.parse::<PackageName>().unwrap();
+        let name = |text: &str| text.parse::<PackageId>().unwrap();
         let (a, b) = (name("a-2-1.noarch"), name("b-1:2-1.noarch"));
         let mut transaction = PackageTransaction {
             wanted: [a.clone()].into(),

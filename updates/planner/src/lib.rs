@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use updates_api::WaitReason;
-use updates_api::api::{CanaryStatus, Reason, UpdateManagerSpec};
+use updates_api::api::{DiagnosisStatus, Reason, UpdateManagerSpec};
 
 pub use self::api_patch::spec_patch;
 use self::context::PlanContext;
@@ -53,11 +53,11 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     // What is the next step of each transaction? These nodes have the first claim to a slot.
     let mut slots = ctx.free_slots();
     let mut in_progress = steps::next_steps(&ctx, &mut slots);
-    let canary = store_evidence_first(&ctx, &mut in_progress);
+    let results = store_evidence_first(&ctx, &mut in_progress);
 
     // Which other nodes may start?
     let mut queue = scheduler::schedule_updates(&ctx, &in_progress, &mut slots);
-    queue.standings.canary = canary;
+    queue.rollout_statuses.diagnosis = results;
 
     // What do the nodes show that serve again?
     let watches = input
@@ -78,7 +78,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
             .zip(queue.nodes)
             .collect(),
         unlock: steps::orphaned_slots(&ctx),
-        standings: queue.standings,
+        rollout_statuses: queue.rollout_statuses,
         watches,
         avoided: start::steering::avoided_nodes(&ctx, &queue.awaiting_drain),
         awaiting_drain: queue.awaiting_drain,
@@ -90,7 +90,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
 fn store_evidence_first(
     ctx: &PlanContext<'_, '_>,
     steps: &mut BTreeMap<&str, NextStep>,
-) -> CanaryStatus {
+) -> DiagnosisStatus {
     let ends = |name: &str, step: &NextStep| match step {
         NextStep::Act(PlanAction::Finish { .. }) => true,
         NextStep::Act(PlanAction::SetTransaction(next)) => ctx
@@ -106,13 +106,13 @@ fn store_evidence_first(
         .map(|(name, _)| *name)
         .collect();
     if ending.is_empty() {
-        return report::canary_status(ctx.diagnosis);
+        return report::diagnosis_status(ctx.diagnosis);
     }
 
     // Without a spec, there may be no `UpdateManager` in which to store the results. Only a suspect
     // is worth waiting for then.
-    let results = report::canary_status(&diagnosis::diagnose(ctx.input, &ending, ctx.now));
-    if results != ctx.input.standings.canary
+    let results = report::diagnosis_status(&diagnosis::diagnose(ctx.input, &ending, ctx.now));
+    if results != ctx.input.rollout_statuses.diagnosis
         && (ctx.input.spec.is_some() || !results.suspects.is_empty())
     {
         for name in ending {

@@ -20,7 +20,7 @@ pub struct UpdatePlan<'a> {
     /// fresh read confirms that the Lease is orphaned.
     pub unlock: Vec<u32>,
     /// New rollout status of the groups and clusters, to be written to the `UpdateManager` status.
-    pub standings: RolloutStatuses,
+    pub rollout_statuses: RolloutStatuses,
     /// Message that names the nodes that are `Broken`, or not ready outside an update, with their
     /// effect on other nodes. `None` if there are no such nodes.
     pub outages: Option<String>,

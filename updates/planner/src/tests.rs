@@ -5,7 +5,7 @@ mod cases;
 mod groups;
 mod large_cluster;
 
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::DrainMode;
 
 use crate::PlanAction;
@@ -40,7 +40,7 @@ fn describe_action(action: &PlanAction) -> String {
             format!("ends {:?}", retry.as_ref().map(|r| &r.failure.reason))
         }
         PlanAction::SetDownload(Some(request)) => {
-            let packages: Vec<_> = request.packages.iter().map(PackageName::name).collect();
+            let packages: Vec<_> = request.packages.iter().map(PackageId::name).collect();
             format!("downloads {}", packages.join(" "))
         }
         PlanAction::SetDownload(None) => "withdraws its download".into(),

@@ -11,7 +11,7 @@ use serde::Serialize;
 use system::platform::require_linux;
 use system::{Machine, Result};
 use updates_agent::LocalRollback;
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_packages::detect;
 
 use super::{EditArgs, parse_argument};
@@ -28,8 +28,8 @@ pub struct RollbackCommand {
     nodes: Vec<String>,
     /// Roll back the update that installed this package version, and ban only this version, e.g.
     /// bash=5.2.15-2+b8 or bash-5.1.8-9.el9.x86_64
-    #[arg(long, value_name = "NAME=VERSION", value_parser = parse_argument::<PackageName>)]
-    package: Option<PackageName>,
+    #[arg(long, value_name = "NAME=VERSION", value_parser = parse_argument::<PackageId>)]
+    package: Option<PackageId>,
     /// Roll back this host without the Kubernetes API, and therefore without a drain, health checks
     /// or a reboot
     #[arg(long, conflicts_with_all = ["nodes", "file", "kubeconfig", "context"])]
@@ -126,7 +126,7 @@ impl RollbackCommand {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct OfflineResult {
-    packages: Vec<PackageName>,
+    packages: Vec<PackageId>,
     /// The reason why the host requires a reboot, if any.
     reboot_reason: Option<String>,
 }

@@ -1,7 +1,7 @@
 //! Formats the report as CSV. All times are in UTC.
 
 use jiff::Timestamp;
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::cve::CveAnswer;
 use super::report::{Fix, Report, ShownStatus};
@@ -17,7 +17,7 @@ pub fn format_csv(report: &Report) -> String {
     let fix_cells = |fix: &Fix| {
         [
             fix.to.name().to_owned(),
-            fix.from.iter().map(PackageName::version).collect(),
+            fix.from.iter().map(PackageId::version).collect(),
             fix.to.version(),
             fix.advisories.join(" "),
             fix.advisory_count.iter().map(ToString::to_string).collect(),

@@ -10,7 +10,7 @@ use serde::Serialize;
 use system::Result;
 use updates_agent::UpdateRecord;
 use updates_api::api::{ChangeOutcome, Reason, Severity, State, UpdateListing};
-use updates_api::{FixReport, NodeReleases, Notice, PackageName, PatchStatus};
+use updates_api::{FixReport, NodeReleases, Notice, PackageId, PatchStatus};
 
 use super::sources::{AuditSources, NodeRecords};
 use crate::updates::plan::PlanSources;
@@ -105,8 +105,8 @@ impl From<&PatchStatus> for ShownStatus {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Fix {
-    pub from: Option<PackageName>,
-    pub to: PackageName,
+    pub from: Option<PackageId>,
+    pub to: PackageId,
     pub advisories: Vec<String>,
     /// `None` if the IDs are unknown.
     pub advisory_count: Option<u32>,

@@ -4,7 +4,7 @@ use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
 use system::{Error, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, FixBuilds, FixRequest, NodeUpdate,
     NodeUpdateStatus, Outcome, Reason, Tristate, UpdateFailure, UpdateListing,
@@ -217,7 +217,7 @@ impl NodeProgress<'_> {
         &self,
         builds: &FixBuilds,
         status: &NodeUpdateStatus,
-        listing: &UpdateListing<PackageName>,
+        listing: &UpdateListing<PackageId>,
     ) -> Option<TargetStatus> {
         if builds.missing.is_empty() {
             return None;
@@ -265,7 +265,7 @@ impl NodeProgress<'_> {
         &self,
         builds: &FixBuilds,
         status: &NodeUpdateStatus,
-        listing: &UpdateListing<PackageName>,
+        listing: &UpdateListing<PackageId>,
     ) -> TargetStatus {
         let names = describe_builds(&builds.installed);
         // After an installation, an unrelated repository does not call the fix into question.
@@ -319,8 +319,8 @@ pub(super) fn is_downloading(update: &NodeUpdate) -> bool {
 /// Returns an update that is not running, and that may contain the installed fix of `builds`.
 pub fn find_not_running<'a>(
     builds: &FixBuilds,
-    listing: &'a UpdateListing<PackageName>,
-) -> Option<&'a BlockedUpdate<PackageName>> {
+    listing: &'a UpdateListing<PackageId>,
+) -> Option<&'a BlockedUpdate<PackageId>> {
     listing.blocked.iter().find(|blocked| {
         blocked.cause == BlockCause::NotRunning
             && builds
@@ -332,7 +332,7 @@ pub fn find_not_running<'a>(
 
 /// Returns true if the code of `requested` may be in `other`. A kernel's metapackage contains no
 /// code, and a library such as `openssl-libs` has the version of its main package.
-fn may_share_code(requested: &PackageName, other: &PackageName) -> bool {
+fn may_share_code(requested: &PackageId, other: &PackageId) -> bool {
     requested.name() == other.name()
         || requested.cmp_version(other).is_eq()
         || (requested.is_kernel() && other.is_kernel())
@@ -342,7 +342,7 @@ fn describe_failure(failure: &UpdateFailure) -> String {
     format!("{}: {}", failure.reason, failure.message)
 }
 
-pub fn describe_builds(builds: &[PackageName]) -> String {
+pub fn describe_builds(builds: &[PackageId]) -> String {
     let names: Vec<_> = builds.iter().map(ToString::to_string).collect();
     shorten_names(&names.iter().map(String::as_str).collect::<Vec<_>>())
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::{NodeUpdateStatus, RollbackForecast, Rollbacks};
 use updates_planner::simulation::{PlannedUpdate, SimulatedNode};
 
@@ -102,7 +102,7 @@ pub(super) fn predict_recovery(
 ) -> Vec<NodeRecovery> {
     let mut planned = BTreeMap::<_, BTreeSet<_>>::new();
     for update in updates {
-        let names = update.packages.iter().map(PackageName::name);
+        let names = update.packages.iter().map(PackageId::name);
         planned.entry(&update.node).or_default().extend(names);
     }
 

@@ -3,7 +3,7 @@
 use host::format_table;
 use system::Result;
 use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUpdate, Reason};
-use updates_api::{PackageName, WaitReason};
+use updates_api::{PackageId, WaitReason};
 use updates_planner::REQUEST_TTL;
 use updates_planner::simulation::{PlannedUpdate, UpdateForecast, simulate_updates};
 
@@ -112,7 +112,7 @@ fn request_fix(update: &mut NodeUpdate, fix: &FixRequest) -> bool {
     is_missing
 }
 
-fn is_named(fix: &FixRequest, update: &AvailableUpdate<PackageName>) -> bool {
+fn is_named(fix: &FixRequest, update: &AvailableUpdate<PackageId>) -> bool {
     fix.packages
         .iter()
         .any(|name| name.matches(update.name.name()) || name.matches(update.fix_source()))

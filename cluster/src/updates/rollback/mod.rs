@@ -9,7 +9,7 @@ use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
 use updates_api::api::RollbackTarget;
 use updates_api::edit::ManagerEdit;
-use updates_api::{NodeRequest, PackageName, UpdateItem};
+use updates_api::{NodeRequest, PackageId, UpdateItem};
 
 use self::selection::{NodeRollback, Selection};
 use super::client::UpdateObjects;
@@ -21,7 +21,7 @@ use crate::console::Console;
 pub struct RollbackPlan<'a> {
     objects: &'a UpdateObjects,
     nodes: Vec<String>,
-    package: Option<&'a PackageName>,
+    package: Option<&'a PackageId>,
     selection: Selection,
 }
 
@@ -34,7 +34,7 @@ impl<'a> RollbackPlan<'a> {
     pub async fn read(
         objects: &'a UpdateObjects,
         nodes: &[String],
-        package: Option<&'a PackageName>,
+        package: Option<&'a PackageId>,
     ) -> Result<Self> {
         let nodes = select_nodes(objects, nodes).await?;
         let selection = Selection::of(&objects.read_node_updates().await?, &nodes, package);
@@ -141,7 +141,7 @@ impl<'a> RollbackPlan<'a> {
         Ok(results)
     }
 
-    fn bans(&self) -> BTreeSet<&PackageName> {
+    fn bans(&self) -> BTreeSet<&PackageId> {
         match self.package {
             Some(package) => [package].into(),
             None => self

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
 use updates_api::api::{ChangeOutcome, NodeUpdate, NodeUpdateStatus, RecordState, RollbackRecord};
-use updates_api::{BannedPackages, PackageName};
+use updates_api::{BannedPackages, PackageId};
 
 pub(super) struct NodeRollback {
     pub node: String,
@@ -26,7 +26,7 @@ pub(super) struct Selection {
 
 impl Selection {
     /// Selects the update that installed `package` on each of `nodes`, or else the latest update.
-    pub fn of(updates: &[NodeUpdate], nodes: &[String], package: Option<&PackageName>) -> Self {
+    pub fn of(updates: &[NodeUpdate], nodes: &[String], package: Option<&PackageId>) -> Self {
         let updates: BTreeMap<_, _> = updates.iter().map(|u| (u.name_any(), u)).collect();
         let nodes: BTreeMap<_, _> = nodes
             .iter()
@@ -60,7 +60,7 @@ impl Selection {
 /// Returns `None` if the node does not have `package`, and the reason if it cannot roll back.
 fn select_on_node<'a>(
     update: Option<&'a NodeUpdate>,
-    package: Option<&PackageName>,
+    package: Option<&PackageId>,
 ) -> Result<Option<NodeRollback>, &'a str> {
     let reported = update.and_then(|update| Some((update, update.status.as_ref()?)));
     let (update, status) = reported.ok_or("the update agent has not reported a status")?;
@@ -105,10 +105,10 @@ fn select_on_node<'a>(
 /// Returns the record of the update that installed `package`, unless the version has been replaced.
 fn record_with<'a>(
     status: &'a NodeUpdateStatus,
-    package: &PackageName,
+    package: &PackageId,
 ) -> Result<Option<&'a RollbackRecord>, &'static str> {
     let named: BannedPackages<'_> = std::iter::once(package).collect();
-    let has_name = |build: &PackageName| build.name() == package.name();
+    let has_name = |build: &PackageId| build.name() == package.name();
 
     for record in &status.rollbacks {
         if record.missing.iter().any(|build| named.includes(build)) {

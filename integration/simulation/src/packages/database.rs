@@ -7,7 +7,7 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use system::{Context as _, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::Disk;
 
@@ -18,7 +18,7 @@ const UNCONFIGURED: &str = " unconfigured";
 #[derive(Debug, Default)]
 pub(super) struct Database {
     /// The build of each package, by name.
-    pub builds: BTreeMap<String, PackageName>,
+    pub builds: BTreeMap<String, PackageId>,
     /// The names of the packages whose script has not succeeded yet.
     pub unconfigured: BTreeSet<String>,
 }
@@ -28,7 +28,7 @@ impl Database {
     fn parse(text: &str) -> Self {
         let mut database = Self::default();
         for line in text.lines() {
-            let build: PackageName = line.trim_end_matches(UNCONFIGURED).parse().unwrap();
+            let build: PackageId = line.trim_end_matches(UNCONFIGURED).parse().unwrap();
             if line.ends_with(UNCONFIGURED) {
                 database.unconfigured.insert(build.name().to_owned());
             }
@@ -55,7 +55,7 @@ impl Database {
     }
 
     /// Returns true if the host has at least the version `dependency`.
-    pub(super) fn satisfies(&self, dependency: &PackageName) -> bool {
+    pub(super) fn satisfies(&self, dependency: &PackageId) -> bool {
         let build = self.builds.get(dependency.name());
         build.is_some_and(|build| build.cmp_version(dependency).is_ge())
     }
@@ -63,7 +63,7 @@ impl Database {
 
 /// Returns the build of each package whose files are on a host, by name. Includes a build whose
 /// script has failed or has not run yet.
-pub fn unpacked_builds(disk: &Disk) -> BTreeMap<String, PackageName> {
+pub fn unpacked_builds(disk: &Disk) -> BTreeMap<String, PackageId> {
     Database::parse(&disk.read(STATUS).unwrap_or_default()).builds
 }
 
@@ -92,10 +92,10 @@ pub(super) fn touch(host: &Machine, path: &str) -> Result<()> {
 }
 
 /// Returns the name of a package file. The content of the file is the name of the build.
-pub(super) fn file_name(build: &PackageName) -> String {
+pub(super) fn file_name(build: &PackageId) -> String {
     format!("{}_{}.deb", build.name(), build.version())
 }
 
-pub(super) fn file_size(build: &PackageName) -> u64 {
+pub(super) fn file_size(build: &PackageId) -> u64 {
     build.to_string().len().try_into().unwrap()
 }

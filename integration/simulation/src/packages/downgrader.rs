@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use system::{Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_packages::rollback::stored_path;
 use updates_packages::{Downgrade, Downgrader, PackageManager as _, PackageTransaction};
 
@@ -17,8 +17,8 @@ impl Downgrader for ModelManager {
     async fn offered_sizes(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
-    ) -> Result<BTreeMap<PackageName, u64>> {
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<BTreeMap<PackageId, u64>> {
         let revision = known_revision(host)?;
         Ok(builds
             .iter()
@@ -30,7 +30,7 @@ impl Downgrader for ModelManager {
     async fn download_installed(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
+        builds: &BTreeSet<PackageId>,
         directory: &str,
     ) -> Result<()> {
         for build in builds {
@@ -43,9 +43,9 @@ impl Downgrader for ModelManager {
         &self,
         _host: &Machine,
         files: Vec<PathBuf>,
-        builds: &BTreeSet<PackageName>,
-    ) -> Result<BTreeMap<PackageName, PathBuf>> {
-        let find = |build: &PackageName| {
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<BTreeMap<PackageId, PathBuf>> {
+        let find = |build: &PackageId| {
             let name = file_name(build);
             let file = files.iter().find(|file| file.ends_with(&name))?;
             Some((build.clone(), file.clone()))
@@ -53,7 +53,7 @@ impl Downgrader for ModelManager {
         Ok(builds.iter().filter_map(find).collect())
     }
 
-    async fn is_original(&self, host: &Machine, build: &PackageName, file: &Path) -> Result<bool> {
+    async fn is_original(&self, host: &Machine, build: &PackageId, file: &Path) -> Result<bool> {
         Ok(host.fs.read_text(file)? == Some(build.to_string()))
     }
 
@@ -64,7 +64,7 @@ impl Downgrader for ModelManager {
     async fn rebuild(
         &self,
         host: &Machine,
-        build: &PackageName,
+        build: &PackageId,
         _successor: Option<&Path>,
         directory: &str,
     ) -> Result<PathBuf> {
@@ -77,7 +77,7 @@ impl Downgrader for ModelManager {
         Ok(path.into())
     }
 
-    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
         Ok(Database::read(host)?.builds.into_values().collect())
     }
 

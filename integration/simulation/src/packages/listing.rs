@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use updates_api::api::{BlockCause, SecurityFix};
-use updates_api::{PackageName, UpdateImpact};
+use updates_api::{PackageId, UpdateImpact};
 use updates_packages::{
     AvailableUpgrades, BlockedUpgrade, DryRun, PackageChange, PackageTransaction, PackageUpgrade,
 };
@@ -20,18 +20,18 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    fn installed(&self, build: &PackageName) -> Option<&PackageName> {
+    fn installed(&self, build: &PackageId) -> Option<&PackageId> {
         self.database.builds.get(build.name())
     }
 
-    fn providers(&self, dependency: &PackageName) -> impl DoubleEndedIterator<Item = &Arc<Build>> {
+    fn providers(&self, dependency: &PackageId) -> impl DoubleEndedIterator<Item = &Arc<Build>> {
         self.offered.iter().filter(move |build| {
             build.id.name() == dependency.name() && build.id.cmp_version(dependency).is_ge()
         })
     }
 
     /// Completes a request with the newest build of each missing dependency.
-    pub(super) fn dry_run(&self, requested: &BTreeSet<PackageName>) -> DryRun {
+    pub(super) fn dry_run(&self, requested: &BTreeSet<PackageId>) -> DryRun {
         let mut pending = Vec::new();
         for id in requested {
             let build = self.offered.iter().find(|build| build.id == *id);
@@ -80,7 +80,7 @@ impl Catalog {
     pub(super) fn available(
         &self,
         security_only: bool,
-        known_fixes: &[(PackageName, SecurityFix)],
+        known_fixes: &[(PackageId, SecurityFix)],
     ) -> AvailableUpgrades {
         let upgrades = self.offered.iter().filter(|build| {
             self.installed(&build.id)
@@ -123,11 +123,7 @@ impl Catalog {
         found
     }
 
-    fn describe(
-        &self,
-        build: &Build,
-        known_fixes: &[(PackageName, SecurityFix)],
-    ) -> PackageUpgrade {
+    fn describe(&self, build: &Build, known_fixes: &[(PackageId, SecurityFix)]) -> PackageUpgrade {
         let id = &build.id;
         let installed = self.installed(id);
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use jiff::Timestamp;
 use system::{Context as _, Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::{PackageSelection, SecurityFix};
 use updates_packages::{
     AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
@@ -80,7 +80,7 @@ impl ModelManager {
     pub(super) async fn download_file(
         &self,
         host: &Machine,
-        build: &PackageName,
+        build: &PackageId,
         directory: &str,
     ) -> Result<()> {
         step(host).await;
@@ -103,7 +103,7 @@ impl ModelManager {
             .fs
             .read_to_string(path)
             .context(format!("cannot read {path}"))?;
-        let id: PackageName = content.parse().context(format!("{path} is damaged"))?;
+        let id: PackageId = content.parse().context(format!("{path} is damaged"))?;
 
         let mut database = Database::read(host)?;
         write_kernel(host, &self.repository.build(&id), host.now())?;
@@ -112,7 +112,7 @@ impl ModelManager {
         self.commit(host, &database)
     }
 
-    pub(super) async fn remove(&self, host: &Machine, id: &PackageName) -> Result<()> {
+    pub(super) async fn remove(&self, host: &Machine, id: &PackageId) -> Result<()> {
         step(host).await;
         if let Some(release) = &self.repository.build(id).kernel {
             for path in kernel_files(release) {
@@ -198,7 +198,7 @@ pub(super) fn known_revision(host: &Machine) -> Result<u64> {
         .map_or(0, |text| text.parse().unwrap()))
 }
 
-fn cache_path(build: &PackageName) -> String {
+fn cache_path(build: &PackageId) -> String {
     format!("{CACHE}/{}", file_name(build))
 }
 
@@ -267,14 +267,14 @@ impl PackageManager for ModelManager {
         &self,
         host: &Machine,
         selection: &PackageSelection,
-        known_fixes: &[(PackageName, SecurityFix)],
+        known_fixes: &[(PackageId, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
         self.refresh(host).await?;
         let security_only = selection.security_only == Some(true);
         Ok(self.catalog(host)?.available(security_only, known_fixes))
     }
 
-    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
         let Database {
             mut builds,
             unconfigured,
@@ -287,9 +287,9 @@ impl PackageManager for ModelManager {
         &self,
         _host: &Machine,
         paths: &BTreeSet<&str>,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>> {
-        let is_owner = |id: &&PackageName| {
+        installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>> {
+        let is_owner = |id: &&PackageId| {
             let build = self.repository.build(id);
             build
                 .kernel
@@ -300,7 +300,7 @@ impl PackageManager for ModelManager {
         Ok(installed.iter().filter(is_owner).cloned().collect())
     }
 
-    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
         Ok(self.catalog(host)?.dry_run(requested))
     }
 
@@ -315,7 +315,7 @@ impl PackageManager for ModelManager {
     async fn download_packages(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<()> {
         let transaction = self
             .dry_run(host, requested)
@@ -390,7 +390,7 @@ impl PackageManager for ModelManager {
     async fn ensure_consistent(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<()> {
         let mut partial = self.audit(host).await?;
         partial.retain(|name| requested.iter().all(|build| build.name() != name));

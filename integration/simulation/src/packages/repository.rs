@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use jiff::Timestamp;
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Script {
@@ -19,14 +19,14 @@ pub enum Script {
 #[derive(Debug, Clone)]
 pub struct Build {
     /// The name and the version, in Debian's syntax.
-    pub id: PackageName,
+    pub id: PackageId,
     /// The name of the source package. The default is the name of the package.
     pub source: String,
     /// The lowest accepted version of each dependency.
-    pub depends: Vec<PackageName>,
+    pub depends: Vec<PackageId>,
     pub is_security_fix: bool,
     /// The earlier builds whose entry in the changelog of this build names a CVE.
-    pub changelog_fixes: Vec<PackageName>,
+    pub changelog_fixes: Vec<PackageId>,
     /// The publication time that the repository reports. apt reports no time.
     pub published: Option<Timestamp>,
     pub script: Script,
@@ -38,7 +38,7 @@ pub struct Build {
 impl Build {
     /// Returns an ordinary build without dependencies. `id` is `name=version`.
     pub fn new(id: &str) -> Self {
-        let id: PackageName = id.parse().unwrap();
+        let id: PackageId = id.parse().unwrap();
         Self {
             source: id.name().to_owned(),
             id,
@@ -79,7 +79,7 @@ pub struct Repository(Arc<Mutex<History>>);
 struct History {
     revision: u64,
     /// Each known build, with the revisions that offer the build.
-    builds: BTreeMap<PackageName, (Arc<Build>, Range<u64>)>,
+    builds: BTreeMap<PackageId, (Arc<Build>, Range<u64>)>,
     is_unreachable: bool,
     forbids_rebuilds: bool,
 }
@@ -105,7 +105,7 @@ impl Repository {
     }
 
     /// Returns all security fixes of a package that the repository has ever offered.
-    pub fn fixes_of(&self, name: &str) -> Vec<PackageName> {
+    pub fn fixes_of(&self, name: &str) -> Vec<PackageId> {
         self.history()
             .builds
             .iter()
@@ -115,7 +115,7 @@ impl Repository {
     }
 
     /// Stops offering a build. Hosts keep their downloaded files.
-    pub fn drop_build(&self, id: &PackageName) {
+    pub fn drop_build(&self, id: &PackageId) {
         let mut history = self.history();
         history.revision += 1;
 
@@ -163,11 +163,11 @@ impl Repository {
     }
 
     /// Returns a build, even if the repository no longer offers the build.
-    pub(super) fn build(&self, id: &PackageName) -> Arc<Build> {
+    pub(super) fn build(&self, id: &PackageId) -> Arc<Build> {
         self.history().builds[id].0.clone()
     }
 
-    pub(super) fn offers(&self, revision: u64, id: &PackageName) -> bool {
+    pub(super) fn offers(&self, revision: u64, id: &PackageId) -> bool {
         let builds = &self.history().builds;
         builds
             .get(id)

@@ -294,7 +294,7 @@ impl Model {
     }
 
     fn observe_bans(&mut self, state: &State) {
-        let bans: BTreeSet<_> = manager(state)["status"]["canary"]["bans"]
+        let bans: BTreeSet<_> = manager(state)["status"]["diagnosis"]["bans"]
             .as_array()
             .into_iter()
             .flatten()

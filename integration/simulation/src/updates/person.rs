@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use k3s_fake_api::{ApiRequest, apply_merge_patch};
 use serde_json::{Value, json};
-use updates_api::api::{CanaryStatus, Overview};
+use updates_api::api::{DiagnosisStatus, Overview};
 use updates_api::names::{CHECK_ANNOTATION, RELEASE_ANNOTATION, RUN_ANNOTATION, SUSPEND_LABEL};
 
 use super::api::write_custom_resource;
@@ -200,8 +200,8 @@ pub(super) fn request_check(state: &mut State) {
 
 /// Does what `smartup updates unban` does for one version, or else for all bans and suspects.
 pub(super) fn unban(state: &mut State, only: Option<&str>) {
-    let stored = manager(state)["status"]["canary"].clone();
-    let stored: Option<CanaryStatus> = serde_json::from_value(stored).unwrap();
+    let stored = manager(state)["status"]["diagnosis"].clone();
+    let stored: Option<DiagnosisStatus> = serde_json::from_value(stored).unwrap();
     let stored = stored.unwrap_or_default();
 
     let banned = stored.bans.iter().flat_map(|ban| &ban.versions);

@@ -12,7 +12,7 @@ use integration_simulation::packages::{Build, ModelManager, Repository, Script, 
 use integration_simulation::{S1, World};
 use system::{CommandOutput, Commands, Machine, Result};
 use updates_api::api::PackageSelection;
-use updates_api::{PackageName, TransactionId};
+use updates_api::{PackageId, TransactionId};
 use updates_packages::{PackageManager, PackageTransaction, RebootStatus, needs_reboot, rollback};
 
 use crate::contract::packages::{Fixture, Package, check_manager};
@@ -74,7 +74,7 @@ impl ModelHost {
 }
 
 impl Fixture for ModelHost {
-    fn id(&self, name: &str, version: u8) -> PackageName {
+    fn id(&self, name: &str, version: u8) -> PackageId {
         Build::new(&format!("{name}={version}")).id
     }
 

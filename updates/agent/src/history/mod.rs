@@ -14,7 +14,7 @@ use std::time::Duration;
 use k3s::K3sHost;
 use system::{Context as _, Machine, Redactor, Result};
 use updates_api::api::{NodeUpdate, Phase, RecordState, RollbackRecord, UpdateRun};
-use updates_api::{K3sUpdate, PackageName, TransactionId};
+use updates_api::{K3sUpdate, PackageId, TransactionId};
 use updates_packages::FindManager;
 
 pub use self::record::UpdateRecord;
@@ -113,7 +113,7 @@ pub(super) fn apply_rollbacks(history: &mut [UpdateRun], rollbacks: &[RollbackRe
     }
 }
 
-fn requested_k3s(action: &TaskKind) -> Option<PackageName> {
+fn requested_k3s(action: &TaskKind) -> Option<PackageId> {
     match action {
         TaskKind::Install {
             items: InstallItems::K3s(K3sUpdate::Release(release)),
@@ -128,7 +128,7 @@ fn requested_k3s(action: &TaskKind) -> Option<PackageName> {
 }
 
 /// Returns the release of this host's k3s binary, or `None` if the release is unknown.
-async fn installed_k3s(host: &K3sHost) -> Option<PackageName> {
+async fn installed_k3s(host: &K3sHost) -> Option<PackageId> {
     let k3s = Box::pin(reconnect(host).rediscover()).await.ok()?;
     K3sUpdate::release_package(&k3s::version_of(&k3s, &k3s::paths::binary(&k3s)).await?).ok()
 }

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::{Deserialize, Serialize};
 use updates_api::api::{AvailableUpdate, ChangeOutcome, SecurityFix, UpdateRun, VersionChange};
-use updates_api::{PackageName, TransactionId};
+use updates_api::{PackageId, TransactionId};
 use updates_packages::PackageTransaction;
 
 /// Maximum number of changes in all history entries of a `NodeUpdate`. At about 200 bytes per
@@ -84,7 +84,7 @@ impl UpdateRecord {
     }
 
     /// Returns the change to the build `to`, and adds the change if necessary.
-    pub(super) fn change_to(&mut self, to: &PackageName, now: Timestamp) -> &mut VersionChange {
+    pub(super) fn change_to(&mut self, to: &PackageId, now: Timestamp) -> &mut VersionChange {
         let changes = self.changes_mut();
         let known = changes.iter().position(|c| c.to.as_ref() == Some(to));
         let index = known.unwrap_or_else(|| {
@@ -104,8 +104,8 @@ impl UpdateRecord {
     /// installation.
     pub(super) fn add_requested(
         &mut self,
-        requested: &BTreeSet<PackageName>,
-        listed: &[AvailableUpdate<PackageName>],
+        requested: &BTreeSet<PackageId>,
+        listed: &[AvailableUpdate<PackageId>],
         now: Timestamp,
     ) {
         for build in requested {
@@ -125,7 +125,7 @@ impl UpdateRecord {
     pub(super) fn settle_packages(
         &mut self,
         transaction: &PackageTransaction,
-        installed: &BTreeSet<PackageName>,
+        installed: &BTreeSet<PackageId>,
         now: Timestamp,
     ) {
         for attempted in &transaction.changes {
@@ -169,7 +169,7 @@ pub(super) fn settle(change: &mut VersionChange, is_installed: bool, now: Timest
 }
 
 /// Marks the changes as undone whose new builds a rollback has `removed`.
-pub(super) fn mark_rolled_back(changes: &mut [VersionChange], removed: &[PackageName]) {
+pub(super) fn mark_rolled_back(changes: &mut [VersionChange], removed: &[PackageId]) {
     for change in changes {
         let is_removed = change.to.as_ref().is_none_or(|to| removed.contains(to));
         if is_removed && change.outcome != ChangeOutcome::NotInstalled {

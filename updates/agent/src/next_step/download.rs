@@ -1,7 +1,7 @@
 //! Decisions about downloads, both ahead of an update and in the phase `Downloading`.
 
 use updates_api::api::{DownloadProgress, DownloadRequest, Outcome};
-use updates_api::{PackageName, TransactionId};
+use updates_api::{PackageId, TransactionId};
 
 use super::{
     HostAction, Observed, TaskState, TaskUnitSnapshot, TaskUnitState, other_work, start_failure,
@@ -14,7 +14,7 @@ pub(super) enum DownloadState<'a> {
     Due,
     Running,
     /// The download succeeded, and skipped these packages for these reasons.
-    Done(&'a [PackageName], Option<String>),
+    Done(&'a [PackageId], Option<String>),
     Failed(String),
 }
 

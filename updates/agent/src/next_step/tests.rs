@@ -3,7 +3,7 @@ mod recovery;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proptest::prelude::*;
 use updates_api::api::{Change, Period, RebootNeed, Reboots};
-use updates_api::{HostCommand, PackageName};
+use updates_api::{HostCommand, PackageId};
 
 use super::*;
 use crate::task::{BootTarget, InstallItems, TaskLog, TaskOutput, TaskResult};
@@ -413,7 +413,7 @@ struct Scenario {
     vip_released: bool,
     stopped_services: Vec<String>,
     listing_stale: bool,
-    skipped: Vec<PackageName>,
+    skipped: Vec<PackageId>,
     gate: Option<(HostTask, TaskLog)>,
     check_unit: TaskUnitState,
     trial_boot: Option<TrialBootState>,
@@ -562,7 +562,7 @@ fn a_hung_installation_is_stopped_and_reported_as_a_crash() {
 #[test]
 fn k3s_is_installed_last_and_a_failed_k3s_update_counts_as_a_crash() {
     let mut scenario = Scenario::of(Phase::Installing).task(install());
-    let k3s: PackageName = "k3s=1.37.3+k3s1".parse().unwrap();
+    let k3s: PackageId = "k3s=1.37.3+k3s1".parse().unwrap();
     let update = K3sUpdate::of_package(&k3s).unwrap();
     let renewal = "k3s-certificates=2027.03.01".parse().unwrap();
     scenario.transaction.packages.splice(0..0, [k3s, renewal]);
@@ -1240,7 +1240,7 @@ fn the_task_files_alone_determine_the_state_of_a_download() {
     let progress = download_progress(&download_request(), &failed.update());
     assert_eq!(progress.message.as_deref(), Some("no space"));
 
-    let skipped: Vec<PackageName> = vec!["vim=9".parse().unwrap()];
+    let skipped: Vec<PackageId> = vec!["vim=9".parse().unwrap()];
     let mut done =
         downloading_ahead(Inactive).ended(Some(TaskResult::Done(TaskOutput::Downloaded {
             reboot: None,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use k3s::K3sHost;
 use system::{Error, Machine, Result};
 use updates_api::api::{RollbackRecord, RollbackTrigger};
-use updates_api::{BannedPackages, PackageName};
+use updates_api::{BannedPackages, PackageId};
 use updates_packages::{FindManager, RebootStatus, needs_reboot};
 
 use super::rollback;
@@ -19,7 +19,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct LocalRollback {
     record: RollbackRecord,
-    package: Option<PackageName>,
+    package: Option<PackageId>,
     changes: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ impl LocalRollback {
     pub async fn find(
         host: &Machine,
         find_manager: FindManager<'_>,
-        package: Option<&PackageName>,
+        package: Option<&PackageId>,
     ) -> Result<Self> {
         let record = select(rollback::records(host)?, package)?;
 
@@ -55,7 +55,7 @@ impl LocalRollback {
         self.changes.clone()
     }
 
-    pub fn packages(&self) -> Vec<PackageName> {
+    pub fn packages(&self) -> Vec<PackageId> {
         self.record.remaining_packages().to_vec()
     }
 
@@ -106,13 +106,13 @@ impl LocalRollback {
 }
 
 /// Selects the update to undo from `records`, which start with the newest update.
-fn select(records: Vec<RollbackRecord>, package: Option<&PackageName>) -> Result<RollbackRecord> {
+fn select(records: Vec<RollbackRecord>, package: Option<&PackageId>) -> Result<RollbackRecord> {
     let named: BannedPackages<'_> = package.into_iter().collect();
     let found = records.into_iter().find(|record| {
         let mut builds = (record.packages.iter().chain(&record.missing)).chain(&record.manual);
         package.is_none() || builds.any(|build| named.includes(build))
     });
-    let is_selected = |builds: &[PackageName]| {
+    let is_selected = |builds: &[PackageId]| {
         builds
             .iter()
             .any(|build| package.is_none() || named.includes(build))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use k3s::K3sHost;
 use system::{Context as _, Error, ErrorKind, HostLock, Machine, Result};
 use updates_api::api::{HostRules, RollbackRecord, RollbackTrigger};
-use updates_api::{BannedPackages, PackageName, TransactionId};
+use updates_api::{BannedPackages, PackageId, TransactionId};
 use updates_packages::FindManager;
 
 use crate::connection::reconnect;
@@ -115,7 +115,7 @@ async fn roll_back_update(
 pub(crate) fn ensure_removed(
     host: &Machine,
     update: &TransactionId,
-    package: Option<&PackageName>,
+    package: Option<&PackageId>,
 ) -> Result<()> {
     let Some(package) = package else {
         return Ok(());

@@ -231,7 +231,7 @@ fn progress_is_reported_every_minute_and_keeps_the_download_result() {
         part: None,
         at: at(minutes),
     };
-    let left_out: Vec<PackageName> = vec!["vim=9".parse().unwrap()];
+    let left_out: Vec<PackageId> = vec!["vim=9".parse().unwrap()];
     let found = TaskOutput::Downloaded {
         reboot: None,
         left_out: left_out.clone(),

@@ -52,7 +52,7 @@ fn tasks_and_logs_round_trip() {
         ),
         (None, None)
     );
-    let packages: BTreeSet<updates_api::PackageName> = ["bash=5", "vim-2:9-1.noarch"]
+    let packages: BTreeSet<updates_api::PackageId> = ["bash=5", "vim-2:9-1.noarch"]
         .map(|p| p.parse().unwrap())
         .into();
     let patches: BTreeSet<updates_api::PatchName> = ["1-2-r3".parse().unwrap()].into();

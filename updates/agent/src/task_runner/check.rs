@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use k3s::K3sHost;
 use system::{Context as _, Result};
 use updates_api::api::{HostRules, RebootNeed, WithheldKernels};
-use updates_api::{FoundUpdate, K3sUpdate, PackageName};
+use updates_api::{FoundUpdate, K3sUpdate, PackageId};
 use updates_packages::{ReadyKernel, RebootSentinel, RebootStatus, needs_reboot};
 
 use super::{K3sTask, TaskRunner};
@@ -173,7 +173,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
     }
 }
 
-fn certificate_renewal(k3s: &K3sHost) -> Option<FoundUpdate<PackageName>> {
+fn certificate_renewal(k3s: &K3sHost) -> Option<FoundUpdate<PackageId>> {
     let certificates = k3s::RenewableCertificates::read(k3s)
         .inspect_err(|e| tracing::warn!("cannot check the k3s certificates: {}", e.chain()))
         .ok()?;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use system::{Error, ErrorKind, Result};
 use updates_api::api::{HostRules, Phase};
-use updates_api::{K3sUpdate, PackageName, PatchName, TransactionId};
+use updates_api::{K3sUpdate, PackageId, PatchName, TransactionId};
 use updates_packages::rollback::is_part_of_kernel;
 use updates_packages::{ReadyKernel, ResolvedUpdate};
 
@@ -18,13 +18,13 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
     pub(super) async fn download_all(
         &self,
         task: &HostTask,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
         check_space: bool,
     ) -> Result<TaskOutput> {
         let (k3s, packages): (BTreeSet<_>, BTreeSet<_>) = requested
             .iter()
             .cloned()
-            .partition(PackageName::is_k3s_update);
+            .partition(PackageId::is_k3s_update);
         let mut skipped = Vec::new();
         let mut reasons = Vec::new();
         let mut drain_first = false;
@@ -116,7 +116,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
     pub(super) async fn install_packages(
         &self,
         id: Option<&TransactionId>,
-        allowed: &BTreeSet<PackageName>,
+        allowed: &BTreeSet<PackageId>,
         rules: &HostRules,
     ) -> Result<TaskOutput> {
         let manager = self.manager()?;
@@ -208,10 +208,10 @@ pub(super) fn needs_space_check(phase: Option<Phase>, previous: Option<&TaskResu
 /// Returns the requested packages that are neither in `installs` nor already installed. A request
 /// contains an installed package if the update listing is older than the installation.
 fn left_out(
-    requested: &BTreeSet<PackageName>,
-    installs: &BTreeSet<&PackageName>,
-    installed: &BTreeSet<PackageName>,
-) -> Vec<PackageName> {
+    requested: &BTreeSet<PackageId>,
+    installs: &BTreeSet<&PackageId>,
+    installed: &BTreeSet<PackageId>,
+) -> Vec<PackageId> {
     requested
         .iter()
         .filter(|p| !installs.contains(p) && !installed.contains(p))
@@ -238,7 +238,7 @@ mod tests {
             names
                 .iter()
                 .map(|n| n.parse().unwrap())
-                .collect::<BTreeSet<PackageName>>()
+                .collect::<BTreeSet<PackageId>>()
         };
         let (requested, installs, installed) = (
             set(&["bash=5", "vim=9", "zsh=6"]),

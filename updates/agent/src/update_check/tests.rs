@@ -342,7 +342,7 @@ fn a_check_after_a_reboot_waits_unless_the_update_is_late_or_has_failed() {
 
 #[test]
 fn a_failed_check_keeps_the_known_updates() {
-    let found = vec!["bash=2".parse::<PackageName>().unwrap().into()];
+    let found = vec!["bash=2".parse::<PackageId>().unwrap().into()];
     let before = updates_api::SeenUpdates::default().list_packages(found, at(0));
 
     let mut failed = failed_listing(Some(&before), "no network".into());
@@ -352,7 +352,7 @@ fn a_failed_check_keeps_the_known_updates() {
 
 #[test]
 fn all_pacman_builds_form_one_cycle() {
-    let names = ["a", "b", "c"].map(|n| format!("{n}-1-1.any").parse::<PackageName>().unwrap());
+    let names = ["a", "b", "c"].map(|n| format!("{n}-1-1.any").parse::<PackageId>().unwrap());
     let mut found = names.clone().map(FoundUpdate::from);
     require_each_other(&mut found);
 
@@ -368,7 +368,7 @@ fn headers_have_the_ids_of_the_kernel_only_next_to_a_kernel() {
         security: Some(updates_api::api::SecurityFix::named([
             "CVE-2026-1000".to_owned()
         ])),
-        ..name.parse::<PackageName>().unwrap().into()
+        ..name.parse::<PackageId>().unwrap().into()
     });
 
     for (length, count) in [(2, 1), (1, 0)] {

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::listing::SecurityFix;
-use crate::PackageName;
+use crate::PackageId;
 use crate::schema;
 use crate::values::string_enum::choice;
 
@@ -31,12 +31,12 @@ choice! {
 pub struct VersionChange {
     /// Build before the update. Unset for a new package.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "PackageName")]
-    pub from: Option<PackageName>,
+    #[schemars(with = "PackageId")]
+    pub from: Option<PackageId>,
     /// Build that the update requested. Unset for a removed package.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "PackageName")]
-    pub to: Option<PackageName>,
+    #[schemars(with = "PackageId")]
+    pub to: Option<PackageId>,
     /// Result of the change of the package.
     pub outcome: ChangeOutcome,
     /// Time when the installation ended. If the outcome is `Unknown`, the time when the

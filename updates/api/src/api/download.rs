@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::transaction::Outcome;
 use crate::schema;
-use crate::{PackageName, TransactionId};
+use crate::{PackageId, TransactionId};
 
 /// Settings for downloading packages before an update starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -38,7 +38,7 @@ pub struct DownloadRequest {
     pub id: TransactionId,
     /// Package versions to download.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub packages: Vec<PackageName>,
+    pub packages: Vec<PackageId>,
     /// Time when the controller requested the download.
     #[schemars(schema_with = "schema::time_schema")]
     pub since: Time,
@@ -59,5 +59,5 @@ pub struct DownloadProgress {
     /// Packages that were not downloaded because they depend on builds outside the request, or
     /// because the host rejected them or could not download them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub skipped_packages: Vec<PackageName>,
+    pub skipped_packages: Vec<PackageId>,
 }

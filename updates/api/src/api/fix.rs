@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::listing::AvailableUpdate;
 use crate::schema;
-use crate::{CveId, NamePattern, PackageName};
+use crate::{CveId, NamePattern, PackageId};
 
 /// Value of [`crate::names::FIX_ANNOTATION`]. A single object holds the request, so that all nodes
 /// enter the canary order together.
@@ -82,9 +82,9 @@ pub struct FixLookup {
 
 impl FixLookup {
     /// Records which of the missing fixes are among the `installed` builds now.
-    pub fn confirm(&mut self, installed: &BTreeSet<PackageName>) {
+    pub fn confirm(&mut self, installed: &BTreeSet<PackageId>) {
         for builds in &mut self.targets {
-            let has_fix = |build: &&PackageName| {
+            let has_fix = |build: &&PackageId| {
                 builds.installed.contains(build)
                     || builds.missing.iter().any(|fixed| includes(build, fixed))
             };
@@ -96,7 +96,7 @@ impl FixLookup {
     }
 
     /// Returns true if `update` provides a requested fix that the installed build lacks.
-    pub fn selects(&self, update: &AvailableUpdate<PackageName>) -> bool {
+    pub fn selects(&self, update: &AvailableUpdate<PackageId>) -> bool {
         self.targets
             .iter()
             .flat_map(|builds| &builds.missing)
@@ -112,10 +112,10 @@ pub struct FixBuilds {
     pub target: String,
     /// Oldest sufficient build of each package that lacked the fix at the time of the lookup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub missing: Vec<PackageName>,
+    pub missing: Vec<PackageId>,
     /// Installed builds that have the fix, as of the last check for updates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub installed: Vec<PackageName>,
+    pub installed: Vec<PackageId>,
     /// Reason why the lists may be incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
@@ -132,7 +132,7 @@ impl FixBuilds {
         }
     }
 
-    pub fn is_installed(&self, fixed: &PackageName) -> bool {
+    pub fn is_installed(&self, fixed: &PackageId) -> bool {
         self.installed.iter().any(|build| includes(build, fixed))
     }
 
@@ -143,15 +143,15 @@ impl FixBuilds {
     }
 }
 
-impl AvailableUpdate<PackageName> {
+impl AvailableUpdate<PackageId> {
     /// Returns true if this update raises its package from below `fixed` to `fixed` or higher.
-    pub fn provides(&self, fixed: &PackageName) -> bool {
+    pub fn provides(&self, fixed: &PackageId) -> bool {
         let has_fix = |build| includes(build, fixed);
         has_fix(&self.name) && !self.installed.as_ref().is_some_and(has_fix)
     }
 }
 
 /// Returns true if `build` is `fixed` or a newer build. A package can change its architecture.
-fn includes(build: &PackageName, fixed: &PackageName) -> bool {
+fn includes(build: &PackageId, fixed: &PackageId) -> bool {
     build.name() == fixed.name() && build.cmp_version(fixed).is_ge()
 }

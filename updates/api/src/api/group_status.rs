@@ -4,17 +4,17 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::diagnosis::CanaryStatus;
+use super::diagnosis::DiagnosisStatus;
 use crate::schema;
-use crate::{GroupName, PackageName, PatchName};
+use crate::{GroupName, PackageId, PatchName};
 
 /// Rollout status of versions, node groups and clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RolloutStatuses {
     /// Evidence from the updates of all nodes, suspect versions and automatic bans.
-    #[serde(default, skip_serializing_if = "CanaryStatus::is_empty")]
-    pub canary: CanaryStatus,
+    #[serde(default, skip_serializing_if = "DiagnosisStatus::is_empty")]
+    pub diagnosis: DiagnosisStatus,
     /// Rollout status of each group in `spec.groups`. The last entry covers the nodes that match no
     /// group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -101,7 +101,7 @@ pub struct GroupUpdates {
     pub untested: bool,
     /// Package versions that this entry covers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub packages: Vec<PackageName>,
+    pub packages: Vec<PackageId>,
     /// Live patches that this entry covers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub patches: Vec<PatchName>,

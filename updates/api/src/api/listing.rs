@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::schema;
 use crate::values::string_enum::choice;
-use crate::{PackageName, UpdateImpact, advisory_name};
+use crate::{PackageId, UpdateImpact, advisory_name};
 
 /// Result of a check for updates.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -160,7 +160,7 @@ impl<T> AvailableUpdate<T> {
     }
 }
 
-impl AvailableUpdate<PackageName> {
+impl AvailableUpdate<PackageId> {
     /// Returns the name of the source package under which the fixes of this build count.
     pub fn fix_source(&self) -> &str {
         advisory_name(self.source.as_deref().unwrap_or(self.name.name()))

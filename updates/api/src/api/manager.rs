@@ -27,7 +27,7 @@ use crate::values::k3s_release;
 use crate::{
     BannedPackages, Blackout, BootId, CaBundle, CheckPattern, CronJobName, GroupName, IntOrPercent,
     K3sTarget, MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups, Notice,
-    ObjectName, PackageName, PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
+    ObjectName, PackageId, PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
 
 // Do not skip the serialization of a group of settings that has its defaults. An edit would then
@@ -71,7 +71,7 @@ pub struct UpdateManagerSpec {
     /// pacman, e.g. `bash-4.2.46-34.vl7.x86_64`, and `NAME=VERSION` for Debian packages.
     #[serde(default)]
     #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
-    pub banned_packages: Vec<PackageName>,
+    pub banned_packages: Vec<PackageId>,
     /// `ReadyKernel` live patches that are never installed, in the format `X-Y-rZ`, e.g.
     /// `123-4-r5`.
     #[serde(default)]
@@ -344,7 +344,7 @@ pub struct ApprovedUpdates {
     /// Package versions that may be installed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
-    pub packages: Vec<PackageName>,
+    pub packages: Vec<PackageId>,
     /// Live patches that may be installed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
@@ -457,7 +457,7 @@ pub struct UpdateManagerStatus {
     pub summary: NodeSummary,
     /// Rollout status of node groups and clusters.
     #[serde(flatten)]
-    pub standings: RolloutStatuses,
+    pub rollout_statuses: RolloutStatuses,
     /// Status of the k3s upgrade. Present only if `spec.k3sVersion` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "K3sRollout")]

@@ -31,7 +31,7 @@ pub use condition::{
     NOTIFICATIONS_DELIVERED, SPEC_VALID, UPDATES_ALLOWED, make_condition,
 };
 pub use diagnosis::watch::{CanaryHold, Watch, WatchFailure, WatchSubject, WatchTime};
-pub use diagnosis::{Ban, CanaryStatus, Suspect, Symptom, describe_versions};
+pub use diagnosis::{Ban, DiagnosisStatus, Suspect, Symptom, describe_versions};
 pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
 pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
 pub use group_status::{Exposure, GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};

@@ -22,8 +22,8 @@ use super::transaction::{
 use crate::schema;
 use crate::values::k3s_release;
 use crate::{
-    BootId, Disrupted, Distribution, NodePolicy, PackageName, PatchName, ServiceName,
-    TransactionId, UpdateStage,
+    BootId, Disrupted, Distribution, NodePolicy, PackageId, PatchName, ServiceName, TransactionId,
+    UpdateStage,
 };
 
 // The resource is namespaced so that a Role is enough for the update agents, and so that deleting
@@ -327,7 +327,7 @@ pub struct NodeUpdateStatus {
     pub check: String,
     /// Available package updates. Unset if the host has no supported package manager.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub packages: Option<UpdateListing<PackageName>>,
+    pub packages: Option<UpdateListing<PackageId>>,
     /// Available live patches. Unset if the host has no live patching tool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub patches: Option<UpdateListing<PatchName>>,

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::values::string_enum::choice;
-use crate::{BootId, NodeRequest, PackageName, TransactionId};
+use crate::{BootId, NodeRequest, PackageId, TransactionId};
 
 choice! {
     /// Policy that determines whether a new kernel boots on trial.
@@ -53,8 +53,8 @@ pub struct HostLimits {
 pub struct WithheldKernels {
     /// Versions of kernel packages.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    #[schemars(with = "Vec<PackageName>")]
-    pub packages: BTreeSet<PackageName>,
+    #[schemars(with = "Vec<PackageId>")]
+    pub packages: BTreeSet<PackageId>,
     /// Kernel releases, as printed by `uname -r`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<String>")]
@@ -124,17 +124,17 @@ pub struct RollbackRecord {
     pub transaction: TransactionId,
     /// Package versions that a rollback removes, or has removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub packages: Vec<PackageName>,
+    pub packages: Vec<PackageId>,
     /// Package versions that no rollback removes, because the host lacks their previous versions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub missing: Vec<PackageName>,
+    pub missing: Vec<PackageId>,
     /// Package versions that an automatic rollback has left installed, because they may have
     /// migrated data. `smartup updates rollback` removes these versions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub manual: Vec<PackageName>,
+    pub manual: Vec<PackageId>,
     /// Package versions that the package manager could not unpack or configure.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub failed: Vec<PackageName>,
+    pub failed: Vec<PackageId>,
     /// Whether the rollback is possible, running or complete.
     pub state: RecordState,
     /// Reason why the rollback is impossible, partial or not automatic, or has failed.
@@ -153,7 +153,7 @@ pub struct RollbackRecord {
 
 impl RollbackRecord {
     /// Returns the package versions that an administrator can still roll back.
-    pub fn remaining_packages(&self) -> &[PackageName] {
+    pub fn remaining_packages(&self) -> &[PackageId] {
         match self.state {
             RecordState::Restored => &self.manual,
             _ => &self.packages,

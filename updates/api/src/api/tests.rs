@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::*;
 use crate::{
-    CronSchedule, NodePolicy, PackageName, PatchName, TimeZoneName, UpdateStage, WindowDuration,
+    CronSchedule, NodePolicy, PackageId, PatchName, TimeZoneName, UpdateStage, WindowDuration,
 };
 
 fn schemas() -> Vec<(String, Value)> {
@@ -375,9 +375,9 @@ fn parsers_match_the_schemas() {
         "ab=1-1-1",
         "+ab=1",
     ] {
-        assert_parser_matches_schema::<PackageName>(name);
+        assert_parser_matches_schema::<PackageId>(name);
     }
-    assert_parser_matches_schema::<PackageName>(&format!("{}-1-1.noarch", "a".repeat(255)));
+    assert_parser_matches_schema::<PackageId>(&format!("{}-1-1.noarch", "a".repeat(255)));
     for text in ["fast", "slow", "stable", "auto", "", "Fast"] {
         let valid = |schema: Value| schema["enum"].as_array().unwrap().iter().any(|v| v == text);
         assert_eq!(
@@ -417,7 +417,7 @@ fn durations_accept_seconds() {
 fn parse_errors_describe_valid_values() {
     let span = |s: &str| s.parse::<WindowDuration>().unwrap_err().to_string();
     let zone = |s: &str| s.parse::<TimeZoneName>().unwrap_err().to_string();
-    let package = |s: &str| s.parse::<PackageName>().unwrap_err().to_string();
+    let package = |s: &str| s.parse::<PackageId>().unwrap_err().to_string();
     let spans = ["", "90", "1h60m", "0m", "169h", "-1h", "99999999999h"].map(span);
     let zones = ["", "Europe/Berln", "Mars/Olympus"].map(zone);
     let packages = [
@@ -481,15 +481,15 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn values_that_match_the_schema_parse(span in from_pattern::<WindowDuration>(), patch in from_pattern::<PatchName>(), package in from_pattern::<PackageName>()) {
+    fn values_that_match_the_schema_parse(span in from_pattern::<WindowDuration>(), patch in from_pattern::<PatchName>(), package in from_pattern::<PackageId>()) {
         prop_assert!(span.parse::<WindowDuration>().is_ok(), "{span}");
         prop_assert!(patch.parse::<PatchName>().is_ok(), "{patch}");
-        prop_assert!(package.len() > 255 || package.parse::<PackageName>().is_ok(), "{package}");
+        prop_assert!(package.len() > 255 || package.parse::<PackageId>().is_ok(), "{package}");
     }
 
     #[test]
     fn parser_and_schema_agree_on_random_text(text in "[a-z0-9:=.~+^_-]{1,20}(\\.noarch|\\.x86_64)?", span in "[0-9]{0,3}h?[0-9]{0,4}m?([0-9]{1,3}s)?") {
-        assert_parser_matches_schema::<PackageName>(&text);
+        assert_parser_matches_schema::<PackageId>(&text);
         if span.parse::<WindowDuration>().is_ok() { assert_parser_matches_schema::<WindowDuration>(&span); }
     }
 

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use crate::api::PlanRun;
 use crate::values::string_type::text_type;
-use crate::{HostCommand, NodeRequest, PackageName, PatchName, UpdateItem};
+use crate::{HostCommand, NodeRequest, PackageId, PatchName, UpdateItem};
 
 /// Number of characters of a Plan's hash that identify a revision, as in a short container ID.
 const PLAN_HASH_CHARS: usize = 12;
@@ -17,7 +17,7 @@ const PLAN_HASH_CHARS: usize = 12;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub enum Version {
     /// A package version or a k3s release.
-    Package(PackageName),
+    Package(PackageId),
     Patch(PatchName),
     /// A boot into a kernel release, e.g. `kernel/6.12.2-amd64`.
     #[display("kernel/{_0}")]

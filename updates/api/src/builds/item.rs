@@ -5,12 +5,12 @@ use std::str::FromStr;
 use config::{InvalidInput, nearest_word};
 use derive_more::Display;
 
-use crate::{PackageName, PatchName};
+use crate::{PackageId, PatchName};
 
 /// An update that can be banned or approved: a package build or a live patch.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub enum UpdateItem {
-    Package(PackageName),
+    Package(PackageId),
     Patch(PatchName),
 }
 

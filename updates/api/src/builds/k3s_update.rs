@@ -4,7 +4,7 @@ use config::{InvalidInput, K3sVersion};
 use jiff::civil::Date;
 use serde::{Deserialize, Serialize};
 
-use crate::PackageName;
+use crate::PackageId;
 use crate::values::k3s_release;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ const CERTIFICATES: &str = "k3s-certificates";
 
 impl K3sUpdate {
     /// Returns the k3s update that a pseudo-package represents. Returns `None` for an OS package.
-    pub fn of_package(package: &PackageName) -> Option<Self> {
+    pub fn of_package(package: &PackageId) -> Option<Self> {
         let text = match package.name() {
             "k3s" | CERTIFICATES => package.to_string(),
             _ => return None,
@@ -39,7 +39,7 @@ impl K3sUpdate {
     ///
     /// # Errors
     /// Fails if the release is not a valid Debian package version.
-    pub fn release_package(release: &K3sVersion) -> Result<PackageName, InvalidInput> {
+    pub fn release_package(release: &K3sVersion) -> Result<PackageId, InvalidInput> {
         format!("k3s={}", release.as_str().trim_start_matches('v')).parse()
     }
 
@@ -48,12 +48,12 @@ impl K3sUpdate {
     ///
     /// # Errors
     /// Fails if the year is negative, because the date is then not a valid package version.
-    pub fn renewal_package(expiry: Date) -> Result<PackageName, InvalidInput> {
+    pub fn renewal_package(expiry: Date) -> Result<PackageId, InvalidInput> {
         format!("{CERTIFICATES}={}", expiry.strftime("%Y.%m.%d")).parse()
     }
 }
 
-impl PackageName {
+impl PackageId {
     pub fn is_k3s_update(&self) -> bool {
         K3sUpdate::of_package(self).is_some()
     }

@@ -20,7 +20,7 @@ use crate::values::string_type::text_type;
 ///
 /// Clones share one allocation, because thousands of nodes report the same packages.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PackageName(Arc<NameForm>);
+pub struct PackageId(Arc<NameForm>);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum NameForm {
@@ -66,7 +66,7 @@ const RPM_ARCHES: [&str; 22] = [
     "loongarch64",
 ];
 
-impl PackageName {
+impl PackageId {
     pub fn is_kernel(&self) -> bool {
         crate::UpdateImpact::of_package(self.name()) == Some(crate::UpdateImpact::Kernel)
     }
@@ -161,7 +161,7 @@ impl PackageName {
         bare
     }
 
-    /// Returns true if no clone shares the allocation of this `PackageName`.
+    /// Returns true if no clone shares the allocation of this `PackageId`.
     pub(crate) fn is_only_owner(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
@@ -269,13 +269,13 @@ pub fn is_kernel_source(source: &str) -> bool {
 /// without an epoch or without a Debian architecture matches every epoch or architecture.
 #[derive(Debug, Default)]
 pub struct BannedPackages<'a> {
-    builds: HashSet<&'a PackageName>,
+    builds: HashSet<&'a PackageId>,
     exclusions: &'a [NamePattern],
 }
 
 impl<'a> BannedPackages<'a> {
     pub(crate) fn new(
-        builds: impl IntoIterator<Item = &'a PackageName>,
+        builds: impl IntoIterator<Item = &'a PackageId>,
         exclusions: &'a [NamePattern],
     ) -> Self {
         Self {
@@ -285,11 +285,11 @@ impl<'a> BannedPackages<'a> {
     }
 
     /// Returns true if `package` is banned or excluded.
-    pub fn includes(&self, package: &PackageName) -> bool {
+    pub fn includes(&self, package: &PackageId) -> bool {
         self.is_banned(package) || self.is_excluded(package)
     }
 
-    fn is_banned(&self, package: &PackageName) -> bool {
+    fn is_banned(&self, package: &PackageId) -> bool {
         !self.builds.is_empty()
             && (self.builds.contains(package) || self.builds.contains(&package.without_optional()))
     }
@@ -297,7 +297,7 @@ impl<'a> BannedPackages<'a> {
     /// Returns true if `package` is an OS package whose name matches an exclusion pattern.
     /// Exclusions do not apply to k3s updates. Otherwise, a broad pattern would silently stop k3s
     /// upgrades and certificate renewals.
-    fn is_excluded(&self, package: &PackageName) -> bool {
+    fn is_excluded(&self, package: &PackageId) -> bool {
         self.exclusions
             .iter()
             .any(|pattern| pattern.matches(package.name()))
@@ -305,8 +305,8 @@ impl<'a> BannedPackages<'a> {
     }
 }
 
-impl<'a> FromIterator<&'a PackageName> for BannedPackages<'a> {
-    fn from_iter<I: IntoIterator<Item = &'a PackageName>>(packages: I) -> Self {
+impl<'a> FromIterator<&'a PackageId> for BannedPackages<'a> {
+    fn from_iter<I: IntoIterator<Item = &'a PackageId>>(packages: I) -> Self {
         Self {
             builds: packages.into_iter().collect(),
             exclusions: &[],
@@ -340,7 +340,7 @@ fn split_epoch(evr: &str) -> Option<(Option<u32>, &str)> {
     }
 }
 
-impl FromStr for PackageName {
+impl FromStr for PackageId {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
         if s.len() > MAX_LENGTH {
@@ -359,7 +359,7 @@ impl FromStr for PackageName {
     }
 }
 
-impl fmt::Display for PackageName {
+impl fmt::Display for PackageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
             NameForm::Rpm {
@@ -387,7 +387,7 @@ impl fmt::Display for PackageName {
 }
 
 text_type!(
-    PackageName,
+    PackageId,
     pattern: concat!(
         "^((?P<name>[A-Za-z0-9_][A-Za-z0-9._+-]*)",
         "-(?P<version>((0|[1-9][0-9]{0,8}):)?[A-Za-z0-9._+~^]+)-(?P<release>[A-Za-z0-9._+~^]+)",

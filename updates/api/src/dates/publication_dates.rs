@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use jiff::Timestamp;
 
 use crate::api::NodeUpdateStatus;
-use crate::{PackageName, PatchName};
+use crate::{PackageId, PatchName};
 
 /// Cluster-wide publication dates of the available updates.
 ///
@@ -18,10 +18,10 @@ use crate::{PackageName, PatchName};
 /// Equal package names share one allocation, because thousands of nodes report the same packages.
 #[derive(Debug, Default)]
 pub struct PublicationDates {
-    packages: HashMap<PackageName, KnownSince>,
+    packages: HashMap<PackageId, KnownSince>,
     patches: HashMap<PatchName, KnownSince>,
     /// Shared names of the installed builds, which have no date.
-    installed: HashSet<PackageName>,
+    installed: HashSet<PackageId>,
     /// Number of package names that remained in `PublicationDates` after unused names were last
     /// pruned.
     used: usize,
@@ -130,7 +130,7 @@ impl PublicationDates {
     /// Replaces each package name in `packages` with the shared copy, if a node has reported that
     /// name. Without sharing, the download requests of thousands of nodes would each hold their own
     /// copies.
-    pub fn share_names(&mut self, packages: &mut [PackageName]) {
+    pub fn share_names(&mut self, packages: &mut [PackageId]) {
         for package in packages {
             if let Some((shared, _)) = self.packages.get_key_value(&*package) {
                 *package = shared.clone();
@@ -159,7 +159,7 @@ mod tests {
         Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * (20_000 + days))
     }
 
-    fn bash(version: usize) -> PackageName {
+    fn bash(version: usize) -> PackageId {
         format!("bash={version}").parse().unwrap()
     }
 

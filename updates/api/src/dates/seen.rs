@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{AvailableUpdate, BlockCause, BlockedUpdate, SecurityFix, UpdateListing};
-use crate::{PackageName, PatchName};
+use crate::{PackageId, PatchName};
 
 /// Time after which an update that is no longer listed is forgotten. A mirror that temporarily
 /// lacks a build therefore does not reset the age of the build.
@@ -84,7 +84,7 @@ impl SeenUpdates {
 
     /// Returns the builds that were security fixes when a repository offered them. The host may have
     /// installed them since.
-    pub fn known_fixes(&self) -> Vec<(PackageName, SecurityFix)> {
+    pub fn known_fixes(&self) -> Vec<(PackageId, SecurityFix)> {
         self.0
             .iter()
             .filter_map(|(name, sighting)| Some((name.parse().ok()?, sighting.fix.clone()?)))
@@ -111,9 +111,9 @@ impl SeenUpdates {
     /// over the waiting time and the security fixes of the older builds that the host still lacks.
     pub fn list_packages(
         &mut self,
-        mut found: Vec<FoundUpdate<PackageName>>,
+        mut found: Vec<FoundUpdate<PackageId>>,
         now: Timestamp,
-    ) -> UpdateListing<PackageName> {
+    ) -> UpdateListing<PackageId> {
         found.sort_by(|a, b| a.name.cmp_build(&b.name));
         found.dedup_by(|a, b| a.name == b.name);
 
@@ -138,7 +138,7 @@ impl SeenUpdates {
             listing.available = newest_builds(&listing.available);
         }
 
-        let mut history: Vec<(PackageName, _)> = self
+        let mut history: Vec<(PackageId, _)> = self
             .0
             .iter_mut()
             .filter_map(|(name, sighting)| Some((name.parse().ok()?, sighting)))
@@ -161,7 +161,7 @@ impl SeenUpdates {
 
     /// Restores the fixes of the builds that are installed but not running, and records the fixes of
     /// all other builds. Package managers no longer report a fix after its installation.
-    fn track_until_running(&mut self, listing: &mut UpdateListing<PackageName>) {
+    fn track_until_running(&mut self, listing: &mut UpdateListing<PackageId>) {
         let (mut installed, blocked): (Vec<_>, Vec<_>) =
             (listing.blocked.iter_mut()).partition(|entry| entry.cause == BlockCause::NotRunning);
         for BlockedUpdate { update, .. } in &mut installed {
@@ -215,7 +215,7 @@ impl SeenUpdates {
 
 /// Returns the newest build of each package in the sorted list `all`, and the builds that those
 /// builds require.
-fn newest_builds(all: &[AvailableUpdate<PackageName>]) -> Vec<AvailableUpdate<PackageName>> {
+fn newest_builds(all: &[AvailableUpdate<PackageId>]) -> Vec<AvailableUpdate<PackageId>> {
     let required: HashSet<_> = all.iter().flat_map(|item| &item.requires).collect();
     let mut pending: Vec<_> = all
         .chunk_by(|a, b| a.name.is_same_package(&b.name))
@@ -244,11 +244,11 @@ fn newest_builds(all: &[AvailableUpdate<PackageName>]) -> Vec<AvailableUpdate<Pa
 /// Completes `updates` with the older builds in `history` that the host lacks. Both lists are
 /// sorted by build.
 fn inherit_from<'u>(
-    history: &mut [(PackageName, &mut Sighting)],
-    updates: impl Iterator<Item = &'u mut AvailableUpdate<PackageName>>,
+    history: &mut [(PackageId, &mut Sighting)],
+    updates: impl Iterator<Item = &'u mut AvailableUpdate<PackageId>>,
     now: Timestamp,
 ) {
-    let mut previous: Option<PackageName> = None;
+    let mut previous: Option<PackageId> = None;
     for update in updates {
         let previous = previous.replace(update.name.clone());
         let Some(installed) = &update.installed else {
@@ -292,8 +292,8 @@ mod tests {
         Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * days)
     }
 
-    fn build(installed: usize, version: usize) -> FoundUpdate<PackageName> {
-        let name = |version| format!("ssh={version}").parse::<PackageName>().unwrap();
+    fn build(installed: usize, version: usize) -> FoundUpdate<PackageId> {
+        let name = |version| format!("ssh={version}").parse::<PackageId>().unwrap();
         FoundUpdate {
             installed: Some(name(installed)),
             ..name(version).into()
@@ -302,9 +302,9 @@ mod tests {
 
     fn check(
         seen: &mut SeenUpdates,
-        found: FoundUpdate<PackageName>,
+        found: FoundUpdate<PackageId>,
         days: i64,
-    ) -> AvailableUpdate<PackageName> {
+    ) -> AvailableUpdate<PackageId> {
         seen.forget_old(day(days));
         seen.list_packages(vec![found], day(days))
             .available
@@ -367,7 +367,7 @@ mod tests {
             "a-9~rc1-1.noarch a-9-2.noarch a-9-10.noarch a-0:10-1.noarch a-11-1.noarch a-1:1-1.noarch",
         ] {
             let names = sorted.rsplit(' ');
-            let found = names.map(|name| name.parse::<PackageName>().unwrap().into());
+            let found = names.map(|name| name.parse::<PackageId>().unwrap().into());
             let listing = SeenUpdates::default().list_packages(found.collect(), day(0));
             let names = listing.available.iter().map(|item| item.name.to_string());
             assert_eq!(names.collect::<Vec<_>>().join(" "), sorted);

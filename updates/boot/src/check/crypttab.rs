@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use system::{Error, Machine, Result, unescape_mount_field};
 
-use super::Finding;
+use super::BootProblem;
 use super::device::{device_path, is_optional, option, read_lossy, rows};
 use super::fstab::FstabEntry;
 
@@ -20,7 +20,7 @@ struct Volume<'a> {
 
 /// Returns a finding for each required volume in `/etc/crypttab` that has no device, or that only a
 /// person can unlock. The check does not try the keys.
-pub async fn locked_volumes(machine: &Machine) -> Result<Vec<Finding>> {
+pub async fn locked_volumes(machine: &Machine) -> Result<Vec<BootProblem>> {
     let crypttab = read_lossy(machine, "/etc/crypttab")?;
     let fstab = FstabEntry::read_all(machine)?;
 
@@ -58,19 +58,19 @@ impl<'a> Volume<'a> {
                 .any(|entry| entry.source == mapped && blocks_boot(&entry.options))
     }
 
-    async fn examine(&self, machine: &Machine) -> Result<Option<Finding>> {
+    async fn examine(&self, machine: &Machine) -> Result<Option<BootProblem>> {
         let Self { name, source, .. } = self;
         let device =
             device_path(&unescape_mount_field(source)).unwrap_or_else(|| (*source).to_owned());
         if !machine.fs.exists(&device)? {
-            return Ok(Some(Finding {
+            return Ok(Some(BootProblem {
                 problem: format!("/etc/crypttab requires the missing device {source} for {name}"),
                 remedy: "attach the device, or add the option nofail to the entry".into(),
             }));
         }
 
         if self.prompts_in_grub(machine)? {
-            return Ok(Some(Finding {
+            return Ok(Some(BootProblem {
                 problem: format!("GRUB needs a passphrase for the volume {name} at boot"),
                 remedy: "move /boot to a partition without encryption".into(),
             }));
@@ -80,7 +80,7 @@ impl<'a> Volume<'a> {
         if self.has_key(machine)? || has_unattended_token(machine, header).await? {
             return Ok(None);
         }
-        Ok(Some(Finding {
+        Ok(Some(BootProblem {
             problem: format!("the volume {name} in /etc/crypttab needs a passphrase at boot"),
             remedy: "add a key file, or enroll a TPM with systemd-cryptenroll".into(),
         }))

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use system::{Error, Machine, Result};
 
-use super::Finding;
+use super::BootProblem;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Returns a finding for each DKMS module that the running kernel has, and that the installed
 /// kernel `release` lacks.
-pub async fn missing_dkms_modules(machine: &Machine, release: &str) -> Result<Vec<Finding>> {
+pub async fn missing_dkms_modules(machine: &Machine, release: &str) -> Result<Vec<BootProblem>> {
     let status = status(machine).await?;
     let before = installed_modules(&status, &machine.kernel_release());
     let after = installed_modules(&status, release);
 
-    let finding = |module| Finding {
+    let finding = |module| BootProblem {
         problem: format!("the DKMS module {module} is not installed for the kernel {release}"),
         remedy: format!("install the kernel's headers, and run `dkms autoinstall -k {release}`"),
     };
@@ -26,13 +26,13 @@ pub async fn missing_dkms_modules(machine: &Machine, release: &str) -> Result<Ve
 
 /// Returns a finding if the running kernel has DKMS modules, and the host has no headers for the
 /// kernel `release`, which is not installed yet.
-pub async fn missing_headers(machine: &Machine, release: &str) -> Result<Vec<Finding>> {
+pub async fn missing_headers(machine: &Machine, release: &str) -> Result<Vec<BootProblem>> {
     if machine.fs.exists(format!("/lib/modules/{release}/build"))? {
         return Ok(Vec::new());
     }
 
     let status = status(machine).await?;
-    let finding = |module| Finding {
+    let finding = |module| BootProblem {
         problem: format!("the DKMS module {module} cannot be built without headers for {release}"),
         remedy: "install the metapackage for the kernel's headers".into(),
     };

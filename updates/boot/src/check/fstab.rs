@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use system::{Machine, Result, unescape_mount_field};
 
-use super::Finding;
+use super::BootProblem;
 use super::device::{device_path, is_optional, option, read_lossy, rows, selects};
 
 /// An entry of fstab(5).
@@ -71,14 +71,14 @@ impl FstabEntry {
 }
 
 /// Returns a finding for each required file system in `/etc/fstab` whose device does not exist.
-pub fn missing_devices(machine: &Machine) -> Result<Vec<Finding>> {
+pub fn missing_devices(machine: &Machine) -> Result<Vec<BootProblem>> {
     let mut findings = Vec::new();
     for entry in FstabEntry::read_all(machine)? {
         if let Some(device) = entry.required_device()
             && !machine.fs.exists(device)?
         {
             let FstabEntry { source, target, .. } = entry;
-            findings.push(Finding {
+            findings.push(BootProblem {
                 problem: format!("/etc/fstab requires the missing device {source} for {target}"),
                 remedy: "attach the device, or add the option nofail to the entry".into(),
             });

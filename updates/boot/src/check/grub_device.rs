@@ -3,13 +3,13 @@
 
 use system::{Context as _, Machine, Result, if_found};
 
-use super::Finding;
+use super::BootProblem;
 
 /// The database of debconf(7), which has one paragraph per setting.
 const DEBCONF: &str = "/var/cache/debconf/config.dat";
 
 /// Returns a finding for each missing device in the debconf setting `grub-pc/install_devices`.
-pub fn missing_grub_devices(machine: &Machine) -> Result<Vec<Finding>> {
+pub fn missing_grub_devices(machine: &Machine) -> Result<Vec<BootProblem>> {
     // The package's script runs grub-install only if GRUB for BIOS is already installed.
     for path in [
         "/var/lib/dpkg/info/grub-pc.postinst",
@@ -34,7 +34,7 @@ pub fn missing_grub_devices(machine: &Machine) -> Result<Vec<Finding>> {
         .filter(|word| word.starts_with('/'))
     {
         if !machine.fs.exists(device)? {
-            findings.push(Finding {
+            findings.push(BootProblem {
                 problem: format!("GRUB's installation device {device} does not exist"),
                 remedy: "select the boot disk with `dpkg-reconfigure grub-pc`".into(),
             });

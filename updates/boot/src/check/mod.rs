@@ -27,7 +27,7 @@ pub use space::{BootFiles, missing_space};
 
 /// A problem that can prevent a host from booting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub struct BootProblem {
     /// What is wrong, as a clause without a period.
     pub problem: String,
     /// What the administrator can do on the host, as an imperative clause.

@@ -2,7 +2,7 @@
 
 use system::{Machine, Result, is_built_in};
 
-use super::Finding;
+use super::BootProblem;
 
 /// The modules that containerd, flannel and kube-proxy can use. Other loaded modules do not count,
 /// because a new kernel may rename or merge them.
@@ -22,7 +22,7 @@ const K3S_MODULES: [&str; 10] = [
 /// Returns a finding if the installed kernel `release` lacks a module for k3s that is loaded or
 /// built into the running kernel. Does not apply to a kernel without `modules.builtin`, which can
 /// have any module built in.
-pub fn missing_modules(machine: &Machine, release: &str) -> Result<Vec<Finding>> {
+pub fn missing_modules(machine: &Machine, release: &str) -> Result<Vec<BootProblem>> {
     let read = |index: &str| {
         machine
             .fs
@@ -48,7 +48,7 @@ pub fn missing_modules(machine: &Machine, release: &str) -> Result<Vec<Finding>>
         return Ok(Vec::new());
     }
 
-    Ok(vec![Finding {
+    Ok(vec![BootProblem {
         problem: format!(
             "the kernel {release} lacks modules that k3s needs ({})",
             missing.join(", ")

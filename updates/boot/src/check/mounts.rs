@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use system::{Context as _, Error, FileSystem, Machine, Mount, Result, if_found};
 
-use super::Finding;
+use super::BootProblem;
 use super::fstab::FstabEntry;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,7 +33,10 @@ const SYSTEMD_AUTOMOUNT: &str = "systemd-1";
 
 /// Returns a finding for each mount at, above or below `directories` that the next boot would not
 /// restore. Follows symbolic links in `directories`.
-pub async fn temporary_mounts(machine: &Machine, directories: &[PathBuf]) -> Result<Vec<Finding>> {
+pub async fn temporary_mounts(
+    machine: &Machine,
+    directories: &[PathBuf],
+) -> Result<Vec<BootProblem>> {
     if directories.is_empty() {
         return Ok(Vec::new());
     }
@@ -51,7 +54,7 @@ pub async fn temporary_mounts(machine: &Machine, directories: &[PathBuf]) -> Res
     let mut findings = Vec::new();
     for point in &layout.needed {
         if !layout.is_restored(machine, point).await? {
-            findings.push(Finding {
+            findings.push(BootProblem {
                 problem: format!(
                     "k3s needs the mount {point}, which the next boot would not restore"
                 ),

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use system::{Context as _, Machine, Result};
 
-use super::Finding;
+use super::BootProblem;
 
 /// `/boot`, and the other mount points of the ESP in bootctl(1).
 const DIRECTORIES: [&str; 3] = ["/boot", "/boot/efi", "/efi"];
@@ -43,7 +43,7 @@ pub fn missing_space(
     machine: &Machine,
     files: BootFiles,
     removable: &BTreeSet<String>,
-) -> Result<Vec<Finding>> {
+) -> Result<Vec<BootProblem>> {
     let mut devices = BTreeSet::new();
     let mut findings = Vec::new();
     for directory in DIRECTORIES {
@@ -70,7 +70,7 @@ pub fn missing_space(
         }
 
         if free < needed {
-            findings.push(Finding {
+            findings.push(BootProblem {
                 problem: format!(
                     "insufficient space in {directory} for {what} ({} MiB available, {} MiB required)",
                     free >> 20,

@@ -281,7 +281,9 @@ impl ControllerMetrics {
 
     /// Updates the metric for the number of banned packages and live patches.
     pub(super) fn record_bans(&self, spec: &UpdateManagerSpec, status: &UpdateManagerStatus) {
-        let all = spec.banned_versions(&status.standings.canary.bans).len();
+        let all = spec
+            .banned_versions(&status.rollout_statuses.diagnosis.bans)
+            .len();
         self.bans.set(i64::try_from(all).unwrap_or(i64::MAX));
     }
 
@@ -323,7 +325,7 @@ impl ControllerMetrics {
         self.node_status.clear();
         self.suspects.clear();
 
-        for suspect in &status.standings.canary.suspects {
+        for suspect in &status.rollout_statuses.diagnosis.suspects {
             self.suspects
                 .get_or_create(&SuspectLabel::of(suspect))
                 .set(i64::try_from(suspect.versions.len()).unwrap_or(i64::MAX));

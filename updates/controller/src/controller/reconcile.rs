@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use updates_api::api::{
-    ALL_NODES_LISTED, BUDGETS_RESPECTED, CanaryStatus, NODES_AVAILABLE, NOTIFICATIONS_DELIVERED,
+    ALL_NODES_LISTED, BUDGETS_RESPECTED, DiagnosisStatus, NODES_AVAILABLE, NOTIFICATIONS_DELIVERED,
     NodeStatus, NodeUpdate, NodeUpdateSpec, Overview, RolloutStatuses, SPEC_VALID, State, Suspect,
     UPDATES_ALLOWED, UpdateManagerSpec, UpdateManagerStatus, Version, WithheldKernels,
     make_condition,
@@ -90,10 +90,13 @@ impl PendingWrites {
 
 /// Returns the banned and the suspect kernels. Exclusions do not count, because an administrator who
 /// excludes kernels installs them by other means, and expects the next boot to start them.
-fn withheld_kernels(spec: &UpdateManagerSpec, canary: &CanaryStatus) -> WithheldKernels {
+fn withheld_kernels(spec: &UpdateManagerSpec, diagnosis: &DiagnosisStatus) -> WithheldKernels {
     let mut withheld = WithheldKernels::default();
-    let suspects = canary.suspects.iter().flat_map(|suspect| &suspect.versions);
-    for version in spec.banned_versions(&canary.bans).iter().chain(suspects) {
+    let suspects = diagnosis
+        .suspects
+        .iter()
+        .flat_map(|suspect| &suspect.versions);
+    for version in spec.banned_versions(&diagnosis.bans).iter().chain(suspects) {
         match version {
             Version::Package(package) => withheld.packages.extend([package.clone()]),
             Version::Kernel(release) => withheld.releases.extend([release.clone()]),
@@ -101,9 +104,7 @@ fn withheld_kernels(spec: &UpdateManagerSpec, canary: &CanaryStatus) -> Withheld
         }
     }
 
-    withheld
-        .packages
-        .retain(updates_api::PackageName::is_kernel);
+    withheld.packages.retain(updates_api::PackageId::is_kernel);
     withheld
 }
 
@@ -158,7 +159,7 @@ pub(super) fn plan_writes(
 
     // An invalid spec must not release a kernel.
     if let Some((spec, manager)) = spec.zip(manager) {
-        let withheld = withheld_kernels(spec, &manager.status.standings.canary);
+        let withheld = withheld_kernels(spec, &manager.status.rollout_statuses.diagnosis);
         for (name, node) in &mut desired {
             let kernels = &mut node.withheld_kernels;
             if spec.manages(name) {
@@ -247,7 +248,7 @@ fn overview_of(
         cluster: &cluster.name(),
         spec: manager.spec.as_ref().map_err(String::as_str),
         nodes: &decided.assessments,
-        canary: &decided.standings.canary,
+        diagnosis: &decided.rollout_statuses.diagnosis,
         causes: decided
             .notices
             .iter()
@@ -317,7 +318,7 @@ fn manager_status(
         now,
     );
 
-    let blocked = blocked_reason(manager, &decided.standings, now);
+    let blocked = blocked_reason(manager, &decided.rollout_statuses, now);
     conditions.push(make_condition(
         before,
         (UPDATES_ALLOWED, blocked.is_none()),
@@ -351,8 +352,8 @@ fn manager_status(
         conditions.push(make_condition(before, condition, failure, generation, now));
     }
 
-    let standings = &decided.standings;
-    let used_bytes = manager.spec.as_ref().map_or(0, json_size) + json_size(standings);
+    let rollout_statuses = &decided.rollout_statuses;
+    let used_bytes = manager.spec.as_ref().map_or(0, json_size) + json_size(rollout_statuses);
     let total = statuses.len();
     let listed = fitting_count(&statuses, used_bytes);
     if listed < total {
@@ -377,7 +378,7 @@ fn manager_status(
         summary,
         conditions,
         nodes: statuses,
-        standings: standings.clone(),
+        rollout_statuses: rollout_statuses.clone(),
         k3s: manager.status.k3s.clone(),
         notices: decided.notices.clone(),
         notification_test: decided.webhook.test.clone(),
@@ -388,7 +389,7 @@ fn manager_status(
 /// administrator or the cluster is suspended. Returns `None` if updates are allowed.
 fn blocked_reason(
     manager: &ManagerView,
-    standings: &RolloutStatuses,
+    rollout_statuses: &RolloutStatuses,
     now: Timestamp,
 ) -> Option<(&'static str, String)> {
     const MAX_LISTED_SUSPECTS: usize = 5;
@@ -401,8 +402,8 @@ fn blocked_reason(
         return Some((CLUSTER_SUSPENDED, message));
     }
 
-    let suspects: Vec<_> = standings
-        .canary
+    let suspects: Vec<_> = rollout_statuses
+        .diagnosis
         .suspects
         .iter()
         .filter(|suspect| suspect.needs_person())
@@ -416,22 +417,27 @@ fn blocked_reason(
 /// an administrator. A further trial on the same node is not announced.
 fn new_suspects(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Vec<UpdateEvent> {
     let is_announced = |new: &Suspect| {
-        before.standings.canary.suspects.iter().any(|old| {
-            !old.versions.is_disjoint(&new.versions)
-                && (old.needs_person() || !new.needs_person())
-                && (old.needs_other_node() || !new.needs_other_node())
-        })
+        before
+            .rollout_statuses
+            .diagnosis
+            .suspects
+            .iter()
+            .any(|old| {
+                !old.versions.is_disjoint(&new.versions)
+                    && (old.needs_person() || !new.needs_person())
+                    && (old.needs_other_node() || !new.needs_other_node())
+            })
     };
 
     let bans = after
-        .standings
-        .canary
+        .rollout_statuses
+        .diagnosis
         .bans
         .iter()
-        .filter(|ban| !before.standings.canary.bans.contains(ban));
+        .filter(|ban| !before.rollout_statuses.diagnosis.bans.contains(ban));
     after
-        .standings
-        .canary
+        .rollout_statuses
+        .diagnosis
         .suspects
         .iter()
         .filter(|suspect| !is_announced(suspect))

@@ -42,7 +42,7 @@ fn without_nodes(status: &UpdateManagerStatus) -> serde_json::Result<Value> {
         notified: status.notified.clone(),
         summary: status.summary.clone(),
         notification_test: status.notification_test.clone(),
-        standings: status.standings.clone(),
+        rollout_statuses: status.rollout_statuses.clone(),
         k3s: status.k3s.clone(),
         notices: status.notices.clone(),
         conditions: status.conditions.clone(),

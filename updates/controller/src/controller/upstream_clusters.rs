@@ -78,7 +78,7 @@ async fn fetch_reports(clients: &ClusterClients, names: Vec<GroupName>) -> Vec<C
     let kubeconfigs = read_kubeconfigs(&clients.request_client).await;
     let mut reports = Vec::with_capacity(names.len());
     for name in names {
-        let standing = match &kubeconfigs {
+        let status = match &kubeconfigs {
             Ok(all) => match all.get(name.as_str()) {
                 Some(kubeconfig) => fetch_status(clients, kubeconfig).await,
                 None => Err(Error::failed(format!(
@@ -88,11 +88,8 @@ async fn fetch_reports(clients: &ClusterClients, names: Vec<GroupName>) -> Vec<C
             },
             Err(reason) => Err(Error::failed(reason)),
         };
-        let standing = standing.map_err(|e| format!("rollout status unavailable: {}", e.chain()));
-        reports.push(ClusterReport {
-            name,
-            status: standing,
-        });
+        let status = status.map_err(|e| format!("rollout status unavailable: {}", e.chain()));
+        reports.push(ClusterReport { name, status });
     }
     reports
 }

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::CheckPattern;
 use updates_api::api::{Baseline, Probe, WorkloadBaseline};
 
-use super::problem::{self, Finding};
+use super::problem::{self, Problem};
 use super::snapshot::{ProbeResult, Snapshot, Stability, Workload};
 
 impl Snapshot {
@@ -24,7 +24,7 @@ impl Snapshot {
         now: Timestamp,
     ) -> Result<Baseline, String> {
         let (Some(results), Some(network_policies)) = (&self.probes, &self.network_policies) else {
-            return Err(Finding::probes_running().to_string());
+            return Err(Problem::probes_running().to_string());
         };
 
         let mut probes = Vec::new();
@@ -36,14 +36,14 @@ impl Snapshot {
                 ProbeResult::Unknown(error) | ProbeResult::Prevented(error)
                     if *probe == Probe::PodStart =>
                 {
-                    unknown.push(Finding::unknown(probe, error));
+                    unknown.push(Problem::unknown(probe, error));
                 }
-                ProbeResult::Retrying(error) => unknown.push(Finding::unknown(probe, error)),
+                ProbeResult::Retrying(error) => unknown.push(Problem::unknown(probe, error)),
                 // Any other unknown result means that the target of the probe is already down.
                 ProbeResult::Failed(error)
                 | ProbeResult::Prevented(error)
                 | ProbeResult::Unknown(error) => {
-                    skipped.push(Finding::unknown(probe, error));
+                    skipped.push(Problem::unknown(probe, error));
                 }
             }
         }
@@ -55,7 +55,7 @@ impl Snapshot {
             } else {
                 &mut skipped
             };
-            findings.push(Finding::unknown(&query.name, &query.message));
+            findings.push(Problem::unknown(&query.name, &query.message));
         }
 
         unknown.retain(|finding| !finding.is_excluded(excluded));

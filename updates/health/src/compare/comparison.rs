@@ -5,7 +5,7 @@ use std::time::Duration;
 use updates_api::api::{Baseline, Probe, WorkloadBaseline, WorkloadName};
 use updates_api::{CheckPattern, Fault, HealthResult};
 
-use super::problem::{self, Finding, Severity};
+use super::problem::{self, Problem, Severity};
 use super::snapshot::{ProbeResult, Snapshot, Workload};
 use super::workloads::{self, PodHistory};
 
@@ -75,7 +75,7 @@ impl Comparison {
 
         // The kubelet evicts and rejects pods on a full disk, which explains the other findings.
         if findings.iter().any(|f| f.check == DISK_PRESSURE) {
-            findings = vec![Finding::unknown(
+            findings = vec![Problem::unknown(
                 DISK_PRESSURE,
                 "free disk space on the host",
             )];
@@ -83,7 +83,7 @@ impl Comparison {
 
         // A node can return to service despite a failed `DaemonSet`, which must therefore hide no other
         // problem. Only a `Broken` node has no deadline, and can also wait for the checks that still run.
-        let precedes_daemon_sets = |finding: &Finding| match self.scope {
+        let precedes_daemon_sets = |finding: &Problem| match self.scope {
             Scope::Repair => !finding.is_failed_daemon_set(),
             Scope::Node => finding.severity == Severity::Unknown,
             Scope::Workloads | Scope::Cluster => false,
@@ -123,7 +123,7 @@ impl Comparison {
         baseline: &Baseline,
         snapshot: &Snapshot,
         elapsed: Duration,
-    ) -> Vec<Finding> {
+    ) -> Vec<Problem> {
         let mut findings = check_probes(baseline, snapshot);
         findings.extend(check_node(baseline, snapshot));
         findings.extend(check_queries(snapshot, |_| true));
@@ -148,7 +148,7 @@ fn before_uncordon(
     snapshot: &Snapshot,
     scope: Scope,
     elapsed: Duration,
-) -> Vec<Finding> {
+) -> Vec<Problem> {
     let workloads = || remaining_workloads(baseline, snapshot);
     let mut findings = check_probes(baseline, snapshot);
 
@@ -198,9 +198,9 @@ pub(super) fn remaining_workloads<'a>(
     })
 }
 
-fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
+fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Problem> {
     let Some(results) = &snapshot.probes else {
-        return vec![Finding::probes_running()];
+        return vec![Problem::probes_running()];
     };
 
     let has_new_policies = snapshot.may_have_new_policies(baseline);
@@ -214,55 +214,55 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
         .filter_map(|probe| {
             Some(match results.get(probe)? {
                 ProbeResult::Passed => return None,
-                ProbeResult::Retrying(error) => Finding::waiting(probe, error),
-                ProbeResult::Unknown(error) => Finding::unknown(probe, error),
+                ProbeResult::Retrying(error) => Problem::waiting(probe, error),
+                ProbeResult::Unknown(error) => Problem::unknown(probe, error),
                 ProbeResult::Prevented(error) if probe.is_external() => {
-                    Finding::failed(Fault::Probe, probe, error)
+                    Problem::failed(Fault::Probe, probe, error)
                 }
                 ProbeResult::Prevented(error) if has_evicted_service => {
-                    Finding::unknown(probe, error)
+                    Problem::unknown(probe, error)
                 }
-                ProbeResult::Prevented(error) => Finding::failed(Fault::Component, probe, error),
+                ProbeResult::Prevented(error) => Problem::failed(Fault::Component, probe, error),
                 ProbeResult::Failed(error) if *probe == Probe::PodStart => {
-                    Finding::failed(Fault::Component, probe, error)
+                    Problem::failed(Fault::Component, probe, error)
                 }
                 ProbeResult::Failed(error)
                     if matches!(probe, Probe::SubPath | Probe::PodStop | Probe::HostDns) =>
                 {
-                    Finding::failed(Fault::Probe, probe, error)
+                    Problem::failed(Fault::Probe, probe, error)
                 }
-                ProbeResult::Failed(error) if has_new_policies => Finding::unknown(
+                ProbeResult::Failed(error) if has_new_policies => Problem::unknown(
                     probe,
                     format!("a NetworkPolicy may have changed, and {error}"),
                 ),
                 ProbeResult::Failed(error)
                     if matches!(probe, Probe::NewService | Probe::UpstreamDns) =>
                 {
-                    Finding::failed(Fault::Probe, probe, error)
+                    Problem::failed(Fault::Probe, probe, error)
                 }
-                ProbeResult::Failed(error) => Finding::failed(Fault::Network, probe, error),
+                ProbeResult::Failed(error) => Problem::failed(Fault::Network, probe, error),
             })
         })
         .collect()
 }
 
-fn check_queries(snapshot: &Snapshot, includes: fn(&WorkloadName) -> bool) -> Vec<Finding> {
+fn check_queries(snapshot: &Snapshot, includes: fn(&WorkloadName) -> bool) -> Vec<Problem> {
     snapshot
         .failed_queries
         .iter()
         .filter(|query| includes(&query.name))
-        .map(|query| Finding::unknown(&query.name, &query.message))
+        .map(|query| Problem::unknown(&query.name, &query.message))
         .collect()
 }
 
-pub(super) fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
+pub(super) fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Problem> {
     let new_faults = snapshot
         .node
         .faults
         .iter()
         .filter(|fault| !baseline.faults.contains(fault))
         .map(|fault| {
-            Finding::failed(
+            Problem::failed(
                 Fault::Component,
                 fault,
                 "the node did not report this problem before",
@@ -275,7 +275,7 @@ pub(super) fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Findin
             Some(now) => format!("the node provides {now} instead of {before}"),
             None => "no longer available on the node".into(),
         };
-        Some(Finding::failed(Fault::Driver, check, detail))
+        Some(Problem::failed(Fault::Driver, check, detail))
     });
     new_faults.chain(losses).collect()
 }

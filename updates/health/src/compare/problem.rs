@@ -20,13 +20,13 @@ pub(super) enum Severity {
 
 #[derive(Debug, Clone, Display)]
 #[display("{check}: {detail}")]
-pub(super) struct Finding {
+pub(super) struct Problem {
     pub(super) severity: Severity,
     pub(super) check: String,
     detail: String,
 }
 
-impl Finding {
+impl Problem {
     fn new(severity: Severity, check: impl fmt::Display, detail: impl Into<String>) -> Self {
         Self {
             severity,
@@ -64,14 +64,14 @@ impl Finding {
     }
 }
 
-pub(super) fn failed_checks(findings: &[Finding]) -> FailedChecks {
+pub(super) fn failed_checks(findings: &[Problem]) -> FailedChecks {
     FailedChecks {
         check: findings.first().map(|finding| finding.check.clone()),
         message: describe(findings),
     }
 }
 
-pub(super) fn describe(findings: &[Finding]) -> String {
+pub(super) fn describe(findings: &[Problem]) -> String {
     let texts: Vec<_> = findings.iter().map(ToString::to_string).collect();
     let message = config::shorten_list(&texts, MAX_LISTED_CHECKS, "; ");
     message.chars().take(MAX_MESSAGE_CHARS).collect()

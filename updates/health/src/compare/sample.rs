@@ -5,7 +5,7 @@ use updates_api::api::{Baseline, Probe};
 use updates_api::{CheckPattern, SampleResult};
 
 use super::comparison::{check_node, remaining_workloads};
-use super::problem::{self, Finding};
+use super::problem::{self, Problem};
 use super::{ProbeResult, ProbeResults, Snapshot, workloads};
 
 /// The conditions under which the kubelet rejects, evicts or starves a probe pod.
@@ -70,10 +70,10 @@ pub(crate) fn sample_result(
             | ProbeResult::Prevented(error)
             | ProbeResult::Unknown(error) => (&mut unknown, error),
         };
-        findings.push(Finding::unknown(probe, error));
+        findings.push(Problem::unknown(probe, error));
     }
 
-    let describe = |mut findings: Vec<Finding>| {
+    let describe = |mut findings: Vec<Problem>| {
         findings.retain(|finding| !finding.is_excluded(excluded));
         (!findings.is_empty()).then(|| problem::failed_checks(&findings))
     };
@@ -91,7 +91,7 @@ pub(crate) fn sample_result(
 }
 
 /// Returns the failures that are only reported: those of the Node, its `DaemonSets` and its applications.
-fn other_findings(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
+fn other_findings(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Problem> {
     let mut findings = check_node(baseline, snapshot);
     findings.extend(
         remaining_workloads(baseline, snapshot)
@@ -100,7 +100,7 @@ fn other_findings(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
 
     for (owner, pod) in &snapshot.failing_pods {
         if !owner.is_daemon_set() && pod.startup.failing_since >= Some(baseline.at.0) {
-            findings.push(Finding::unknown(owner, pod.describe()));
+            findings.push(Problem::unknown(owner, pod.describe()));
         }
     }
     findings

@@ -8,7 +8,7 @@ use updates_api::Fault;
 use updates_api::api::WorkloadBaseline;
 
 use super::objects::MIN_READY;
-use super::problem::Finding;
+use super::problem::Problem;
 use super::snapshot::{Placement, PodState, Workload};
 
 /// Time for which a pod must stay ready after a container has restarted during the comparison.
@@ -107,7 +107,7 @@ impl PodHistory {
         before: &WorkloadBaseline,
         now: &Workload,
         elapsed: Duration,
-    ) -> Option<Finding> {
+    ) -> Option<Problem> {
         if is_redeployed(before, now) {
             return None;
         }
@@ -128,12 +128,12 @@ impl PodHistory {
             Some(pod) if self.keeps_restarting(pod) && !before.flapping => {
                 Some(failure(now, format!("pod {} keeps restarting", pod.name)))
             }
-            Some(_) => Some(Finding::waiting(
+            Some(_) => Some(Problem::waiting(
                 &now.name,
                 "checking that the pods stay ready",
             )),
             None => (elapsed < REPLACEMENT_TIMEOUT.min(self.max_watch) && may_return(before, now))
-                .then(|| Finding::waiting(&now.name, "a pod has not been replaced yet")),
+                .then(|| Problem::waiting(&now.name, "a pod has not been replaced yet")),
         }
     }
 
@@ -143,23 +143,23 @@ impl PodHistory {
         before: &WorkloadBaseline,
         now: &Workload,
         elapsed: Duration,
-    ) -> Option<Finding> {
+    ) -> Option<Problem> {
         let detail = now.shortfall(before.ready())?;
 
         // The baseline proves nothing about another pod template, and a custom owner can have scaled
         // down. The next disruption can still cost a database its quorum.
         let has_scaled = now.spec.is_none() && now.shortfall(now.pods.len()).is_none();
         if is_redeployed(before, now) || has_scaled {
-            return (elapsed < self.max_watch).then(|| Finding::waiting(&now.name, detail));
+            return (elapsed < self.max_watch).then(|| Problem::waiting(&now.name, detail));
         }
-        Some(Finding::unknown(&now.name, detail))
+        Some(Problem::unknown(&now.name, detail))
     }
 }
 
 /// Checks that the pods of a workload on the node are ready at this moment. An unready pod counts
 /// only if both the workload and the node have more unready pods than before. A standby is
 /// therefore no failure, wherever it runs.
-pub(super) fn check_ready(before: &WorkloadBaseline, now: &Workload) -> Option<Finding> {
+pub(super) fn check_ready(before: &WorkloadBaseline, now: &Workload) -> Option<Problem> {
     let ready = now.pods.iter().filter(|pod| pod.unready.is_none()).count();
     if is_redeployed(before, now) || ready + before.unready >= now.replicas() {
         return None;
@@ -182,19 +182,19 @@ pub(super) fn check_ready(before: &WorkloadBaseline, now: &Workload) -> Option<F
     };
     let pod = unready.into_iter().max_by_key(rank)?;
     Some(if pod.is_starting {
-        Finding::waiting(&now.name, pod.describe())
+        Problem::waiting(&now.name, pod.describe())
     } else {
         failure(now, pod.describe())
     })
 }
 
-fn failure(workload: &Workload, detail: String) -> Finding {
+fn failure(workload: &Workload, detail: String) -> Problem {
     let fault = if workload.name.is_daemon_set() {
         Fault::DaemonSet
     } else {
         Fault::Application
     };
-    Finding::failed(fault, &workload.name, detail)
+    Problem::failed(fault, &workload.name, detail)
 }
 
 /// Returns true if a workload lacks a pod that does not exist yet, or has no node yet.

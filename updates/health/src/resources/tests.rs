@@ -41,9 +41,11 @@ async fn findings(api: &FakeApi, checks: &[ResourceCheck]) -> String {
     let names = findings
         .into_iter()
         .filter_map(|(check, finding)| match finding {
-            Finding::Checked(true) | Finding::Volume(_) | Finding::DetachedVolume => None,
-            Finding::Checked(false) => Some(check),
-            Finding::Unknown(_) => Some(format!("{check}?")),
+            Measurement::Checked(true) | Measurement::Volume(_) | Measurement::DetachedVolume => {
+                None
+            }
+            Measurement::Checked(false) => Some(check),
+            Measurement::Unknown(_) => Some(format!("{check}?")),
         });
     names.collect::<Vec<_>>().join(" ")
 }

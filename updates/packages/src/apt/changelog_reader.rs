@@ -9,7 +9,7 @@ use jiff::fmt::rfc2822::DateTimeParser;
 use jiff::{SignedDuration, Timestamp};
 use system::{CommandOutput, Context as _, Error, Machine, Result};
 use tokio::time::Instant;
-use updates_api::{FoundUpdate, PackageName};
+use updates_api::{FoundUpdate, PackageId};
 
 use super::WITH_CACHE;
 use super::control::Build;
@@ -19,7 +19,7 @@ use crate::output::command_error;
 use crate::reboot::kernel::changed_at;
 
 /// The source package of each installed build, as `name=version`.
-pub(super) type SourcePackages = BTreeMap<PackageName, PackageName>;
+pub(super) type SourcePackages = BTreeMap<PackageId, PackageId>;
 
 /// Runs `apt-get download` with the arguments after `$1`, for at most `$1` seconds. For each file, prints
 /// `@NAME=VERSION`, and then the headings, CVE IDs and trailers of the changelog on separate lines, or
@@ -102,16 +102,16 @@ const CACHE_TTL: SignedDuration = SignedDuration::from_hours(30 * 24);
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     /// The name and the version of the source package.
-    pub heading: PackageName,
+    pub heading: PackageId,
     pub cves: BTreeSet<String>,
     pub date: Option<Timestamp>,
 }
 
 #[derive(Debug)]
 pub(super) struct Source<'a> {
-    pub name: PackageName,
+    pub name: PackageId,
     /// The pending builds with their sizes in bytes, from small to large.
-    builds: Vec<(u64, &'a FoundUpdate<PackageName>)>,
+    builds: Vec<(u64, &'a FoundUpdate<PackageId>)>,
     /// The number of builds that were downloaded or found in the cache.
     tried: usize,
     /// True if this run has attempted a download.
@@ -122,10 +122,7 @@ pub(super) struct Source<'a> {
 
 impl<'a> Source<'a> {
     /// Returns a source package whose changelog is unread. Each build has its size in bytes.
-    pub(super) fn new(
-        name: PackageName,
-        mut builds: Vec<(u64, &'a FoundUpdate<PackageName>)>,
-    ) -> Self {
+    pub(super) fn new(name: PackageId, mut builds: Vec<(u64, &'a FoundUpdate<PackageId>)>) -> Self {
         builds.sort_by_key(|(size, _)| *size);
         Self {
             name,
@@ -138,7 +135,7 @@ impl<'a> Source<'a> {
 
     /// Groups updates by the source package in their records.
     pub(super) fn group<'b>(
-        updates: impl IntoIterator<Item = (&'a FoundUpdate<PackageName>, &'b Build)>,
+        updates: impl IntoIterator<Item = (&'a FoundUpdate<PackageId>, &'b Build)>,
     ) -> Vec<Self> {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (update, build) in updates {
@@ -156,7 +153,7 @@ impl<'a> Source<'a> {
 
     /// Returns the part of the changelog that starts with the version `older`. The changelog often
     /// omits an earlier backport such as `1-1~deb12u1`. The entry `1-1` suffices if it shows a fix.
-    fn changelog_from(&self, older: &PackageName) -> Option<Vec<Entry>> {
+    fn changelog_from(&self, older: &PackageId) -> Option<Vec<Entry>> {
         let entries = self.changelog.as_ref().ok()?;
         let is_origin = |entry: &Entry| {
             !entry.cves.is_empty()
@@ -170,13 +167,13 @@ impl<'a> Source<'a> {
         entries.get(start..).map(<[_]>::to_vec)
     }
 
-    pub(super) fn updates(&self) -> impl Iterator<Item = &'a FoundUpdate<PackageName>> {
+    pub(super) fn updates(&self) -> impl Iterator<Item = &'a FoundUpdate<PackageId>> {
         self.builds.iter().map(|(_, update)| *update)
     }
 
     /// Returns the build to download next. Many packages only link to the changelog of another
     /// package.
-    fn next_build(&self) -> Option<(u64, &'a PackageName)> {
+    fn next_build(&self) -> Option<(u64, &'a PackageId)> {
         let (size, update) = *self.builds.get(self.tried)?;
         let is_unread = self.changelog.as_ref().is_ok_and(Vec::is_empty);
         is_unread.then_some((size, &update.name))
@@ -293,7 +290,7 @@ fn next_unread<'s, 'a>(
 
 /// Returns true if a `newer` changelog reaches back to before `version`, or if the `newer` versions
 /// show that the package ships no changelog.
-fn is_redundant(version: &PackageName, newer: &[&Source<'_>]) -> bool {
+fn is_redundant(version: &PackageId, newer: &[&Source<'_>]) -> bool {
     let is_covered = newer
         .iter()
         .filter_map(|source| source.changelog.as_ref().ok())
@@ -306,7 +303,7 @@ fn is_redundant(version: &PackageName, newer: &[&Source<'_>]) -> bool {
 }
 
 /// Returns `None` if the build needs a download.
-fn cached_digest(host: &Machine, build: &PackageName) -> Option<String> {
+fn cached_digest(host: &Machine, build: &PackageId) -> Option<String> {
     let path = cache_path(build);
     let digest = host.fs.read_to_string(&path).ok()?;
     if digest.trim() == UNREADABLE && is_older_than(host, &path, UNREADABLE_TTL) {
@@ -325,7 +322,7 @@ pub(super) fn cached_fixes(
     host: &Machine,
     cve: &str,
     installed: &SourcePackages,
-) -> Vec<PackageName> {
+) -> Vec<PackageId> {
     let mut fixed_sources = BTreeSet::new();
     for (build, source) in installed {
         if let Ok(digest) = host.fs.read_to_string(cache_path(build))
@@ -342,11 +339,11 @@ pub(super) fn cached_fixes(
         .collect()
 }
 
-fn cache_path(build: &PackageName) -> PathBuf {
+fn cache_path(build: &PackageId) -> PathBuf {
     Path::new(CACHE).join(build.to_string())
 }
 
-fn store(host: &Machine, build: &PackageName, digest: &str) -> Result<()> {
+fn store(host: &Machine, build: &PackageId, digest: &str) -> Result<()> {
     host.fs
         .create_dir_all(CACHE)
         .context(format!("cannot create {CACHE}"))?;
@@ -371,7 +368,7 @@ fn prune_cache(host: &Machine, sources: &[Source<'_>], installed: &SourcePackage
 }
 
 /// Returns the lines for one build in the output of [`READ_CHANGELOGS`].
-fn digest_of(build: &PackageName, output: &CommandOutput) -> Result<String> {
+fn digest_of(build: &PackageId, output: &CommandOutput) -> Result<String> {
     let marker = format!("@{}={}\n", build.name(), build.version());
     let Some((_, rest)) = output.stdout.split_once(&marker) else {
         let action = format!("read the changelog of {build}");
@@ -383,7 +380,7 @@ fn digest_of(build: &PackageName, output: &CommandOutput) -> Result<String> {
         .to_owned())
 }
 
-fn parse_digest(build: &PackageName, digest: &str) -> Result<Vec<Entry>> {
+fn parse_digest(build: &PackageId, digest: &str) -> Result<Vec<Entry>> {
     if digest.trim() == UNREADABLE {
         return Err(Error::failed(format!(
             "cannot unpack the changelog of {build}; install the update, or delete {} to retry",
@@ -416,7 +413,7 @@ pub(super) fn parse_entries<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<Ent
 }
 
 /// Parses a heading such as `bash (5.2-1) unstable;`.
-fn parse_heading(line: &str) -> Option<PackageName> {
+fn parse_heading(line: &str) -> Option<PackageId> {
     let (name, rest) = line.split_once(" (")?;
     let (version, _) = rest.split_once(") ")?;
     format!("{name}={version}").parse().ok()
@@ -434,7 +431,7 @@ mod tests {
         let host = Machine::at(root.path());
         let [link, library, older, lost, large] =
             ["link=2", "library=2", "library=1", "lost=2", "large=2"]
-                .map(|name| FoundUpdate::from(name.parse::<PackageName>().unwrap()));
+                .map(|name| FoundUpdate::from(name.parse::<PackageId>().unwrap()));
         let unread = || {
             [
                 ("ssl=2", vec![(2, &library), (1, &link)]),
@@ -477,7 +474,7 @@ mod tests {
     fn a_cached_changelog_proves_the_fix_only_for_its_installed_version() {
         let root = tempfile::tempdir().unwrap();
         let host = Machine::at(root.path());
-        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        let build = |text: &str| text.parse::<PackageId>().unwrap();
         store(&host, &build("libssl=2"), "ssl (2) stable;\nCVE-2026-10001").unwrap();
         store(&host, &build("libssl=3"), "ssl (3) stable;\nCVE-2026-1000").unwrap();
 
@@ -513,7 +510,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let host = Machine::at(root.path());
         let updates = [1, 2, 3, 4, 5]
-            .map(|n| FoundUpdate::from(format!("tool={n}").parse::<PackageName>().unwrap()));
+            .map(|n| FoundUpdate::from(format!("tool={n}").parse::<PackageId>().unwrap()));
 
         let downloads = RefCell::new(0_usize);
         let download = async |builds: Vec<String>, _: u64, _: Duration| {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Error, Machine, Result};
 use updates_api::api::{FixBuilds, SecurityFix};
-use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact, advisory_name};
+use updates_api::{CveId, FoundUpdate, PackageId, UpdateImpact, advisory_name};
 
 use super::changelog_reader::{Entry, Source, SourcePackages, cached_fixes, read_changelogs};
 use super::control::Build;
@@ -36,9 +36,9 @@ async fn installed_sources(host: &Machine) -> Result<SourcePackages> {
 /// error. The IDs are unknown if the changelog is unreadable. Omits an upgrade without a new entry.
 pub(super) async fn read_fixes(
     host: &Machine,
-    updates: &[(FoundUpdate<PackageName>, &Build)],
+    updates: &[(FoundUpdate<PackageId>, &Build)],
     installed: &[Build],
-) -> (BTreeMap<PackageName, SecurityFix>, Option<Error>) {
+) -> (BTreeMap<PackageId, SecurityFix>, Option<Error>) {
     let installed: SourcePackages = installed
         .iter()
         .filter_map(|build| Some((build.package()?, build.source()?)))
@@ -68,9 +68,9 @@ pub(super) async fn read_fixes(
 /// upgrade of a kernel's metapackage provides the fixes of the kernel that it pulls in.
 fn fixes_by_build(
     sources: &[Source<'_>],
-    listed: &[&FoundUpdate<PackageName>],
+    listed: &[&FoundUpdate<PackageId>],
     installed: &SourcePackages,
-) -> BTreeMap<PackageName, SecurityFix> {
+) -> BTreeMap<PackageId, SecurityFix> {
     let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for source in sources {
         for update in source.updates() {
@@ -107,7 +107,7 @@ fn describe_entries(entries: &[&Entry]) -> Option<SecurityFix> {
 /// Returns the entries that an installed build lacks, given the build and its source package.
 fn lacking_entries<'a>(
     entries: &'a [Entry],
-    (build, source): (&PackageName, &PackageName),
+    (build, source): (&PackageId, &PackageId),
 ) -> Vec<&'a Entry> {
     // The changelog of a signed kernel continues with the entries of the unsigned source package,
     // whose versions are those of the binary package.
@@ -126,7 +126,7 @@ fn lacking_entries<'a>(
 pub(super) async fn look_up(
     host: &Machine,
     cves: &[CveId],
-    listed: &[&FoundUpdate<PackageName>],
+    listed: &[&FoundUpdate<PackageId>],
 ) -> Result<Vec<FixBuilds>> {
     let installed = installed_sources(host).await?;
     let mut results: Vec<_> = cves.iter().map(|id| FixBuilds::new(id.as_str())).collect();
@@ -144,7 +144,7 @@ pub(super) async fn look_up(
         check_output("search the installed changelogs", &out)?;
 
         let missing = &mut result.missing;
-        missing.sort_by(PackageName::cmp_build);
+        missing.sort_by(PackageId::cmp_build);
         missing.dedup_by(|a, b| a.is_same_package(b));
 
         let names: BTreeSet<_> = out.stdout.lines().collect();
@@ -166,7 +166,7 @@ pub(super) async fn look_up(
 /// and tools such as `linux-libc-dev` contain the kernel's changelog, but not the fix.
 fn require_kernel(result: &mut FixBuilds, installed: &SourcePackages) {
     let builds = result.missing.iter().chain(&result.installed);
-    let names: BTreeSet<_> = builds.map(PackageName::name).collect();
+    let names: BTreeSet<_> = builds.map(PackageId::name).collect();
     let affects_kernel = installed.iter().any(|(build, source)| {
         advisory_name(source.name()) == "linux" && names.contains(build.name())
     });
@@ -185,7 +185,7 @@ fn require_kernel(result: &mut FixBuilds, installed: &SourcePackages) {
 /// Groups the listed builds by the name and version of their source package.
 async fn pending_sources<'a>(
     host: &Machine,
-    listed: &[&'a FoundUpdate<PackageName>],
+    listed: &[&'a FoundUpdate<PackageId>],
 ) -> Result<Vec<Source<'a>>> {
     if listed.is_empty() {
         return Ok(Vec::new());
@@ -220,7 +220,7 @@ async fn pending_sources<'a>(
 fn add_builds(
     result: &mut FixBuilds,
     source: &Source<'_>,
-    listed: &[&FoundUpdate<PackageName>],
+    listed: &[&FoundUpdate<PackageId>],
     installed: &SourcePackages,
 ) {
     let cve = result.target.clone();
@@ -250,10 +250,10 @@ fn add_builds(
 /// Returns the installed build that `update` succeeds, and its source package. Each kernel is a new
 /// package whose name differs from the previous name only in its numbers.
 fn predecessor<'a>(
-    update: &FoundUpdate<PackageName>,
+    update: &FoundUpdate<PackageId>,
     installed: &'a SourcePackages,
-) -> Option<(&'a PackageName, &'a PackageName)> {
-    let letters = |build: &PackageName| build.name().replace(|c: char| !c.is_alphabetic(), "");
+) -> Option<(&'a PackageId, &'a PackageId)> {
+    let letters = |build: &PackageId| build.name().replace(|c: char| !c.is_alphabetic(), "");
     installed
         .iter()
         .filter(|(build, _)| match &update.installed {
@@ -265,9 +265,9 @@ fn predecessor<'a>(
 
 /// Returns the upgrades that install `update`. A new package is only installed as a dependency.
 fn upgrades_for(
-    update: &FoundUpdate<PackageName>,
-    listed: &[&FoundUpdate<PackageName>],
-) -> Vec<PackageName> {
+    update: &FoundUpdate<PackageId>,
+    listed: &[&FoundUpdate<PackageId>],
+) -> Vec<PackageId> {
     let mut upgrades = Vec::new();
     let mut visited = BTreeSet::new();
     let mut queue = vec![update];
@@ -300,17 +300,17 @@ CVE-2026-3000
  -- A <a@b>  Thu, 01 Oct 2026 10:00:00 +0000
 ";
 
-    fn build(text: &str) -> PackageName {
+    fn build(text: &str) -> PackageId {
         text.parse().unwrap()
     }
 
-    fn source<'a>(update: &'a FoundUpdate<PackageName>, changelog: &str) -> Source<'a> {
+    fn source<'a>(update: &'a FoundUpdate<PackageId>, changelog: &str) -> Source<'a> {
         let mut source = Source::new(update.name.clone(), vec![(0, update)]);
         source.changelog = Ok(parse_entries(changelog.lines()));
         source
     }
 
-    fn kernel_update() -> ([FoundUpdate<PackageName>; 2], SourcePackages) {
+    fn kernel_update() -> ([FoundUpdate<PackageId>; 2], SourcePackages) {
         let image = FoundUpdate::from(build("linux-image-6.1.0-9=6.1.9-1"));
         let meta = FoundUpdate {
             installed: Some(build("linux-image-generic=8")),

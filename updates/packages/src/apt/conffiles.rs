@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use system::{Context as _, Machine, Result, if_found};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::ConfigFiles;
 use crate::apt::query;
@@ -88,7 +88,7 @@ pub(super) fn substitute(edited: Option<Vec<u8>>) -> Vec<u8> {
 /// deleted file that the newer version no longer had.
 pub(super) async fn delete_substitutes(
     host: &Machine,
-    packages: &BTreeSet<PackageName>,
+    packages: &BTreeSet<PackageId>,
     before: &ConfigFiles,
 ) -> Result<()> {
     let read = |path: &str| if_found(host.fs.read(path)).context(format!("cannot read {path}"));
@@ -111,11 +111,11 @@ pub(super) async fn delete_substitutes(
 /// renames such a file to `.dpkg-bak`, and `remove-on-upgrade` renames the file to `.dpkg-old`.
 pub(super) fn restore_retired(
     host: &Machine,
-    packages: &BTreeSet<PackageName>,
+    packages: &BTreeSet<PackageId>,
     before: &ConfigFiles,
 ) -> Result<()> {
     let files = &host.fs;
-    let names: BTreeSet<_> = packages.iter().map(PackageName::name).collect();
+    let names: BTreeSet<_> = packages.iter().map(PackageId::name).collect();
 
     for (path, _) in before
         .iter()
@@ -136,9 +136,9 @@ pub(super) fn restore_retired(
 /// that need a reinstallation. Without it, dpkg would respect the deletion in the next upgrade.
 pub(super) async fn delete_added(
     host: &Machine,
-    packages: &BTreeSet<PackageName>,
+    packages: &BTreeSet<PackageId>,
     before: &ConfigFiles,
-) -> Result<BTreeSet<PackageName>> {
+) -> Result<BTreeSet<PackageId>> {
     let mut affected = BTreeSet::new();
     for file in list(host).await?.iter().filter(|file| file.is_obsolete) {
         let owners: Vec<_> = packages
@@ -157,7 +157,7 @@ pub(super) async fn delete_added(
 /// Omits a package whose purge may delete other files.
 pub(super) async fn purgeable(
     host: &Machine,
-    packages: &BTreeSet<PackageName>,
+    packages: &BTreeSet<PackageId>,
     before: &ConfigFiles,
 ) -> Result<BTreeSet<String>> {
     let mut disposable = BTreeSet::new();

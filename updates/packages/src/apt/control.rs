@@ -6,7 +6,7 @@ use deb_version::compare_versions;
 use deb822_fast::borrowed::BorrowedParagraph;
 use derive_more::Display;
 use system::{Error, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::deb822;
 
@@ -135,13 +135,13 @@ impl Build {
     }
 
     /// Returns `None` if the name or the version violates Debian's policy.
-    pub(super) fn package(&self) -> Option<PackageName> {
+    pub(super) fn package(&self) -> Option<PackageId> {
         self.to_string().parse().ok()
     }
 
     /// Returns the name and the version of the source package. A package whose `Source` is invalid
     /// counts as its own source.
-    pub(super) fn source(&self) -> Option<PackageName> {
+    pub(super) fn source(&self) -> Option<PackageId> {
         let field = self.source.as_ref().unwrap_or(&self.name);
         let (name, version) = field
             .trim_end_matches(')')

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use system::Machine;
 use updates_api::api::SecurityFix;
-use updates_api::{FoundUpdate, PackageName, UpdateImpact, is_kernel_source};
+use updates_api::{FoundUpdate, PackageId, UpdateImpact, is_kernel_source};
 
 use super::changelogs::read_fixes;
 use super::control::Build;
@@ -72,10 +72,10 @@ pub(super) fn is_kernel_tracked(
 
 /// Marks the oldest offer that includes each known fix that the host lacks. A point release can
 /// remove a fix from the security archive, and not every fix has a CVE ID.
-pub(super) fn restore_known(offers: &mut [Offer], known_fixes: &[(PackageName, SecurityFix)]) {
+pub(super) fn restore_known(offers: &mut [Offer], known_fixes: &[(PackageId, SecurityFix)]) {
     for (fixed, _) in known_fixes.iter().filter(|(_, fix)| !fix.keeps_stage_delay) {
         for offer in offers.iter_mut().filter(|o| o.build.name == fixed.name()) {
-            let compare = |build: PackageName| {
+            let compare = |build: PackageId| {
                 build
                     .is_same_package(fixed)
                     .then(|| build.cmp_version(fixed))
@@ -146,7 +146,7 @@ pub(super) async fn identify(
 fn updates_to_read<'a>(
     offers: &'a [Offer],
     requirements: &[Requirements],
-) -> Vec<(FoundUpdate<PackageName>, &'a Build)> {
+) -> Vec<(FoundUpdate<PackageId>, &'a Build)> {
     let mut pending: Vec<_> = offers
         .iter()
         .enumerate()
@@ -182,7 +182,7 @@ fn updates_to_read<'a>(
     updates.into_values().collect()
 }
 
-fn installed_build(offer: &Offer) -> Option<PackageName> {
+fn installed_build(offer: &Offer) -> Option<PackageId> {
     format!("{}={}", offer.build.id, offer.installed.as_ref()?)
         .parse()
         .ok()
@@ -193,7 +193,7 @@ fn installed_build(offer: &Offer) -> Option<PackageName> {
 fn classify(
     package: &mut [Offer],
     installed: &Build,
-    contents: &BTreeMap<PackageName, SecurityFix>,
+    contents: &BTreeMap<PackageId, SecurityFix>,
     is_kernel: bool,
 ) {
     // The series of the installed build, and then of the newest build from a security archive.
@@ -247,7 +247,7 @@ fn series(build: &Build, is_kernel: bool) -> Option<(u32, Option<u32>)> {
         .find_map(|relation| {
             let version = relation.name.split('-').find(|word| word.contains('.'))?;
             format!("linux={version}")
-                .parse::<PackageName>()
+                .parse::<PackageId>()
                 .ok()?
                 .series()
         })

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Error, Machine, Result};
 use updates_api::api::{BlockCause, PackageSelection, SecurityFix};
-use updates_api::{PackageName, UpdateImpact};
+use updates_api::{PackageId, UpdateImpact};
 
 use crate::apt::control::Build;
 use crate::apt::offer::{Block, Offer, Restrictions};
@@ -23,7 +23,7 @@ const ACTION: &str = "list available updates";
 pub(crate) async fn available(
     host: &Machine,
     selection: &PackageSelection,
-    known_fixes: &[(PackageName, SecurityFix)],
+    known_fixes: &[(PackageId, SecurityFix)],
 ) -> Result<AvailableUpgrades> {
     let mut unreachable = refresh_repositories(host).await?;
 
@@ -236,7 +236,7 @@ fn remove_invalid_names(offers: &mut Vec<Offer>) -> Vec<UnreachableRepository> {
             .installed
             .iter()
             .chain([&offer.build.version])
-            .find_map(|v| format!("{id}={v}").parse::<PackageName>().err())
+            .find_map(|v| format!("{id}={v}").parse::<PackageId>().err())
         else {
             return true;
         };
@@ -270,7 +270,7 @@ impl Entry<'_> {
 
     fn upgrade(&self, offers: &[Offer]) -> Result<PackageUpgrade> {
         let name = |text: String| {
-            text.parse::<PackageName>()
+            text.parse::<PackageId>()
                 .map_err(|error| Error::failed(format!("cannot {ACTION}")).because(error))
         };
         let build = &self.offer.build;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use system::{Error, ErrorKind, Machine, Result};
 use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
-use updates_api::{CveId, FoundUpdate, PackageName};
+use updates_api::{CveId, FoundUpdate, PackageId};
 
 use super::{Apt, LISTS_LOCK, changelogs, kernels, listing, policy, query, refresh, triggers};
 use crate::output::{command_error, query_owners};
@@ -37,14 +37,14 @@ impl PackageManager for Apt {
         &self,
         host: &Machine,
         selection: &PackageSelection,
-        known_fixes: &[(PackageName, SecurityFix)],
+        known_fixes: &[(PackageId, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
         let mut available = listing::available(host, selection, known_fixes).await?;
         triggers::mark_upgrades(host, &mut available.upgrades).await?;
         Ok(available)
     }
 
-    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
         super::installed_packages(host).await
     }
 
@@ -52,13 +52,13 @@ impl PackageManager for Apt {
         &self,
         host: &Machine,
         paths: &BTreeSet<&str>,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>> {
+        installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>> {
         // dpkg-query prints `NAME[:ARCH], NAME[:ARCH]: PATH`.
         query_owners(host, &["dpkg-query", "--search"], paths, installed).await
     }
 
-    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
         super::dry_run(host, requested).await
     }
 
@@ -69,7 +69,7 @@ impl PackageManager for Apt {
     async fn download_packages(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<()> {
         super::download_packages(host, requested).await
     }
@@ -134,9 +134,9 @@ impl PackageManager for Apt {
     async fn new_dependencies(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
-        new_packages: &BTreeSet<PackageName>,
-    ) -> Result<BTreeSet<PackageName>> {
+        requested: &BTreeSet<PackageId>,
+        new_packages: &BTreeSet<PackageId>,
+    ) -> Result<BTreeSet<PackageId>> {
         // apt takes the candidate of a new dependency, unless the request names another version.
         super::new_dependencies(host, requested, new_packages).await
     }
@@ -144,11 +144,11 @@ impl PackageManager for Apt {
     async fn ensure_consistent(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<()> {
         // apt would configure an unrelated package along with the update, and any failure would be
         // attributed to the update.
-        let requested: BTreeSet<_> = requested.iter().map(PackageName::name).collect();
+        let requested: BTreeSet<_> = requested.iter().map(PackageId::name).collect();
         let mut partial = <dyn PackageManager>::unclean_packages(self, host).await?;
         partial.retain(|name| !requested.contains(name.as_str()));
         if partial.is_empty() {
@@ -219,8 +219,8 @@ impl PackageManager for Apt {
         &self,
         host: &Machine,
         cves: &[CveId],
-        listed: &[&FoundUpdate<PackageName>],
-        _installed: &BTreeSet<PackageName>,
+        listed: &[&FoundUpdate<PackageId>],
+        _installed: &BTreeSet<PackageId>,
     ) -> Result<Vec<FixBuilds>> {
         changelogs::look_up(host, cves, listed).await
     }

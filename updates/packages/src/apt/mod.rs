@@ -23,7 +23,7 @@ mod versions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{CommandOutput, Context as _, Error, Machine, Result, if_found};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::output::{check_output, command_error, describe_failure, unexpected_output};
 use crate::prepare::failure_cause::{FailedPackages, HostFault};
@@ -94,7 +94,7 @@ fn removal_command<'a>(
 }
 
 /// Formats packages as apt-get arguments, for example `bash=5.2-1`.
-fn version_arguments(requested: &BTreeSet<PackageName>) -> Vec<String> {
+fn version_arguments(requested: &BTreeSet<PackageId>) -> Vec<String> {
     requested.iter().map(ToString::to_string).collect()
 }
 
@@ -152,7 +152,7 @@ fn parse_download_size(line: &str) -> Option<(String, u64)> {
     Some((format!("{name}={version}"), size.parse().ok()?))
 }
 
-async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+async fn dry_run(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
     let arguments = version_arguments(requested);
     let out = host
         .run_monitored(&apt_command(
@@ -189,9 +189,9 @@ async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<Dr
 /// its candidates. The set is empty if apt rejects the request.
 async fn new_dependencies(
     host: &Machine,
-    requested: &BTreeSet<PackageName>,
-    new_packages: &BTreeSet<PackageName>,
-) -> Result<BTreeSet<PackageName>> {
+    requested: &BTreeSet<PackageId>,
+    new_packages: &BTreeSet<PackageId>,
+) -> Result<BTreeSet<PackageId>> {
     // With `--only-upgrade`, naming a new package selects its version without requesting it.
     let arguments = version_arguments(&(requested | new_packages));
     let argv = apt_command(
@@ -233,7 +233,7 @@ fn rejection_reason(stdout: &str, stderr: &str) -> String {
 
 /// Returns the number of bytes that the installation of `requested` must download. apt omits cached
 /// files, and includes new dependencies such as a kernel.
-async fn download_size(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<u64> {
+async fn download_size(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<u64> {
     let argv = apt_command(
         &["--print-uris", "install"],
         version_arguments(requested).iter().map(String::as_str),
@@ -252,8 +252,8 @@ async fn download_size(host: &Machine, requested: &BTreeSet<PackageName>) -> Res
 /// Returns the download size in bytes of each of the installed `builds` that a repository offers.
 async fn offered_sizes(
     host: &Machine,
-    builds: &BTreeSet<PackageName>,
-) -> Result<BTreeMap<PackageName, u64>> {
+    builds: &BTreeSet<PackageId>,
+) -> Result<BTreeMap<PackageId, u64>> {
     let action = "look up the installed versions";
     let records = query(
         host,
@@ -286,7 +286,7 @@ async fn native_architecture(host: &Machine) -> Result<String> {
 async fn uncached_builds(
     host: &Machine,
     transaction: &PackageTransaction,
-) -> Result<BTreeSet<PackageName>> {
+) -> Result<BTreeSet<PackageId>> {
     let requested = version_arguments(&transaction.wanted);
     let argv = apt_command(
         &["--print-uris", "install"],
@@ -304,7 +304,7 @@ async fn uncached_builds(
     Ok(missing.cloned().collect())
 }
 
-async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<()> {
+async fn download_packages(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<()> {
     let argv = apt_command(
         &["--download-only", "install"],
         version_arguments(requested).iter().map(String::as_str),
@@ -594,7 +594,7 @@ fn unapproved_changes(
         .collect()
 }
 
-async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageName>> {
+async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageId>> {
     let out = host
         .run_monitored(&[
             "dpkg-query",
@@ -609,7 +609,7 @@ async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageName>> {
 
 /// Parses the installed packages from the output of `dpkg-query`. dpkg appends the architecture to
 /// some names for which apt omits the architecture, so the result contains both spellings.
-fn parse_installed(query: &str) -> BTreeSet<PackageName> {
+fn parse_installed(query: &str) -> BTreeSet<PackageId> {
     query
         .lines()
         .filter_map(|line| line.strip_suffix("\tinstalled"))

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use system::{Context as _, Error, Machine, Result, if_found};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::conffiles::{self, Conffile};
 use crate::apt::{native_architecture, query};
@@ -48,7 +48,7 @@ struct Tree<'a> {
 /// path. `successor` is the file of a newer version.
 pub(super) async fn rebuild(
     host: &Machine,
-    build: &PackageName,
+    build: &PackageId,
     successor: Option<&Path>,
     directory: &str,
 ) -> Result<PathBuf> {
@@ -77,7 +77,7 @@ pub(super) async fn rebuild(
 }
 
 /// Returns the name by which dpkg knows `build`. Fails unless `build` is completely installed.
-async fn qualified_name(host: &Machine, build: &PackageName, action: &str) -> Result<String> {
+async fn qualified_name(host: &Machine, build: &PackageId, action: &str) -> Result<String> {
     let native = native_architecture(host).await?;
     let (name, arch) = build.package();
     let format = "${db:Status-Status} ${Version} ${Package}:${Architecture}\\n";

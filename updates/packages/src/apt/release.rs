@@ -6,7 +6,7 @@ use std::path::Path;
 use deb822_fast::borrowed::BorrowedParagraph;
 use system::{Machine, Result};
 use uapi_version::strverscmp;
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::deb822;
 use super::versions::{Source, Sources, VersionTable};
@@ -92,7 +92,7 @@ pub(super) fn candidate_of_later_release(
 
 /// Recognizes a later release on a mirror that has its own origin and codename. Debian and Ubuntu
 /// keep one version of the C library for the life of a release.
-fn replaces_libc(old: &PackageName, new: &PackageName) -> bool {
+fn replaces_libc(old: &PackageId, new: &PackageId) -> bool {
     new.name() == "libc6"
         && new.series() != old.series()
         && new.major_version() == old.major_version()

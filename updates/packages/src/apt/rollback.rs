@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use system::{Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::{certificates, conffiles, rebuild};
 use crate::apt::kernels::removed_names;
@@ -39,15 +39,15 @@ impl Downgrader for Apt {
     async fn offered_sizes(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
-    ) -> Result<BTreeMap<PackageName, u64>> {
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<BTreeMap<PackageId, u64>> {
         offered_sizes(host, builds).await
     }
 
     async fn download_installed(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
+        builds: &BTreeSet<PackageId>,
         directory: &str,
     ) -> Result<()> {
         let command = ["env", "-C", directory, "apt-get", "-q", "download"];
@@ -61,11 +61,11 @@ impl Downgrader for Apt {
         &self,
         host: &Machine,
         files: Vec<PathBuf>,
-        builds: &BTreeSet<PackageName>,
-    ) -> Result<BTreeMap<PackageName, PathBuf>> {
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<BTreeMap<PackageId, PathBuf>> {
         let native = native_architecture(host).await?;
         let identify = |file: PathBuf| {
-            let build: PackageName = build_of_file(file.file_name()?.to_str()?, &native)?
+            let build: PackageId = build_of_file(file.file_name()?.to_str()?, &native)?
                 .parse()
                 .ok()?;
             builds.contains(&build).then_some((build, file))
@@ -73,12 +73,12 @@ impl Downgrader for Apt {
         Ok(files.into_iter().filter_map(identify).collect())
     }
 
-    async fn is_original(&self, host: &Machine, _build: &PackageName, file: &Path) -> Result<bool> {
+    async fn is_original(&self, host: &Machine, _build: &PackageId, file: &Path) -> Result<bool> {
         let argv = ["sh", "-c", VERIFY_DEB, "sh", &file.to_string_lossy()];
         Ok(host.run_monitored(&argv).await?.success())
     }
 
-    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
         Ok(states(host).await?.into_keys().collect())
     }
 
@@ -119,7 +119,7 @@ impl Downgrader for Apt {
     async fn rebuild(
         &self,
         host: &Machine,
-        build: &PackageName,
+        build: &PackageId,
         successor: Option<&Path>,
         directory: &str,
     ) -> Result<PathBuf> {
@@ -134,7 +134,7 @@ struct State {
 }
 
 /// Returns the state of each build that has files on the host, by the name that apt uses.
-async fn states(host: &Machine) -> Result<BTreeMap<PackageName, State>> {
+async fn states(host: &Machine) -> Result<BTreeMap<PackageId, State>> {
     let native = format!(":{}=", native_architecture(host).await?);
     let format = ["${binary:Package}=${Version} ${Status}\\n"];
     let output = query(
@@ -236,7 +236,7 @@ async fn apply(host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
     }
     conffiles::delete_substitutes(host, &changes.wanted, before).await?;
 
-    let mut names = changes.packages().map(PackageName::name);
+    let mut names = changes.packages().map(PackageId::name);
     match &config.trusted_certificates {
         Some(selection) if names.any(|name| name == certificates::PACKAGE) => {
             certificates::restore(host, selection, &config.distrusted_certificates).await
@@ -274,7 +274,7 @@ async fn repair_torn_packages(
     // Without input, this command only merges dpkg's journal into the database.
     query(host, ACTION, &["dpkg"], ["--set-selections"]).await?;
     let states = states(host).await?;
-    let is_torn = |build: &PackageName| states.get(build).is_some_and(|state| state.is_torn);
+    let is_torn = |build: &PackageId| states.get(build).is_some_and(|state| state.is_torn);
 
     let mut remaining = changes.clone();
     for build in changes.removed.iter().filter(|build| is_torn(build)) {
@@ -309,6 +309,6 @@ fn install_command(command: &[&str], changes: &PackageTransaction) -> Vec<String
     argv
 }
 
-fn apt_name(build: &PackageName) -> String {
+fn apt_name(build: &PackageId) -> String {
     without_version(&build.to_string())
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use system::{Context as _, Machine, Result, if_found};
-use updates_api::{PackageName, UpdateImpact};
+use updates_api::{PackageId, UpdateImpact};
 
 use crate::apt::{native_architecture, query};
 use crate::{PackageTransaction, PackageUpgrade};
@@ -75,7 +75,7 @@ impl Triggers {
         triggers.any(|trigger| text.lines().any(|line| activates(line.trim(), trigger)))
     }
 
-    fn is_activated_by_installed(&self, host: &Machine, build: &PackageName) -> Result<bool> {
+    fn is_activated_by_installed(&self, host: &Machine, build: &PackageId) -> Result<bool> {
         let (name, arch) = build.package();
         let mut text = String::new();
         // dpkg appends the architecture to the names of some packages.
@@ -145,7 +145,7 @@ pub(super) async fn mark_upgrades(host: &Machine, upgrades: &mut [PackageUpgrade
 pub(super) async fn is_activated(
     host: &Machine,
     transaction: &PackageTransaction,
-    files: &BTreeMap<PackageName, PathBuf>,
+    files: &BTreeMap<PackageId, PathBuf>,
 ) -> Result<bool> {
     let triggers = Triggers::of_host(host).await?;
     for old in transaction.changes.iter().filter_map(|c| c.from.as_ref()) {
@@ -155,7 +155,7 @@ pub(super) async fn is_activated(
     }
 
     // A kernel takes long to decompress, and has its own rules for drains.
-    let is_other = |build: &PackageName| UpdateImpact::of_package(build.name()).is_none();
+    let is_other = |build: &PackageId| UpdateImpact::of_package(build.name()).is_none();
     for (build, file) in files.iter().filter(|(build, _)| is_other(build)) {
         let command = ["bash", "-o", "pipefail", "-c", DESCRIBE_DEB, "bash"];
         let action = format!("read the triggers of {build}");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use system::{Machine, Result};
 use updates_api::api::{BlockCause, Severity};
-use updates_api::{CveId, PackageName};
+use updates_api::{CveId, PackageId};
 
 use crate::PackageTransaction;
 use crate::dnf::config::read_repositories;
@@ -201,18 +201,18 @@ pub(super) async fn has_advisories(
 /// Parses the advisory list of dnf or yum. A line has the format
 /// `NAME Important/Sec. bash-5.2-2.x86_64`. dnf 5 prints a header and then lines in the format
 /// `NAME security Important bash-5.2-2.x86_64 2026-12-01 10:00:00`.
-fn parse_advisories(output: &str) -> Vec<(&str, Option<Severity>, PackageName)> {
+fn parse_advisories(output: &str) -> Vec<(&str, Option<Severity>, PackageId)> {
     output.lines().filter_map(parse_advisory_line).collect()
 }
 
 /// Parses the advisory or vulnerability ID, the rating and the package build from a line of the dnf
 /// or yum advisory list.
-fn parse_advisory_line(line: &str) -> Option<(&str, Option<Severity>, PackageName)> {
+fn parse_advisory_line(line: &str) -> Option<(&str, Option<Severity>, PackageId)> {
     let mut words = line.split_whitespace();
     let name = words.next()?;
     let rating = |word: &str| Severity::of_advisory(word.trim_end_matches("/Sec."));
     let severity = words.clone().find_map(rating);
-    let package = words.find_map(|word| word.parse::<PackageName>().ok())?;
+    let package = words.find_map(|word| word.parse::<PackageId>().ok())?;
     Some((name, severity, package))
 }
 
@@ -222,7 +222,7 @@ pub(super) async fn fixed_builds(
     manager: Dnf,
     host: &Machine,
     cve: &CveId,
-) -> Result<Vec<PackageName>> {
+) -> Result<Vec<PackageId>> {
     let filter = format!("--cves={cve}");
     let mut argv = vec![binary_name(manager, host), "-q"];
     if manager == Dnf::Yum {

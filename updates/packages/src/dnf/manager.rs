@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use system::{Machine, Result};
 use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
-use updates_api::{CveId, FoundUpdate, PackageName};
+use updates_api::{CveId, FoundUpdate, PackageId};
 
 use super::automatic::AutomaticPolicy;
 use super::{Dnf, listing, reboot};
@@ -34,12 +34,12 @@ impl PackageManager for Dnf {
         &self,
         host: &Machine,
         selection: &PackageSelection,
-        known_fixes: &[(PackageName, SecurityFix)],
+        known_fixes: &[(PackageId, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
         rpm::listing::available(self, host, selection, known_fixes).await
     }
 
-    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
         rpm::installed_packages(host).await
     }
 
@@ -51,12 +51,12 @@ impl PackageManager for Dnf {
         &self,
         host: &Machine,
         paths: &BTreeSet<&str>,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>> {
+        installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>> {
         rpm::owners(host, paths, installed).await
     }
 
-    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
         super::dry_run(*self, host, requested).await
     }
 
@@ -67,7 +67,7 @@ impl PackageManager for Dnf {
     async fn download_packages(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<()> {
         super::download_packages(*self, host, requested).await
     }
@@ -119,7 +119,7 @@ impl PackageManager for Dnf {
         Ok(AutomaticPolicy::of_host(*self, host)?.map(AutomaticPolicy::describe))
     }
 
-    async fn successors(&self, host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+    async fn successors(&self, host: &Machine) -> Result<BTreeMap<PackageId, PackageId>> {
         super::list_successors(*self, host, &rpm::installed_packages(host).await?).await
     }
 
@@ -138,8 +138,8 @@ impl PackageManager for Dnf {
         &self,
         host: &Machine,
         cves: &[CveId],
-        _listed: &[&FoundUpdate<PackageName>],
-        installed: &BTreeSet<PackageName>,
+        _listed: &[&FoundUpdate<PackageId>],
+        installed: &BTreeSet<PackageId>,
     ) -> Result<Vec<FixBuilds>> {
         rpm::advisories::look_up(self, host, cves, installed).await
     }
@@ -180,15 +180,15 @@ impl Frontend for Dnf {
         &self,
         host: &Machine,
         cve: &CveId,
-        _installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>> {
+        _installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>> {
         listing::fixed_builds(*self, host, cve).await
     }
 
     fn redownload_command(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
+        builds: &BTreeSet<PackageId>,
         directory: &str,
     ) -> Result<Vec<String>> {
         let mut argv = super::redownload_command(*self, host, directory)?;

@@ -12,7 +12,7 @@ mod version_locks;
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{CommandOutput, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::binaries::has_binary;
 use crate::dnf::config::local_key_options;
@@ -66,8 +66,8 @@ fn upgrade_command(
     manager: Dnf,
     host: &Machine,
     options: &[&str],
-    installed: &BTreeSet<PackageName>,
-    packages: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
+    packages: &BTreeSet<PackageId>,
 ) -> Vec<String> {
     let mut argv = vec![binary_name(manager, host)];
     if needs_idle_kernel(host) {
@@ -105,7 +105,7 @@ fn needs_idle_kernel(host: &Machine) -> bool {
 }
 
 /// Formats a build as a command line argument for dnf or yum.
-fn package_argument(manager: Dnf, package: &PackageName) -> String {
+fn package_argument(manager: Dnf, package: &PackageId) -> String {
     match manager {
         Dnf::Yum => package.to_string(),
         _ => with_epoch(package),
@@ -116,8 +116,8 @@ fn package_argument(manager: Dnf, package: &PackageName) -> String {
 /// does not change the architecture of a package.
 fn installs_by_name(
     manager: Dnf,
-    installed: &BTreeSet<PackageName>,
-    packages: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
+    packages: &BTreeSet<PackageId>,
 ) -> bool {
     manager == Dnf::V5 && packages.iter().any(|p| changes_architecture(installed, p))
 }
@@ -236,8 +236,8 @@ fn parse_metadata_failure(line: &str) -> Option<(&str, &str)> {
 async fn list_successors(
     manager: Dnf,
     host: &Machine,
-    installed: &BTreeSet<PackageName>,
-) -> Result<BTreeMap<PackageName, PackageName>> {
+    installed: &BTreeSet<PackageId>,
+) -> Result<BTreeMap<PackageId, PackageId>> {
     let table = full_upgrade(manager, host, installed, &[]).await?;
     Ok(table.unwrap_or_default().successors)
 }
@@ -247,7 +247,7 @@ async fn list_successors(
 async fn full_upgrade(
     manager: Dnf,
     host: &Machine,
-    installed: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
     options: &[String],
 ) -> Result<Option<TransactionTable>> {
     // With RHEL's default, one update with a missing dependency fails the whole upgrade.
@@ -279,19 +279,15 @@ async fn dry_run_output(
     manager: Dnf,
     host: &Machine,
     options: &[&str],
-    installed: &BTreeSet<PackageName>,
-    requested: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
+    requested: &BTreeSet<PackageId>,
 ) -> Result<CommandOutput> {
     let mut argv = upgrade_command(manager, host, options, installed, requested);
     argv.splice(1..1, words(&["-C", "--assumeno"]));
     run_query(manager, host, &argv).await
 }
 
-async fn dry_run(
-    manager: Dnf,
-    host: &Machine,
-    requested: &BTreeSet<PackageName>,
-) -> Result<DryRun> {
+async fn dry_run(manager: Dnf, host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
     let installed = installed_packages(host).await?;
     let out = dry_run_output(manager, host, &[], &installed, requested).await?;
     let text = format!("{}\n{}", out.stdout, out.stderr);
@@ -324,13 +320,13 @@ async fn dry_run(
 /// package, or reinstall a removed package.
 fn install_rejection_reason(
     table: &TransactionTable,
-    installed: &BTreeSet<PackageName>,
-    requested: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
+    requested: &BTreeSet<PackageId>,
 ) -> Option<String> {
     if table.downgrades {
         return Some("the transaction would downgrade a package".into());
     }
-    let names: BTreeSet<_> = installed.iter().map(PackageName::name).collect();
+    let names: BTreeSet<_> = installed.iter().map(PackageId::name).collect();
     requested
         .iter()
         .find(|p| !names.contains(p.name()) && !table.successors.contains_key(p))
@@ -373,7 +369,7 @@ fn is_solver_problem(line: &str) -> bool {
 async fn download_packages(
     manager: Dnf,
     host: &Machine,
-    requested: &BTreeSet<PackageName>,
+    requested: &BTreeSet<PackageId>,
 ) -> Result<()> {
     let installed = installed_packages(host).await?;
     // dnf 5 accepts `--downloadonly` only after the subcommand.
@@ -438,7 +434,7 @@ mod tests {
     use super::*;
     use crate::scripted::scripted;
 
-    fn names(texts: &[&str]) -> BTreeSet<PackageName> {
+    fn names(texts: &[&str]) -> BTreeSet<PackageId> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
     }
 
@@ -479,7 +475,7 @@ mod tests {
             install_rejection_reason(&table, &installed, &requested).unwrap(),
             "lab-new is no longer installed"
         );
-        let name = |text: &str| text.parse::<PackageName>().unwrap();
+        let name = |text: &str| text.parse::<PackageId>().unwrap();
         table
             .successors
             .insert(name("lab-new-2-1.noarch"), name("lab-old-1-1.noarch"));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::Result;
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::output::unexpected_output;
 use crate::rpm::{package_name, replaced_build};
@@ -15,7 +15,7 @@ pub(crate) struct TransactionTable {
     pub transaction: PackageTransaction,
     /// A map from each obsoleting package to the replaced installed package, which has a different
     /// name.
-    pub successors: BTreeMap<PackageName, PackageName>,
+    pub successors: BTreeMap<PackageId, PackageId>,
     pub downgrades: bool,
 }
 
@@ -28,8 +28,8 @@ impl TransactionTable {
     /// Fails if a row or a section heading cannot be parsed.
     pub(crate) fn parse(
         output: &str,
-        installed: &BTreeSet<PackageName>,
-        requested: &BTreeSet<PackageName>,
+        installed: &BTreeSet<PackageId>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<Option<Self>> {
         let Some(rows) = table_rows(output) else {
             return Ok(None);
@@ -108,13 +108,13 @@ impl TableSection {
 }
 
 struct TableReader<'a> {
-    installed: &'a BTreeSet<PackageName>,
+    installed: &'a BTreeSet<PackageId>,
     section: Option<TableSection>,
     /// The words collected so far of a dnf transaction table row that continues on the next line.
     row: Vec<&'a str>,
     /// The package of the most recently parsed row of the dnf transaction table, or `None` before
     /// the first row.
-    last: Option<PackageName>,
+    last: Option<PackageId>,
     table: TransactionTable,
 }
 
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
     use crate::transaction::tests::format_transaction;
 
-    fn names(texts: &[&str]) -> BTreeSet<PackageName> {
+    fn names(texts: &[&str]) -> BTreeSet<PackageId> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
     }
 

@@ -3,7 +3,7 @@
 //! apply to `repoquery`.
 
 use system::{Machine, Result};
-use updates_api::{PackageName, matches_wildcard};
+use updates_api::{PackageId, matches_wildcard};
 
 use crate::rpm::with_epoch;
 
@@ -24,7 +24,7 @@ impl VersionLocks {
     }
 
     /// Returns true if the version locks prevent dnf from installing the build.
-    pub(crate) fn refuse(&self, package: &PackageName) -> bool {
+    pub(crate) fn refuse(&self, package: &PackageId) -> bool {
         let (excluded, locked): (Vec<&str>, Vec<&str>) = self
             .0
             .lines()
@@ -46,7 +46,7 @@ impl VersionLocks {
 
 /// Returns true if a dnf versionlock pattern matches the package build, with or without the epoch
 /// and the architecture.
-fn matches_build(pattern: &str, package: &PackageName) -> bool {
+fn matches_build(pattern: &str, package: &PackageId) -> bool {
     let forms = [package.to_string(), with_epoch(package)];
     forms.iter().any(|form| {
         matches_wildcard(pattern, form)
@@ -57,7 +57,7 @@ fn matches_build(pattern: &str, package: &PackageName) -> bool {
 }
 
 /// Returns true if a dnf versionlock pattern matches the package name, regardless of the version.
-fn matches_package_name(pattern: &str, package: &PackageName) -> bool {
+fn matches_package_name(pattern: &str, package: &PackageId) -> bool {
     let name = pattern.rsplitn(3, '-').nth(2);
     name.is_some_and(|name| matches_wildcard(name, package.name()))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use system::{Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::{PackageSelection, SecurityFix};
 
 use super::{LOCK, Pacman, listing};
@@ -31,7 +31,7 @@ impl PackageManager for Pacman {
         &self,
         host: &Machine,
         selection: &PackageSelection,
-        _known_fixes: &[(PackageName, SecurityFix)],
+        _known_fixes: &[(PackageId, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
         let mut found = listing::available(host, selection).await?;
         let kernel = KernelPackages::of_host(self, host, &self.installed(host).await?).await?;
@@ -43,7 +43,7 @@ impl PackageManager for Pacman {
         Ok(found)
     }
 
-    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
         super::installed_packages(host).await
     }
 
@@ -55,12 +55,12 @@ impl PackageManager for Pacman {
         &self,
         host: &Machine,
         paths: &BTreeSet<&str>,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>> {
+        installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>> {
         query_owners(host, &["pacman", "-Qoq"], paths, installed).await
     }
 
-    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
         super::dry_run(host, requested).await
     }
 
@@ -71,7 +71,7 @@ impl PackageManager for Pacman {
     async fn download_packages(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<()> {
         super::download_packages(host, requested).await
     }
@@ -119,7 +119,7 @@ impl PackageManager for Pacman {
         split_build(build)
     }
 
-    async fn successors(&self, host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+    async fn successors(&self, host: &Machine) -> Result<BTreeMap<PackageId, PackageId>> {
         super::list_successors(host).await
     }
 
@@ -130,7 +130,7 @@ impl PackageManager for Pacman {
     async fn omitted_upgrades(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<Vec<String>> {
         super::omitted_upgrades(host, requested).await
     }

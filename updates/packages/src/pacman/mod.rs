@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use system::{Context as _, Error, Machine, Result};
-use updates_api::{PackageName, UpdateImpact};
+use updates_api::{PackageId, UpdateImpact};
 
 use crate::output::{by_name, check_output, command_error, unexpected_output};
 use crate::pacman::relations::PackageRelations;
@@ -57,7 +57,7 @@ fn repository_command(arguments: &[&str], names: impl IntoIterator<Item = String
         .collect()
 }
 
-fn package_names(packages: &BTreeSet<PackageName>) -> Vec<String> {
+fn package_names(packages: &BTreeSet<PackageId>) -> Vec<String> {
     packages.iter().map(|p| p.name().to_owned()).collect()
 }
 
@@ -95,7 +95,7 @@ fn upgrade_of(info: &PackageInfo<'_>) -> Option<PackageUpgrade> {
     })
 }
 
-fn build_from_info(info: &PackageInfo<'_>) -> Option<PackageName> {
+fn build_from_info(info: &PackageInfo<'_>) -> Option<PackageId> {
     package_name(
         info.get("Name")?,
         info.get("Version")?,
@@ -132,7 +132,7 @@ async fn read_installed(host: &Machine) -> Result<String> {
 
 /// Returns a map from each replacement package to the replaced installed package, which has a
 /// different name.
-async fn list_successors(host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+async fn list_successors(host: &Machine) -> Result<BTreeMap<PackageId, PackageId>> {
     let all = read_repositories(host).await?;
     let local = read_installed(host).await?;
     let all = parse_infos(&all);
@@ -198,10 +198,7 @@ async fn read_upgrades(host: &Machine) -> Result<String> {
     Ok(out.stdout)
 }
 
-async fn omitted_upgrades(
-    host: &Machine,
-    requested: &BTreeSet<PackageName>,
-) -> Result<Vec<String>> {
+async fn omitted_upgrades(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<Vec<String>> {
     let successors = list_successors(host).await?.into_keys();
     let replacing = successors
         .filter(|new| !requested.contains(new))
@@ -212,7 +209,7 @@ async fn omitted_upgrades(
 }
 
 /// Returns the upgrades in the output of `pacman -Qu` that are not in `requested`.
-fn other_upgrades(upgrades: &str, requested: &BTreeSet<PackageName>) -> Vec<String> {
+fn other_upgrades(upgrades: &str, requested: &BTreeSet<PackageId>) -> Vec<String> {
     let builds: Vec<String> = requested.iter().map(ToString::to_string).collect();
     upgrades
         .lines()
@@ -284,8 +281,8 @@ fn parse_size(text: &str) -> Option<u64> {
 /// impossible. `pacman -S --print` does not check for conflicts.
 async fn planned_packages(
     host: &Machine,
-    requested: &BTreeSet<PackageName>,
-) -> Result<std::result::Result<Vec<PackageName>, String>> {
+    requested: &BTreeSet<PackageId>,
+) -> Result<std::result::Result<Vec<PackageId>, String>> {
     let out = host
         .run_monitored(&repository_command(
             &["-S", "--print", "--print-format", "%n %v %l"],
@@ -331,7 +328,7 @@ async fn planned_packages(
 }
 
 /// Parses the build from a line such as `bash 5.2-1 https://…/bash-5.2-1-x86_64.pkg.tar.zst`.
-fn parse_file(line: &str) -> Option<PackageName> {
+fn parse_file(line: &str) -> Option<PackageId> {
     let mut words = line.splitn(3, ' ');
     let name = words.next()?;
     let version = words.next()?;
@@ -341,7 +338,7 @@ fn parse_file(line: &str) -> Option<PackageName> {
     package_name(name, version, arch)
 }
 
-async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+async fn dry_run(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
     let planned = match planned_packages(host, requested).await? {
         Ok(planned) => planned,
         Err(reason) => return Ok(Err(reason)),
@@ -370,7 +367,7 @@ async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<Dr
     }))
 }
 
-fn installed_build(local: &PackageInfos<'_>, to: &PackageName) -> Option<PackageName> {
+fn installed_build(local: &PackageInfos<'_>, to: &PackageId) -> Option<PackageId> {
     let older = local.iter().find(|((name, _), _)| *name == to.name());
     older.and_then(|(_, info)| build_from_info(info))
 }
@@ -380,10 +377,10 @@ fn installed_build(local: &PackageInfos<'_>, to: &PackageName) -> Option<Package
 /// pacman would abort.
 async fn find_replaced(
     host: &Machine,
-    planned: &[PackageName],
+    planned: &[PackageId],
     local: &PackageInfos<'_>,
-) -> Result<std::result::Result<BTreeSet<PackageName>, String>> {
-    let names: BTreeSet<&str> = planned.iter().map(PackageName::name).collect();
+) -> Result<std::result::Result<BTreeSet<PackageId>, String>> {
+    let names: BTreeSet<&str> = planned.iter().map(PackageId::name).collect();
     let mut removed = BTreeSet::new();
     if names.is_empty() {
         return Ok(Ok(removed));
@@ -417,7 +414,7 @@ async fn find_replaced(
     Ok(Ok(removed))
 }
 
-async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<()> {
+async fn download_packages(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<()> {
     let argv = repository_command(&["-S", "--downloadonly"], package_names(requested));
     let mut out = host.run_monitored(&argv).await?;
     if !out.success() && out.stdout.contains("is corrupted") {
@@ -430,7 +427,7 @@ async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) ->
 /// Returns the paths of the package files in the pacman cache. Fails if a file is missing.
 async fn cached_files(
     host: &Machine,
-    packages: impl Iterator<Item = &PackageName>,
+    packages: impl Iterator<Item = &PackageId>,
 ) -> Result<Vec<String>> {
     let conf = host.run_monitored(&["pacman-conf", "CacheDir"]).await?;
     let directories: Vec<&str> = conf
@@ -450,7 +447,7 @@ async fn cached_files(
 
 /// Finds a package file such as `bash-5.2-1-x86_64.pkg.tar.zst` in a cache directory. Accepts any
 /// compression format, and skips signatures and partial downloads.
-fn cached_file(host: &Machine, directory: &str, package: &PackageName) -> Option<String> {
+fn cached_file(host: &Machine, directory: &str, package: &PackageId) -> Option<String> {
     let text = package.to_string();
     let (build, arch) = text.rsplit_once('.')?;
     let prefix = format!("{build}-{arch}.pkg.tar");
@@ -676,7 +673,7 @@ async fn has_unmet_dependencies(host: &Machine, transaction: &PackageTransaction
     }))
 }
 
-async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageName>> {
+async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageId>> {
     // `pacman -Q` does not print the architecture, so `-Qi` is used.
     let all = read_installed(host).await?;
     Ok(parse_infos(&all)

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use system::{Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::store;
 
@@ -74,11 +74,11 @@ fn surplus_files(
     state: TransactionState,
     limit: u64,
 ) -> Vec<CachedFile> {
-    let build_of = |package: &PackageName| new_build(package.name(), &package.version());
+    let build_of = |package: &PackageId| new_build(package.name(), &package.version());
     let replaced = transaction.changes.iter().filter_map(|c| c.from.as_ref());
     let old: BTreeSet<_> = replaced.map(build_of).collect();
     let new: BTreeSet<_> = transaction.packages().map(build_of).collect();
-    let names: BTreeSet<_> = transaction.packages().map(PackageName::name).collect();
+    let names: BTreeSet<_> = transaction.packages().map(PackageId::name).collect();
 
     if state == TransactionState::Pending {
         files.retain(|file| !new.contains(&file.build));
@@ -103,8 +103,8 @@ pub(crate) async fn cached_paths(
     manager: &dyn PackageManager,
     downgrader: &dyn Downgrader,
     host: &Machine,
-    builds: &BTreeSet<PackageName>,
-) -> Result<BTreeMap<PackageName, PathBuf>> {
+    builds: &BTreeSet<PackageId>,
+) -> Result<BTreeMap<PackageId, PathBuf>> {
     if builds.is_empty() {
         return Ok(BTreeMap::new());
     }

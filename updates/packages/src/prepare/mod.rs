@@ -13,7 +13,7 @@ use std::time::Duration;
 use system::{Error, ErrorKind, Machine, Result};
 use tokio::time::Instant;
 use updates_api::api::BootCheck;
-use updates_api::{BannedPackages, PackageName};
+use updates_api::{BannedPackages, PackageId};
 
 use self::cache::{CACHE_LIMIT, TransactionState, trim_cache};
 use self::failure_cause::failure_cause;
@@ -34,7 +34,7 @@ impl dyn PackageManager + '_ {
     pub async fn download_allowed(
         &self,
         host: &Machine,
-        allowed: &BTreeSet<PackageName>,
+        allowed: &BTreeSet<PackageId>,
         check_space: bool,
         skipped_checks: &[BootCheck],
     ) -> Result<ResolvedUpdate> {
@@ -126,7 +126,7 @@ impl dyn PackageManager + '_ {
         let new_packages = &added.map(|c| c.to.clone()).collect::<BTreeSet<_>>() - &missing;
 
         let started = Instant::now();
-        let attempt = async |subset: &BTreeSet<PackageName>| {
+        let attempt = async |subset: &BTreeSet<PackageId>| {
             if started.elapsed() > SEARCH_TIMEOUT {
                 return Ok(Err(error.chain_with_hint()));
             }
@@ -159,7 +159,7 @@ impl dyn PackageManager + '_ {
     pub async fn resolve_allowed(
         &self,
         host: &Machine,
-        allowed: &BTreeSet<PackageName>,
+        allowed: &BTreeSet<PackageId>,
     ) -> Result<ResolvedUpdate> {
         let refuse_partial = |cause: String| {
             let reason = format!(
@@ -176,8 +176,8 @@ impl dyn PackageManager + '_ {
         // A new package is installed only as a dependency, unless the package replaces an installed
         // package.
         let installed = self.installed(host).await?;
-        let names: BTreeSet<_> = installed.iter().map(PackageName::name).collect();
-        let is_new = |package: &PackageName| !names.contains(package.name());
+        let names: BTreeSet<_> = installed.iter().map(PackageId::name).collect();
+        let is_new = |package: &PackageId| !names.contains(package.name());
         let successors = if allowed.iter().any(is_new) {
             self.successors(host).await?
         } else {
@@ -205,9 +205,9 @@ impl dyn PackageManager + '_ {
     async fn dry_run_within(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
-        allowed: &BTreeSet<PackageName>,
-        new_packages: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
+        allowed: &BTreeSet<PackageId>,
+        new_packages: &BTreeSet<PackageId>,
     ) -> Result<DryRun> {
         let within = |transaction: PackageTransaction| {
             if let Some(other) = transaction.packages().find(|p| !allowed.contains(p)) {
@@ -228,7 +228,7 @@ impl dyn PackageManager + '_ {
     }
 }
 
-fn exclude_all(packages: &BTreeSet<PackageName>, reason: &str) -> ResolvedUpdate {
+fn exclude_all(packages: &BTreeSet<PackageId>, reason: &str) -> ResolvedUpdate {
     let excluded = packages.iter().map(|package| ExcludedPackage {
         package: package.clone(),
         reason: reason.to_owned(),

@@ -7,15 +7,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use system::{Context as _, Machine, Result, if_found};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 pub(crate) const DIRECTORY: &str = "/var/cache/smartup/rollback";
 
 /// The size of each build's file in bytes.
-pub(crate) type Sizes = BTreeMap<PackageName, u64>;
+pub(crate) type Sizes = BTreeMap<PackageId, u64>;
 
 /// Returns the path at which the host keeps a build's file for rollbacks. The file may not exist.
-pub fn path(build: &PackageName) -> String {
+pub fn path(build: &PackageId) -> String {
     match build.to_string().replace(':', "%3a").split_once('=') {
         Some((name, version)) => format!("{DIRECTORY}/{name}_{version}.deb"),
         None => format!("{DIRECTORY}/{}", rpm_file_name(build)),
@@ -24,7 +24,7 @@ pub fn path(build: &PackageName) -> String {
 
 /// Returns the rpm file name of a build, for example `bash-5.2-1.x86_64.rpm`. Repositories omit the
 /// epoch from file names.
-pub(crate) fn rpm_file_name(package: &PackageName) -> String {
+pub(crate) fn rpm_file_name(package: &PackageId) -> String {
     let text = package.to_string();
     let rest = text.strip_prefix(package.name()).unwrap_or_default();
     let version = rest.trim_start_matches('-');
@@ -39,7 +39,7 @@ fn file_size(host: &Machine, path: &Path) -> Result<Option<u64>> {
     Ok(metadata.map(|metadata| metadata.len()))
 }
 
-pub(crate) fn sizes(host: &Machine, builds: &BTreeSet<PackageName>) -> Result<Sizes> {
+pub(crate) fn sizes(host: &Machine, builds: &BTreeSet<PackageId>) -> Result<Sizes> {
     let mut sizes = Sizes::new();
     for build in builds {
         let size = file_size(host, path(build).as_ref())?;
@@ -48,10 +48,7 @@ pub(crate) fn sizes(host: &Machine, builds: &BTreeSet<PackageName>) -> Result<Si
     Ok(sizes)
 }
 
-pub(crate) fn absent(
-    host: &Machine,
-    builds: &BTreeSet<PackageName>,
-) -> Result<BTreeSet<PackageName>> {
+pub(crate) fn absent(host: &Machine, builds: &BTreeSet<PackageId>) -> Result<BTreeSet<PackageId>> {
     Ok(builds - &sizes(host, builds)?.into_keys().collect())
 }
 
@@ -65,7 +62,7 @@ pub(super) fn inodes(host: &Machine) -> Result<BTreeMap<(u64, u64), u64>> {
 }
 
 /// Stores the file `source` durably as `build`.
-pub(crate) fn add(host: &Machine, build: &PackageName, source: &Path) -> Result<()> {
+pub(crate) fn add(host: &Machine, build: &PackageId, source: &Path) -> Result<()> {
     host.fs
         .create_dir_all(DIRECTORY)
         .and_then(|()| link_or_copy(host, source, path(build).as_ref()))
@@ -90,8 +87,8 @@ pub(crate) fn link_or_copy(host: &Machine, source: &Path, target: &Path) -> std:
 /// `limit` bytes.
 pub(crate) fn trim(
     host: &Machine,
-    pending: &BTreeSet<PackageName>,
-    groups: &[BTreeSet<PackageName>],
+    pending: &BTreeSet<PackageId>,
+    groups: &[BTreeSet<PackageId>],
     limit: u64,
 ) -> Result<()> {
     let groups = groups.iter().map(|builds| sizes(host, &(builds - pending)));
@@ -110,7 +107,7 @@ pub(crate) fn trim(
 }
 
 /// Selects builds of at most `limit` bytes in total. Prefers earlier groups, and then small files.
-fn within_limit(groups: impl IntoIterator<Item = Sizes>, limit: u64) -> BTreeSet<PackageName> {
+fn within_limit(groups: impl IntoIterator<Item = Sizes>, limit: u64) -> BTreeSet<PackageId> {
     let mut selected = BTreeSet::new();
     let mut room = limit;
     for group in groups {

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use system::{Error, Machine, Result};
 use updates_api::api::BootCheck;
-use updates_api::{PackageName, UpdateImpact};
-use updates_boot::check::{self, BootFiles, Finding};
+use updates_api::{PackageId, UpdateImpact};
+use updates_boot::check::{self, BootFiles, BootProblem};
 
 use crate::PackageTransaction;
 
@@ -71,7 +71,7 @@ pub(crate) async fn before_installation(
     skipped: &[BootCheck],
     removable: impl AsyncFnOnce() -> BTreeSet<String>,
 ) -> Result<()> {
-    let names: Vec<&str> = transaction.packages().map(PackageName::name).collect();
+    let names: Vec<&str> = transaction.packages().map(PackageId::name).collect();
     let require = |name, findings| match describe(name, findings) {
         Some(message) if !skipped.contains(&name) => Err(Error::refused(message)),
         _ => Ok(()),
@@ -128,10 +128,10 @@ fn kernels_without_headers<'a>(packages: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// Returns the first finding of a check with its remedy and its override.
-fn describe(name: BootCheck, findings: Result<Vec<Finding>>) -> Option<String> {
+fn describe(name: BootCheck, findings: Result<Vec<BootProblem>>) -> Option<String> {
     let text = match findings {
         Ok(findings) => {
-            let Finding { problem, remedy } = findings.into_iter().next()?;
+            let BootProblem { problem, remedy } = findings.into_iter().next()?;
             format!("{problem}: {remedy}")
         }
         Err(e) => format!("cannot check whether the host can boot: {}", e.chain()),

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use system::{Context as _, Machine, Result, if_found};
 use uapi_version::strverscmp;
 use updates_api::api::WithheldKernels;
-use updates_api::{BannedPackages, PackageName};
+use updates_api::{BannedPackages, PackageId};
 use updates_boot::{Kernels, flavor, supersedes};
 
 use crate::PackageManager;
@@ -210,7 +210,7 @@ pub async fn withheld_releases(
 /// Compares the installed `builds`, because a later build can have the release of a withheld build.
 fn select_withheld(
     releases: Vec<String>,
-    builds: &BTreeSet<PackageName>,
+    builds: &BTreeSet<PackageId>,
     withheld: &WithheldKernels,
 ) -> BTreeSet<String> {
     let packages: BannedPackages<'_> = withheld.packages.iter().collect();

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use system::{Context as _, Error, Machine, Result, if_found};
-use updates_api::{PackageName, UpdateImpact};
+use updates_api::{PackageId, UpdateImpact};
 
 use super::kernel::{KernelStatus, MODULES, RunningKernel, kernel_status, record_replacement};
 use super::not_running::packaged_paths;
@@ -117,7 +117,7 @@ async fn owners(
     manager: &dyn PackageManager,
     transaction: &PackageTransaction,
     files: &[&str],
-) -> Result<Vec<PackageName>> {
+) -> Result<Vec<PackageId>> {
     let builds: BTreeSet<_> = transaction.packages().cloned().collect();
     let mut found = Vec::new();
     for chunk in files.chunks(PATHS_PER_QUERY) {
@@ -158,20 +158,20 @@ pub fn request_reboot_after_recovery(
 /// known kernels and drivers. No package owns a module that DKMS has built.
 fn requesters<'a>(
     transaction: &'a PackageTransaction,
-    owners: &'a [PackageName],
+    owners: &'a [PackageId],
 ) -> BTreeSet<&'a str> {
     let mut names: BTreeSet<&str> = transaction
         .changes
         .iter()
         .filter_map(|change| change.from.as_ref())
-        .map(PackageName::name)
+        .map(PackageId::name)
         .filter(|name| {
             matches!(
                 UpdateImpact::of_package(name),
                 Some(UpdateImpact::Kernel | UpdateImpact::Driver)
             )
         })
-        .chain(owners.iter().map(PackageName::name))
+        .chain(owners.iter().map(PackageId::name))
         .collect();
     if names.is_empty() {
         names.insert("an update of kernel modules or microcode");

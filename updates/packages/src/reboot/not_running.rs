@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use system::{Machine, Result};
 use updates_api::api::{BlockCause, SecurityFix};
-use updates_api::{FoundUpdate, PackageName, ServiceName};
+use updates_api::{FoundUpdate, PackageId, ServiceName};
 
 use super::REBOOT_REQUIRED;
 use super::kernel::{RunningKernel, unused_kernel};
@@ -25,7 +25,7 @@ pub async fn updates_not_running(
     host: &Machine,
     manager: &dyn PackageManager,
     services: &ReplacedFiles,
-) -> Result<Vec<FoundUpdate<PackageName>>> {
+) -> Result<Vec<FoundUpdate<PackageId>>> {
     let running = RunningKernel::detect(host)?;
     let is_current = services.is_empty()
         && !host.fs.exists(REBOOT_REQUIRED)?
@@ -45,7 +45,7 @@ pub async fn updates_not_running(
 struct InstalledPackages<'a> {
     host: &'a Machine,
     manager: &'a dyn PackageManager,
-    builds: BTreeSet<PackageName>,
+    builds: BTreeSet<PackageId>,
 }
 
 impl InstalledPackages<'_> {
@@ -53,7 +53,7 @@ impl InstalledPackages<'_> {
         &self,
         running: &RunningKernel,
         services: &ReplacedFiles,
-    ) -> Result<Vec<FoundUpdate<PackageName>>> {
+    ) -> Result<Vec<FoundUpdate<PackageId>>> {
         let mut found = Vec::new();
         if let Some((release, installed_at)) = unused_kernel(self.host, running)? {
             found.push(self.kernel(&release, installed_at, running).await?);
@@ -98,7 +98,7 @@ impl InstalledPackages<'_> {
         release: &str,
         installed_at: Timestamp,
         running: &RunningKernel,
-    ) -> Result<FoundUpdate<PackageName>> {
+    ) -> Result<FoundUpdate<PackageId>> {
         let images = [
             format!("/boot/vmlinuz-{release}"),
             format!("/usr/lib/modules/{release}/vmlinuz"),
@@ -137,13 +137,13 @@ impl InstalledPackages<'_> {
     }
 
     /// Returns the installed builds that contain the successors of `files`.
-    async fn owners(&self, files: &BTreeSet<String>) -> Result<Vec<PackageName>> {
+    async fn owners(&self, files: &BTreeSet<String>) -> Result<Vec<PackageId>> {
         let paths = files.iter().flat_map(|f| packaged_paths(f)).collect();
         self.manager.owners(self.host, &paths, &self.builds).await
     }
 }
 
-fn waiting(build: PackageName, message: String) -> FoundUpdate<PackageName> {
+fn waiting(build: PackageId, message: String) -> FoundUpdate<PackageId> {
     FoundUpdate {
         blocked: Some((BlockCause::NotRunning, message)),
         ..build.into()

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use system::{Context as _, Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::download_space::check_cache_space;
 
@@ -18,7 +18,7 @@ use crate::{Downgrader, PackageManager, PackageTransaction};
 pub(super) async fn offered_sizes(
     host: &Machine,
     downgrader: &dyn Downgrader,
-    builds: &BTreeSet<PackageName>,
+    builds: &BTreeSet<PackageId>,
 ) -> Result<Sizes> {
     if builds.is_empty() {
         return Ok(Sizes::new());
@@ -31,7 +31,7 @@ pub(super) async fn keep_cached(
     host: &Machine,
     manager: &dyn PackageManager,
     downgrader: &dyn Downgrader,
-    builds: &BTreeSet<PackageName>,
+    builds: &BTreeSet<PackageId>,
 ) -> Result<()> {
     let absent = store::absent(host, builds)?;
     let cached = cached_paths(manager, downgrader, host, &absent).await?;
@@ -46,7 +46,7 @@ pub(super) async fn obtain(
     host: &Machine,
     manager: &dyn PackageManager,
     downgrader: &dyn Downgrader,
-    builds: &BTreeSet<PackageName>,
+    builds: &BTreeSet<PackageId>,
     timeout: Duration,
 ) -> Result<()> {
     keep_cached(host, manager, downgrader, builds).await?;
@@ -87,7 +87,7 @@ pub(super) async fn rebuild(
     host: &Machine,
     manager: &dyn PackageManager,
     downgrader: &dyn Downgrader,
-    builds: &BTreeSet<PackageName>,
+    builds: &BTreeSet<PackageId>,
     update: &PackageTransaction,
 ) -> Result<()> {
     let absent = store::absent(host, builds)?;
@@ -156,7 +156,7 @@ async fn with_timeout(
 async fn is_original(
     host: &Machine,
     downgrader: &dyn Downgrader,
-    build: &PackageName,
+    build: &PackageId,
     path: &Path,
 ) -> Result<bool> {
     host.record_progress();

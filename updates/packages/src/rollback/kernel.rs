@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use system::{Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::rules::{is_rpm_kernel, names, outgoing_builds};
 use crate::kernel_names::is_part_of_kernel;
@@ -36,9 +36,9 @@ pub(super) fn stuck(
     host: &Machine,
     rollback: &PackageTransaction,
     previous: &str,
-) -> Result<BTreeSet<PackageName>> {
+) -> Result<BTreeSet<PackageId>> {
     let running = host.kernel_release();
-    let is_running = |build: &PackageName| is_part_of_kernel(build, &running);
+    let is_running = |build: &PackageId| is_part_of_kernel(build, &running);
     let leaves_kernel = running != previous && rollback.removed.iter().any(is_running);
     if !leaves_kernel || updates_boot::can_revert(host)? {
         return Ok(BTreeSet::new());

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use system::{Context as _, Error, Machine, Result};
 use updates_api::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTrigger};
-use updates_api::{PackageName, TransactionId};
+use updates_api::{PackageId, TransactionId};
 
 use self::partial::Obstacles;
 use self::record::{Record, Records};
@@ -49,9 +49,9 @@ pub struct Plan {
     /// The reasons why packages stay installed, or why the rollback can lose data.
     warnings: Vec<String>,
     /// The builds of the update that stay installed.
-    kept: BTreeSet<PackageName>,
+    kept: BTreeSet<PackageId>,
     /// The added packages that a running or protected kernel needs. [`finish`] removes them.
-    deferred: BTreeSet<PackageName>,
+    deferred: BTreeSet<PackageId>,
 }
 
 impl Plan {
@@ -113,8 +113,8 @@ pub async fn forecast(
 async fn unobtainable(
     host: &Machine,
     manager: &dyn PackageManager,
-    builds: &BTreeSet<PackageName>,
-) -> Result<BTreeSet<PackageName>> {
+    builds: &BTreeSet<PackageId>,
+) -> Result<BTreeSet<PackageId>> {
     let downgrader = require_support(manager)?;
     if downgrader.can_rebuild() {
         return Ok(BTreeSet::new());
@@ -258,11 +258,11 @@ async fn trim_store(
 /// Any update since the last boot can turn out to be bad at the next boot. The `size` bytes for these
 /// `unbooted` builds may take half of the `spare` bytes, so that later downloads still fit.
 fn rank_files(
-    mut groups: Vec<BTreeSet<PackageName>>,
-    unbooted: BTreeSet<PackageName>,
+    mut groups: Vec<BTreeSet<PackageId>>,
+    unbooted: BTreeSet<PackageId>,
     size: u64,
     spare: u64,
-) -> (Vec<BTreeSet<PackageName>>, u64) {
+) -> (Vec<BTreeSet<PackageId>>, u64) {
     let extra = size.min(spare / 2);
     if extra == size {
         groups.insert(0, unbooted);
@@ -429,14 +429,11 @@ async fn remove_deferred(host: &Machine, manager: &dyn PackageManager) -> Result
 }
 
 /// Returns the `packages` that belong to the running, the confirmed or the pinned kernel.
-fn kernels_in_use(
-    host: &Machine,
-    packages: &BTreeSet<PackageName>,
-) -> Result<BTreeSet<PackageName>> {
+fn kernels_in_use(host: &Machine, packages: &BTreeSet<PackageId>) -> Result<BTreeSet<PackageId>> {
     let mut releases = updates_boot::kept_kernels(host)?;
     releases.push(host.kernel_release());
 
-    let in_use = |p: &&PackageName| releases.iter().any(|release| is_part_of_kernel(p, release));
+    let in_use = |p: &&PackageId| releases.iter().any(|release| is_part_of_kernel(p, release));
     Ok(packages.iter().filter(in_use).cloned().collect())
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{ErrorKind, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::rules::{migrates_data, names, outgoing_builds};
 use crate::prepare::store;
@@ -12,11 +12,11 @@ use crate::{Downgrader, PackageManager, PackageTransaction};
 /// The packages that a rollback cannot or must not restore.
 pub(super) struct Obstacles {
     /// The previous builds whose files the host lacks.
-    pub missing: BTreeSet<PackageName>,
+    pub missing: BTreeSet<PackageId>,
     /// The installed builds that may have migrated data.
-    pub migrated: BTreeSet<PackageName>,
+    pub migrated: BTreeSet<PackageId>,
     /// The packages of a running kernel that smartup cannot leave.
-    pub kernel: BTreeSet<PackageName>,
+    pub kernel: BTreeSet<PackageId>,
     previous_kernel: String,
 }
 
@@ -42,7 +42,7 @@ impl Obstacles {
         rollback: &PackageTransaction,
         is_manual: bool,
     ) -> PackageTransaction {
-        let is_allowed = |build: &PackageName| {
+        let is_allowed = |build: &PackageId| {
             !self.kernel.contains(build) && (is_manual || !self.migrated.contains(build))
         };
         let mut rest = rollback.clone();
@@ -117,7 +117,7 @@ fn by_source(
     rollback: &PackageTransaction,
     sources: &BTreeMap<String, String>,
 ) -> Vec<PackageTransaction> {
-    let source = |build: &PackageName| {
+    let source = |build: &PackageId| {
         sources
             .get(build.name())
             .map_or(build.name(), String::as_str)

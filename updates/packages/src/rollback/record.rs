@@ -7,7 +7,7 @@ use system::{Context as _, Error, Machine, Result};
 use updates_api::api::{
     MAX_NODE_PERIODS, MIN_KEPT_UPDATES, RecordState, RollbackRecord, RollbackTrigger,
 };
-use updates_api::{BootId, PackageName, TransactionId};
+use updates_api::{BootId, PackageId, TransactionId};
 
 use super::partial::Obstacles;
 use super::rules::{
@@ -33,11 +33,11 @@ pub(super) struct Record {
     pub installed_in: Option<BootId>,
     pub config: HostConfig,
     /// The builds that the package manager could not unpack or configure.
-    pub failed: BTreeSet<PackageName>,
+    pub failed: BTreeSet<PackageId>,
     /// The builds that the rollback leaves installed.
-    pub kept: BTreeSet<PackageName>,
+    pub kept: BTreeSet<PackageId>,
     /// The builds that an earlier, partial rollback has removed.
-    undone: BTreeSet<PackageName>,
+    undone: BTreeSet<PackageId>,
     /// True if an administrator has started the rollback.
     pub is_manual: bool,
     /// `Available` only means that no rollback has started. The package files can be missing.
@@ -48,7 +48,7 @@ pub(super) struct Record {
     /// The number of attempts to roll back that ended without a result.
     interruptions: u8,
     /// The packages to remove as soon as their kernel is no longer in use.
-    pub deferred: BTreeSet<PackageName>,
+    pub deferred: BTreeSet<PackageId>,
 }
 
 impl Record {
@@ -95,7 +95,7 @@ impl Record {
     }
 
     /// Returns the builds that an automatic rollback has left to an administrator.
-    pub(super) fn manual_builds(&self) -> Vec<PackageName> {
+    pub(super) fn manual_builds(&self) -> Vec<PackageId> {
         if self.is_manual {
             return Vec::new();
         }
@@ -145,7 +145,7 @@ impl Record {
     }
 
     /// Returns the status for the API, without the builds that later updates have `superseded`.
-    fn status(&self, host: &Machine, superseded: &BTreeSet<PackageName>) -> Result<RollbackRecord> {
+    fn status(&self, host: &Machine, superseded: &BTreeSet<PackageId>) -> Result<RollbackRecord> {
         let mut packages: BTreeSet<_> = self.transaction.packages().cloned().collect();
         let mut state = self.state;
         let mut message = self.message.clone();
@@ -256,7 +256,7 @@ impl Records {
     }
 
     /// Returns the builds that undo the updates that were installed in `boot`.
-    pub(super) fn needed_since(&self, boot: &BootId) -> BTreeSet<PackageName> {
+    pub(super) fn needed_since(&self, boot: &BootId) -> BTreeSet<PackageId> {
         self.0
             .iter()
             .filter(|record| {
@@ -267,7 +267,7 @@ impl Records {
     }
 
     /// Returns the builds that each remaining rollback needs, starting with the newest update.
-    pub(super) fn needed_builds(&self) -> impl Iterator<Item = BTreeSet<PackageName>> {
+    pub(super) fn needed_builds(&self) -> impl Iterator<Item = BTreeSet<PackageId>> {
         let is_open = |r: &&Record| r.state != RecordState::Restored || !r.kept.is_empty();
         (self.0.iter().filter(is_open).rev()).map(|record| previous_builds(&record.transaction))
     }
@@ -306,7 +306,7 @@ fn is_useless(rollback: &PackageTransaction) -> bool {
 }
 
 /// Returns a message that names the builds that a rollback leaves installed, if any.
-pub(super) fn describe_kept(kept: &BTreeSet<PackageName>) -> Option<String> {
+pub(super) fn describe_kept(kept: &BTreeSet<PackageId>) -> Option<String> {
     (!kept.is_empty()).then(|| format!("the rollback does not include {}", names(kept).join(", ")))
 }
 

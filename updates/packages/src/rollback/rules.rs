@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use updates_api::{PackageName, UpdateImpact, matches_wildcard};
+use updates_api::{PackageId, UpdateImpact, matches_wildcard};
 
 use crate::kernel_names::is_part_of_kernel;
 use crate::{PackageChange, PackageTransaction};
@@ -21,7 +21,7 @@ const DATA_SERVERS: &str = "\
     postgrespro*-server redis6 redis7 redis-stack-server vstorage-*-server";
 
 /// Returns true if a downgrade can leave the package unable to read its data.
-pub(crate) fn migrates_data(package: &PackageName) -> bool {
+pub(crate) fn migrates_data(package: &PackageId) -> bool {
     let name = package.name().to_ascii_lowercase();
     // Debian names the server and its extensions after the major version.
     let is_postgresql = name
@@ -34,13 +34,13 @@ pub(crate) fn migrates_data(package: &PackageName) -> bool {
 }
 
 /// Returns the sorted names of the builds, without duplicates.
-pub(super) fn names<'a>(builds: impl IntoIterator<Item = &'a PackageName>) -> Vec<String> {
-    let names: BTreeSet<_> = builds.into_iter().map(PackageName::name).collect();
+pub(super) fn names<'a>(builds: impl IntoIterator<Item = &'a PackageId>) -> Vec<String> {
+    let names: BTreeSet<_> = builds.into_iter().map(PackageId::name).collect();
     names.into_iter().map(str::to_owned).collect()
 }
 
 /// Returns the builds that `changes` replaces or removes.
-pub(crate) fn outgoing_builds(changes: &PackageTransaction) -> BTreeSet<PackageName> {
+pub(crate) fn outgoing_builds(changes: &PackageTransaction) -> BTreeSet<PackageId> {
     let replaced = changes
         .changes
         .iter()
@@ -50,7 +50,7 @@ pub(crate) fn outgoing_builds(changes: &PackageTransaction) -> BTreeSet<PackageN
 
 /// Returns the builds that a rollback of `update` installs. Omits the oldest kernel, which dnf
 /// removes to make room for a new kernel.
-pub(super) fn previous_builds(update: &PackageTransaction) -> BTreeSet<PackageName> {
+pub(super) fn previous_builds(update: &PackageTransaction) -> BTreeSet<PackageId> {
     let mut builds = outgoing_builds(update);
     builds.retain(|old| {
         !update.removed.contains(old)
@@ -64,7 +64,7 @@ pub(super) fn previous_builds(update: &PackageTransaction) -> BTreeSet<PackageNa
 /// because an interrupted installation or rollback can have left the package incomplete.
 pub(super) fn reverse(
     update: &PackageTransaction,
-    present: &BTreeSet<PackageName>,
+    present: &BTreeSet<PackageId>,
 ) -> PackageTransaction {
     let mut undo = PackageTransaction::default();
     for PackageChange { from, to } in &update.changes {
@@ -102,7 +102,7 @@ pub(super) fn adds_kernel(change: &PackageChange) -> bool {
 }
 
 /// Returns true if rpm installs a new build of `package` next to the existing builds.
-pub(crate) fn is_rpm_kernel(package: &PackageName) -> bool {
+pub(crate) fn is_rpm_kernel(package: &PackageId) -> bool {
     let name = package.name();
     name.starts_with("kernel")
         && (name.contains("-modules") || name.ends_with("-devel") || package.is_kernel())
@@ -112,7 +112,7 @@ pub(crate) fn is_rpm_kernel(package: &PackageName) -> bool {
 /// kernel. `release` is the `uname -r` of the running kernel, whose image and modules must not change.
 pub fn only_adds_kernel(update: &PackageTransaction, release: &str) -> bool {
     // Debian and Ubuntu put the release in the name of every package that has a kernel's files.
-    let names_release = |p: &PackageName| {
+    let names_release = |p: &PackageId| {
         let stems = [
             "linux-image-",
             "linux-modules-",

@@ -3,7 +3,7 @@ use crate::PackageChange;
 use crate::scripted::scripted;
 use crate::transaction::tests::format_transaction;
 
-fn builds(text: &str) -> BTreeSet<PackageName> {
+fn builds(text: &str) -> BTreeSet<PackageId> {
     text.split_whitespace()
         .map(|b| b.parse().unwrap())
         .collect()

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use system::{Machine, Result};
 use updates_api::api::FixBuilds;
-use updates_api::{CveId, PackageName};
+use updates_api::{CveId, PackageId};
 
 use super::frontend::Frontend;
 
@@ -13,7 +13,7 @@ pub(crate) async fn look_up(
     manager: &impl Frontend,
     host: &Machine,
     cves: &[CveId],
-    installed: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
 ) -> Result<Vec<FixBuilds>> {
     let mut results = Vec::new();
     for cve in cves {
@@ -23,11 +23,7 @@ pub(crate) async fn look_up(
     Ok(results)
 }
 
-fn compare(
-    cve: &CveId,
-    mut fixed: Vec<PackageName>,
-    installed: &BTreeSet<PackageName>,
-) -> FixBuilds {
+fn compare(cve: &CveId, mut fixed: Vec<PackageId>, installed: &BTreeSet<PackageId>) -> FixBuilds {
     // The newest advisory counts, because an earlier fix may have been incomplete.
     fixed.sort_by(|a, b| b.cmp_build(a));
     fixed.dedup_by(|a, b| a.is_same_package(b));

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use system::Result;
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::{BlockCause, Severity};
 
 use super::capability::{Dependency, name_of, satisfies};
@@ -29,7 +29,7 @@ const DEFAULT_PRIORITY: i32 = 99;
 pub(crate) type Block = (BlockCause, String);
 
 /// The advisories of each security version. The architecture of a version is arbitrary.
-pub(crate) type Fixes = BTreeMap<PackageName, Advisories>;
+pub(crate) type Fixes = BTreeMap<PackageId, Advisories>;
 
 /// The content of the advisories that name one version.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Advisories {
     }
 }
 
-pub(crate) type Builds = BTreeMap<PackageName, Metadata>;
+pub(crate) type Builds = BTreeMap<PackageId, Metadata>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Metadata {
@@ -90,11 +90,11 @@ pub(crate) struct Catalog {
     /// The builds of packages with updates, including locked builds, and of possible dependencies.
     pub offered: Builds,
     /// The builds that the package manager would install in a full upgrade.
-    pub candidates: BTreeSet<PackageName>,
+    pub candidates: BTreeSet<PackageId>,
     /// A map from each obsoleting candidate to the installed build of the obsoleted package.
-    pub successors: BTreeMap<PackageName, PackageName>,
+    pub successors: BTreeMap<PackageId, PackageId>,
     /// The builds that the host's configuration locks or excludes.
-    pub blocks: BTreeMap<PackageName, Block>,
+    pub blocks: BTreeMap<PackageId, Block>,
     pub fixes: Fixes,
     /// The names of the packages that make up the kernel of the running flavor.
     pub kernel_names: BTreeSet<String>,

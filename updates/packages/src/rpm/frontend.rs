@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use system::{Machine, Result};
-use updates_api::{CveId, PackageName};
+use updates_api::{CveId, PackageId};
 
 use super::catalog::{Builds, Catalog};
 use crate::{PackageManager, PackageTransaction};
@@ -49,14 +49,14 @@ pub(crate) trait Frontend: PackageManager {
         &self,
         host: &Machine,
         cve: &CveId,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>>;
+        installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>>;
 
     /// Builds the command that downloads the installed `builds` into `directory`.
     fn redownload_command(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
+        builds: &BTreeSet<PackageId>,
         directory: &str,
     ) -> Result<Vec<String>>;
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use system::{Context as _, Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::output::{by_name, check_output, query_owners, split_build};
 use crate::prepare::locks::first_locked;
@@ -51,17 +51,17 @@ const CACHES: [&str; 5] = [
     "/var/cache/zypp/packages",
 ];
 
-/// Builds a [`PackageName`] from the rpm name, `[epoch:]version-release` and the architecture.
+/// Builds a [`PackageId`] from the rpm name, `[epoch:]version-release` and the architecture.
 /// Omits epoch 0, which rpm treats as equal to no epoch. Returns `None` if the result is not a
 /// valid name.
-pub(crate) fn package_name(name: &str, evr: &str, arch: &str) -> Option<PackageName> {
+pub(crate) fn package_name(name: &str, evr: &str, arch: &str) -> Option<PackageId> {
     let evr = evr.strip_prefix("0:").unwrap_or(evr);
     format!("{name}-{evr}.{arch}").parse().ok()
 }
 
 /// Formats an rpm package build with an explicit epoch, which defaults to 0. rpm, dnf and zypper
 /// accept this format in every context.
-pub(crate) fn with_epoch(package: &PackageName) -> String {
+pub(crate) fn with_epoch(package: &PackageId) -> String {
     let text = package.to_string();
     let evr = text
         .strip_prefix(package.name())
@@ -74,7 +74,7 @@ pub(crate) fn with_epoch(package: &PackageName) -> String {
     }
 }
 
-pub(crate) async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageName>> {
+pub(crate) async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageId>> {
     let out = host
         .run_monitored(&[
             "rpm",
@@ -102,12 +102,12 @@ pub(crate) async fn source_names(host: &Machine) -> Result<BTreeMap<String, Stri
     Ok(out.stdout.lines().filter_map(parse).collect())
 }
 
-fn parse_line(line: &str) -> Option<PackageName> {
+fn parse_line(line: &str) -> Option<PackageId> {
     let mut fields = line.split('\t');
     package_name(fields.next()?, fields.next()?, fields.next()?)
 }
 
-pub(crate) fn arch_of(package: &PackageName) -> String {
+pub(crate) fn arch_of(package: &PackageId) -> String {
     let text = package.to_string();
     text.rsplit('.').next().unwrap_or_default().to_owned()
 }
@@ -141,16 +141,13 @@ async fn allows_several_builds(host: &Machine, name: &str) -> Result<bool> {
 }
 
 /// Returns true if the build `to` would replace an installed build of a different architecture.
-pub(crate) fn changes_architecture(installed: &BTreeSet<PackageName>, to: &PackageName) -> bool {
+pub(crate) fn changes_architecture(installed: &BTreeSet<PackageId>, to: &PackageId) -> bool {
     replaced_build(installed, to).is_some_and(|from| arch_of(&from) != arch_of(to))
 }
 
 /// Returns the installed build that `to` replaces: the only build of the same architecture, or else
 /// the only build of the package. Returns `None` if there is no unique match.
-pub(crate) fn replaced_build(
-    installed: &BTreeSet<PackageName>,
-    to: &PackageName,
-) -> Option<PackageName> {
+pub(crate) fn replaced_build(installed: &BTreeSet<PackageId>, to: &PackageId) -> Option<PackageId> {
     let names = by_name(installed);
     let builds = names.get(to.name())?;
     let same: Vec<_> = builds
@@ -167,7 +164,7 @@ pub(crate) fn replaced_build(
 /// Returns the changes of an interrupted transaction for which the new build was installed, but the
 /// old build was not removed yet.
 fn duplicate_builds<'a>(
-    installed: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
     interrupted: Option<&'a PackageTransaction>,
 ) -> Vec<&'a PackageChange> {
     interrupted
@@ -180,9 +177,9 @@ fn duplicate_builds<'a>(
 /// Returns the newly installed packages of a transaction that was interrupted before all obsoleted
 /// packages were removed. Omits packages that have several builds installed, such as kernels.
 fn unfinished_successors<'a>(
-    installed: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
     interrupted: &'a PackageTransaction,
-) -> Vec<&'a PackageName> {
+) -> Vec<&'a PackageId> {
     if interrupted.removed.is_disjoint(installed) {
         return Vec::new();
     }
@@ -199,9 +196,9 @@ fn unfinished_successors<'a>(
 /// Returns the builds that an interrupted transaction has not installed yet. Omits builds that are
 /// installed next to other builds, such as kernels, because `rpm -U` would remove the other builds.
 fn pending_builds<'a>(
-    installed: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
     interrupted: Option<&'a PackageTransaction>,
-) -> Vec<&'a PackageName> {
+) -> Vec<&'a PackageId> {
     let names = by_name(installed);
     interrupted
         .into_iter()
@@ -215,7 +212,7 @@ fn pending_builds<'a>(
 }
 
 /// Returns true if both the old build and the new build of a package change are installed.
-fn has_both_builds(installed: &BTreeSet<PackageName>, change: &PackageChange) -> bool {
+fn has_both_builds(installed: &BTreeSet<PackageId>, change: &PackageChange) -> bool {
     let from = change.from.as_ref();
     installed.contains(&change.to) && from.is_some_and(|from| installed.contains(from))
 }
@@ -323,7 +320,7 @@ pub(crate) async fn recover_transaction(
 /// not always leave duplicate builds.
 async fn unmet_dependencies(
     host: &Machine,
-    installed: &BTreeSet<PackageName>,
+    installed: &BTreeSet<PackageId>,
     interrupted: Option<&PackageTransaction>,
 ) -> Result<Option<String>> {
     let Some(started) = interrupted.filter(|t| t.packages().any(|p| installed.contains(p))) else {
@@ -347,7 +344,7 @@ async fn unmet_dependencies(
 /// no longer exists.
 async fn cached_files(
     host: &Machine,
-    packages: impl Iterator<Item = &PackageName>,
+    packages: impl Iterator<Item = &PackageId>,
 ) -> Result<Vec<String>> {
     let names: Vec<String> = packages.map(rpm_file_name).collect();
     if names.is_empty() {
@@ -393,8 +390,8 @@ pub(crate) fn held_lock(host: &Machine) -> Result<Option<&'static str>> {
 pub(crate) async fn owners(
     host: &Machine,
     paths: &BTreeSet<&str>,
-    installed: &BTreeSet<PackageName>,
-) -> Result<Vec<PackageName>> {
+    installed: &BTreeSet<PackageId>,
+) -> Result<Vec<PackageId>> {
     let command = [
         "rpm",
         "-qf",
@@ -425,7 +422,7 @@ mod tests {
 
     #[test]
     fn finds_the_replaced_build() {
-        let name = |text: &str| text.parse::<PackageName>().unwrap();
+        let name = |text: &str| text.parse::<PackageId>().unwrap();
         let installed = [
             "glibc-1-1.x86_64",
             "glibc-1-1.i686",
@@ -455,7 +452,7 @@ mod tests {
 
     #[test]
     fn formats_names_with_and_without_epoch() {
-        let name = |text: &str| text.parse::<PackageName>().unwrap();
+        let name = |text: &str| text.parse::<PackageId>().unwrap();
         assert_eq!(with_epoch(&name("a-b-1-1.noarch")), "a-b-0:1-1.noarch");
         assert_eq!(with_epoch(&name("a-b-3:1-1.noarch")), "a-b-3:1-1.noarch");
         assert_eq!(
@@ -471,7 +468,7 @@ mod tests {
 
     #[test]
     fn finds_duplicate_and_pending_builds() {
-        let name = |text: &str| text.parse::<PackageName>().unwrap();
+        let name = |text: &str| text.parse::<PackageId>().unwrap();
         let change = |from: Option<&str>, to| PackageChange {
             from: from.map(name),
             to: name(to),

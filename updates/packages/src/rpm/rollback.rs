@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use system::{CommandOutput, Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use super::frontend::Frontend;
 use super::listing;
@@ -34,15 +34,15 @@ impl<F: Frontend> Downgrader for F {
     async fn offered_sizes(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
-    ) -> Result<BTreeMap<PackageName, u64>> {
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<BTreeMap<PackageId, u64>> {
         listing::offered_sizes(self, host, builds).await
     }
 
     async fn download_installed(
         &self,
         host: &Machine,
-        builds: &BTreeSet<PackageName>,
+        builds: &BTreeSet<PackageId>,
         directory: &str,
     ) -> Result<()> {
         let argv = self.redownload_command(host, builds, directory)?;
@@ -56,8 +56,8 @@ impl<F: Frontend> Downgrader for F {
         &self,
         _host: &Machine,
         files: Vec<PathBuf>,
-        builds: &BTreeSet<PackageName>,
-    ) -> Result<BTreeMap<PackageName, PathBuf>> {
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<BTreeMap<PackageId, PathBuf>> {
         let identify = |file: PathBuf| {
             let name = file.file_name()?.to_str()?;
             let build = builds
@@ -68,7 +68,7 @@ impl<F: Frontend> Downgrader for F {
         Ok(files.into_iter().filter_map(identify).collect())
     }
 
-    async fn is_original(&self, host: &Machine, build: &PackageName, file: &Path) -> Result<bool> {
+    async fn is_original(&self, host: &Machine, build: &PackageId, file: &Path) -> Result<bool> {
         let argv = [
             "sh",
             "-c",
@@ -80,7 +80,7 @@ impl<F: Frontend> Downgrader for F {
         Ok(host.run_monitored(&argv).await?.success())
     }
 
-    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
         installed_packages(host).await
     }
 
@@ -93,7 +93,7 @@ impl<F: Frontend> Downgrader for F {
         apply(host, downgrade.changes).await
     }
 
-    fn keeps_installed(&self, build: &PackageName) -> bool {
+    fn keeps_installed(&self, build: &PackageId) -> bool {
         is_rpm_kernel(build)
     }
 }
@@ -134,7 +134,7 @@ async fn check(host: &Machine, changes: &PackageTransaction) -> Result<()> {
 /// `provided`. A problem is an indented line such as `lib = 2 is needed by (installed) BUILD`.
 fn check_problems(
     out: &CommandOutput,
-    outgoing: &BTreeSet<PackageName>,
+    outgoing: &BTreeSet<PackageId>,
     provided: &str,
 ) -> Result<()> {
     let mut problems: Vec<_> = out

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Machine, Result};
 use updates_api::api::BlockCause;
-use updates_api::{CveId, PackageName};
+use updates_api::{CveId, PackageId};
 
 use crate::PackageTransaction;
 use crate::output::{check_output, command_error};
@@ -44,7 +44,7 @@ pub(super) async fn fill_catalog(
     let frozen: BTreeSet<_> = locked
         .keys()
         .filter(|p| catalog.installed.contains_key(p))
-        .map(PackageName::name)
+        .map(PackageId::name)
         .collect();
     for build in catalog.offered.keys() {
         if locked.contains_key(build) || frozen.contains(build.name()) {
@@ -151,8 +151,8 @@ async fn query(host: &Machine, arguments: &[&str]) -> Result<String> {
 pub(super) async fn fixed_builds(
     host: &Machine,
     cve: &CveId,
-    installed: &BTreeSet<PackageName>,
-) -> Result<Vec<PackageName>> {
+    installed: &BTreeSet<PackageId>,
+) -> Result<Vec<PackageId>> {
     let query = async |arguments: Vec<String>| {
         let zypper = ["zypper", "--non-interactive", "--no-refresh"].map(str::to_owned);
         let out = host.run_monitored(&[&zypper, &*arguments].concat()).await?;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use system::{Machine, Result};
 use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
-use updates_api::{CveId, FoundUpdate, PackageName};
+use updates_api::{CveId, FoundUpdate, PackageId};
 
 use super::{Zypper, listing};
 use crate::rpm::catalog::{Builds, Catalog};
@@ -29,12 +29,12 @@ impl PackageManager for Zypper {
         &self,
         host: &Machine,
         selection: &PackageSelection,
-        known_fixes: &[(PackageName, SecurityFix)],
+        known_fixes: &[(PackageId, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
         rpm::listing::available(self, host, selection, known_fixes).await
     }
 
-    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
         rpm::installed_packages(host).await
     }
 
@@ -46,12 +46,12 @@ impl PackageManager for Zypper {
         &self,
         host: &Machine,
         paths: &BTreeSet<&str>,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>> {
+        installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>> {
         rpm::owners(host, paths, installed).await
     }
 
-    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
         super::dry_run(host, requested).await
     }
 
@@ -62,7 +62,7 @@ impl PackageManager for Zypper {
     async fn download_packages(
         &self,
         host: &Machine,
-        requested: &BTreeSet<PackageName>,
+        requested: &BTreeSet<PackageId>,
     ) -> Result<()> {
         super::download_packages(host, requested).await
     }
@@ -104,7 +104,7 @@ impl PackageManager for Zypper {
         Some(self)
     }
 
-    async fn successors(&self, host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+    async fn successors(&self, host: &Machine) -> Result<BTreeMap<PackageId, PackageId>> {
         super::list_successors(host).await
     }
 
@@ -120,8 +120,8 @@ impl PackageManager for Zypper {
         &self,
         host: &Machine,
         cves: &[CveId],
-        _listed: &[&FoundUpdate<PackageName>],
-        installed: &BTreeSet<PackageName>,
+        _listed: &[&FoundUpdate<PackageId>],
+        installed: &BTreeSet<PackageId>,
     ) -> Result<Vec<FixBuilds>> {
         rpm::advisories::look_up(self, host, cves, installed).await
     }
@@ -154,15 +154,15 @@ impl Frontend for Zypper {
         &self,
         host: &Machine,
         cve: &CveId,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<Vec<PackageName>> {
+        installed: &BTreeSet<PackageId>,
+    ) -> Result<Vec<PackageId>> {
         listing::fixed_builds(host, cve, installed).await
     }
 
     fn redownload_command(
         &self,
         _host: &Machine,
-        builds: &BTreeSet<PackageName>,
+        builds: &BTreeSet<PackageId>,
         directory: &str,
     ) -> Result<Vec<String>> {
         let mut argv =

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use roxmltree::{Document, Node};
 use system::{CommandOutput, Error, Machine, Result};
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::Severity;
 
 use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
@@ -64,7 +64,7 @@ fn install_command_with(
 }
 
 /// Builds the zypper command line that installs exactly the given builds.
-fn install_command(packages: &BTreeSet<PackageName>) -> Vec<String> {
+fn install_command(packages: &BTreeSet<PackageId>) -> Vec<String> {
     let mut argv = install_command_with(&["--download-in-advance"], capability_arguments(packages));
     argv.splice(..0, ["sh", "-c", KEEP_MARKS, "sh"].map(str::to_owned));
     argv
@@ -82,11 +82,11 @@ async fn restore_marks(host: &Machine) -> Result<()> {
 }
 
 /// Formats builds as zypper capabilities, for example `bash.x86_64=5.2-1`.
-fn capability_arguments(packages: &BTreeSet<PackageName>) -> Vec<String> {
+fn capability_arguments(packages: &BTreeSet<PackageId>) -> Vec<String> {
     packages.iter().map(capability).collect()
 }
 
-fn capability(package: &PackageName) -> String {
+fn capability(package: &PackageId) -> String {
     let text = package.to_string();
     let rest = text
         .strip_prefix(package.name())
@@ -224,7 +224,7 @@ fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Advisories>> {
 
 /// Parses the fixed version from a patch conflict such as `bash < 5.2-1` or `bash.x86_64 < 5.2-1`.
 /// Returns `None` for a source package and for any other text.
-fn fixed_version(conflict: &str) -> Option<PackageName> {
+fn fixed_version(conflict: &str) -> Option<PackageId> {
     const ARCHITECTURES: [&str; 8] = [
         ".noarch", ".x86_64", ".aarch64", ".i586", ".i686", ".armv7hl", ".ppc64le", ".s390x",
     ];
@@ -262,7 +262,7 @@ fn patched_packages(info: &str, patches: &BTreeMap<String, Advisories>) -> Fixes
 /// Returns a map from each obsoleting package to the replaced installed package, which has a
 /// different name. Finds the packages that a full update would remove, and then searches for the
 /// obsoleting packages.
-async fn list_successors(host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+async fn list_successors(host: &Machine) -> Result<BTreeMap<PackageId, PackageId>> {
     find_successors(host, &full_upgrade(host).await?.unwrap_or_default()).await
 }
 
@@ -288,7 +288,7 @@ async fn full_upgrade(host: &Machine) -> Result<Option<PackageTransaction>> {
 async fn find_successors(
     host: &Machine,
     all: &PackageTransaction,
-) -> Result<BTreeMap<PackageName, PackageName>> {
+) -> Result<BTreeMap<PackageId, PackageId>> {
     let mut successors = BTreeMap::new();
     for old in &all.removed {
         let search = zypper_command(&[
@@ -321,7 +321,7 @@ fn solvable_names(xml: &str) -> Result<BTreeSet<String>> {
         .collect())
 }
 
-async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+async fn dry_run(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
     let out = host
         .run_monitored(&install_command_with(
             &["--dry-run"],
@@ -335,7 +335,7 @@ async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<Dr
     }
 }
 
-fn parse_summary(xml: &str, requested: &BTreeSet<PackageName>) -> Result<PackageTransaction> {
+fn parse_summary(xml: &str, requested: &BTreeSet<PackageId>) -> Result<PackageTransaction> {
     let document = parse_xml(xml)?;
     let mut all = PackageTransaction {
         wanted: requested.clone(),
@@ -373,7 +373,7 @@ fn parse_summary(xml: &str, requested: &BTreeSet<PackageName>) -> Result<Package
 
 /// Returns the build that a `<solvable>` element describes. `edition` and `arch` are the names of
 /// the attributes that contain the version and the architecture.
-fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<PackageName> {
+fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<PackageId> {
     package_name(
         node.attribute("name")?,
         node.attribute(edition)?,
@@ -454,7 +454,7 @@ fn zypper_error(action: &str, out: &CommandOutput) -> Error {
     }
 }
 
-async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<()> {
+async fn download_packages(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<()> {
     let argv = install_command_with(&["--download-only"], capability_arguments(requested));
     let out = host.run_monitored(&argv).await?;
     if !is_success(&out) {

@@ -28,7 +28,8 @@ pub(super) fn collect(
     ending: &BTreeSet<&str>,
     now: Timestamp,
 ) -> Vec<Period> {
-    let mut attempts: Vec<_> = reading::attempts(&input.standings.canary.evidence).collect();
+    let mut attempts: Vec<_> =
+        reading::attempts(&input.rollout_statuses.diagnosis.evidence).collect();
     let mut put = |periods| {
         for (first, periods) in reading::attempts(periods) {
             match attempts

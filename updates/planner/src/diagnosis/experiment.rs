@@ -8,7 +8,7 @@ use updates_api::api::WatchSubject;
 use updates_api::api::{
     AvailableUpdate, Reason, Rollbacks, UpdateTransaction, Version, Work, installed_updates,
 };
-use updates_api::{PackageName, PatchName};
+use updates_api::{PackageId, PatchName};
 
 use super::blame::{Case, Ruling};
 use super::evidence;
@@ -187,7 +187,7 @@ impl Case {
     pub(crate) fn lacking_builds<'a>(
         &self,
         node: &NodeInput<'a>,
-    ) -> Vec<&'a AvailableUpdate<PackageName>> {
+    ) -> Vec<&'a AvailableUpdate<PackageId>> {
         node.listed_packages()
             .iter()
             .filter(|build| {
@@ -238,7 +238,7 @@ impl Case {
         self.versions
             .iter()
             .any(|version| matches!(version, Version::Kernel(_)))
-            && !self.failure.period.packages().any(PackageName::is_kernel)
+            && !self.failure.period.packages().any(PackageId::is_kernel)
     }
 
     fn can_be_tried_on(&self, node: &NodeInput<'_>) -> bool {
@@ -252,9 +252,9 @@ impl Case {
         &self,
         node: &NodeInput<'_>,
         is_banned: impl Fn(&Version) -> bool,
-    ) -> BTreeSet<PackageName> {
+    ) -> BTreeSet<PackageId> {
         let is_banned =
-            |build: &AvailableUpdate<PackageName>| is_banned(&Version::Package(build.name.clone()));
+            |build: &AvailableUpdate<PackageId>| is_banned(&Version::Package(build.name.clone()));
 
         let mut builds: Vec<_> = node
             .listed_packages()

@@ -54,11 +54,11 @@ pub(crate) fn diagnose(
     let periods = evidence::collect(input, ending, now);
 
     // A new ban explains the earlier failures that included its versions.
-    let mut bans = input.standings.canary.bans.clone();
+    let mut bans = input.rollout_statuses.diagnosis.bans.clone();
     let mut blame = blame::assign(&periods, banned_by(spec, &bans));
     let confirmed = blame.cases.iter().filter(|case| case.ruling == Ruling::Ban);
     bans.extend(confirmed.map(|case| new_ban(case, now)));
-    if bans.len() > input.standings.canary.bans.len() {
+    if bans.len() > input.rollout_statuses.diagnosis.bans.len() {
         evidence::limit_bans(&mut bans, input);
         blame = blame::assign(&periods, banned_by(spec, &bans));
     }
@@ -179,7 +179,7 @@ fn record_failed_rollbacks(bans: &mut [Ban], input: &PlanInput<'_>) {
 
 /// Returns the requests that have failed or were deferred on a node, and that a node still has.
 fn failed_requests(input: &PlanInput<'_>) -> BTreeSet<Version> {
-    let stored = &input.standings.canary.failed_requests;
+    let stored = &input.rollout_statuses.diagnosis.failed_requests;
     let mut requests = evidence::outstanding(stored.iter().collect(), input.nodes);
 
     let failed = input

@@ -8,7 +8,7 @@ use updates_api::api::{
     AvailableUpdate, NodeUpdateStatus, PlannedReboot, Reason, Tristate, UpdateBackoff,
     UpdateTransaction, Work,
 };
-use updates_api::{PackageName, PatchName, TransactionId, WaitReason};
+use updates_api::{PackageId, PatchName, TransactionId, WaitReason};
 
 use crate::due::backoff;
 use crate::due::filter::{NodeScope, UpdateFilter};
@@ -92,7 +92,7 @@ pub(crate) fn due_digest(
 }
 
 /// Returns the value of `UpdateBackoff::due_digest` for the given updates.
-pub(crate) fn digest_of(packages: &[PackageName], patches: &[PatchName]) -> TransactionId {
+pub(crate) fn digest_of(packages: &[PackageId], patches: &[PatchName]) -> TransactionId {
     salted_digest(Vec::new(), packages, patches)
 }
 
@@ -229,7 +229,7 @@ pub(crate) fn due_packages<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
-) -> impl Iterator<Item = &'r PackageName> {
+) -> impl Iterator<Item = &'r PackageId> {
     due_builds(status, scope, rules).map(|build| &build.name)
 }
 
@@ -237,7 +237,7 @@ fn due_builds<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
-) -> impl Iterator<Item = &'r AvailableUpdate<PackageName>> {
+) -> impl Iterator<Item = &'r AvailableUpdate<PackageId>> {
     listed_updates(status.packages.as_ref())
         .iter()
         .zip(choices(status, scope, rules))
@@ -252,11 +252,11 @@ fn next_packages(
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
-) -> Vec<PackageName> {
+) -> Vec<PackageId> {
     let mut due: Vec<_> = due_builds(status, scope, rules).collect();
-    let mut postpone = |is_last: &dyn Fn(&AvailableUpdate<PackageName>) -> bool| {
+    let mut postpone = |is_last: &dyn Fn(&AvailableUpdate<PackageId>) -> bool| {
         if due.iter().any(|build| is_last(build)) {
-            let last = package_sets::dependent_groups(&due, is_last);
+            let last = package_sets::dependent_sets(&due, is_last);
             if last.len() < due.len() {
                 due.retain(|build| !last.contains(&build.name));
             }
@@ -280,7 +280,7 @@ pub(crate) fn choices<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
-) -> impl Iterator<Item = (&'r PackageName, Choice)> {
+) -> impl Iterator<Item = (&'r PackageId, Choice)> {
     let listed = listed_updates(status.packages.as_ref());
     let known = scope.choices.and_then(|choices| choices.get().cloned());
     let choices = known.unwrap_or_else(|| {
@@ -308,7 +308,7 @@ pub(crate) fn next_versions(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     rules: &UpdateFilter<'_>,
-) -> (Vec<PackageName>, Vec<PatchName>) {
+) -> (Vec<PackageId>, Vec<PatchName>) {
     let scope = rules.node_scope(node);
     if reboots_first(node, status, scope, rules) {
         return (Vec::new(), Vec::new());
@@ -324,7 +324,7 @@ pub(crate) fn next_versions(
 /// attempt, but is the same for the same decision.
 pub(crate) fn transaction_id(
     node: &NodeInput<'_>,
-    packages: &[PackageName],
+    packages: &[PackageId],
     patches: &[PatchName],
     now: Timestamp,
 ) -> TransactionId {
@@ -337,7 +337,7 @@ pub(crate) fn transaction_id(
 
 fn salted_digest(
     salt: Vec<String>,
-    packages: &[PackageName],
+    packages: &[PackageId],
     patches: &[PatchName],
 ) -> TransactionId {
     let mut digest = Sha256::new();

@@ -14,7 +14,7 @@ use updates_api::api::{
     Approval, AvailableUpdate, Installer, PlannedReboot, Reboots, StageDelays, UpdateManagerSpec,
     Version, needs_drain,
 };
-use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
+use updates_api::{BannedPackages, BootId, PackageId, PatchName, UpdateStage};
 
 use self::canary_wait::CanaryWaits;
 use self::drains::DrainHolds;
@@ -60,7 +60,7 @@ pub(crate) struct UpdateFilter<'a> {
 }
 
 struct ApprovedItems<'a> {
-    packages: HashSet<&'a PackageName>,
+    packages: HashSet<&'a PackageId>,
     patches: HashSet<PatchName>,
     boots: HashSet<&'a BootId>,
 }
@@ -106,7 +106,7 @@ impl NodeScope<'_> {
         self.drain_hold.is_some()
     }
 
-    pub(crate) fn drains_for(&self, package: &AvailableUpdate<PackageName>) -> bool {
+    pub(crate) fn drains_for(&self, package: &AvailableUpdate<PackageId>) -> bool {
         needs_drain([package], PlannedReboot::of(self.group.reboot, true, false))
     }
 }
@@ -159,7 +159,7 @@ impl<'a> UpdateFilter<'a> {
         diagnosis: &'a Diagnosis,
         now: Timestamp,
     ) -> Self {
-        let standings = input.standings;
+        let rollout_statuses = input.rollout_statuses;
         let approved = ApprovedItems {
             packages: spec.approved.packages.iter().collect(),
             patches: spec.approved.patches.iter().copied().collect(),
@@ -206,9 +206,9 @@ impl<'a> UpdateFilter<'a> {
             groups: spec
                 .groups
                 .iter()
-                .map(|group| GroupRules::new(spec, Some(group), standings, now))
+                .map(|group| GroupRules::new(spec, Some(group), rollout_statuses, now))
                 .collect(),
-            ungrouped: GroupRules::new(spec, None, standings, now),
+            ungrouped: GroupRules::new(spec, None, rollout_statuses, now),
             security_delays: spec.security_delays.within(&spec.stage_delays),
             choices: (input.nodes.iter())
                 .map(|node| (node.name(), OnceCell::new()))
@@ -257,7 +257,7 @@ impl<'a> UpdateFilter<'a> {
 
     /// Returns true if the operator leaves a package to the host. `installer: host` does not apply
     /// to k3s.
-    fn is_host_managed(&self, package: &PackageName, node: NodeScope<'_>) -> bool {
+    fn is_host_managed(&self, package: &PackageId, node: NodeScope<'_>) -> bool {
         !node.is_managed || self.installs_nothing(node) && !package.is_k3s_update()
     }
 
@@ -309,7 +309,7 @@ impl<'a> UpdateFilter<'a> {
     /// Returns `TooNew` if a build would be within its delay without the fixes of older builds.
     pub(crate) fn own_delay(
         &self,
-        item: &AvailableUpdate<PackageName>,
+        item: &AvailableUpdate<PackageId>,
         node: NodeScope<'_>,
     ) -> Option<Permission> {
         let own_fix = item.security.as_ref().filter(|fix| !fix.inherited);
@@ -321,7 +321,7 @@ impl<'a> UpdateFilter<'a> {
     /// if the build replaced no other build. Each replacement restarts the soak time.
     pub(crate) fn soak_deadline(
         &self,
-        item: &AvailableUpdate<PackageName>,
+        item: &AvailableUpdate<PackageId>,
         node: NodeScope<'_>,
     ) -> Option<Timestamp> {
         item.behind_since.as_ref()?;
@@ -331,13 +331,13 @@ impl<'a> UpdateFilter<'a> {
     /// Returns true if a build is still missing a week after the limit on its soak times.
     pub(crate) fn is_overdue(
         &self,
-        item: &AvailableUpdate<PackageName>,
+        item: &AvailableUpdate<PackageId>,
         node: NodeScope<'_>,
     ) -> bool {
         later(self.soak_limit(item, node), MAX_EXTRA_DELAY) <= self.now
     }
 
-    fn soak_limit(&self, item: &AvailableUpdate<PackageName>, node: NodeScope<'_>) -> Timestamp {
+    fn soak_limit(&self, item: &AvailableUpdate<PackageId>, node: NodeScope<'_>) -> Timestamp {
         let due = self.due_at(node, item, item.fix_since());
         let soak = node.group.total_soak_time();
         later(later(due, soak), MAX_EXTRA_DELAY)
@@ -345,7 +345,7 @@ impl<'a> UpdateFilter<'a> {
 
     /// Returns the reason why a package is refused because of the installer setting, a ban, an
     /// exclusion or a missing approval. Ignores the age of the package and earlier groups.
-    pub(crate) fn refusal(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
+    pub(crate) fn refusal(&self, package: &PackageId, node: NodeScope<'_>) -> Option<Permission> {
         if self.is_host_managed(package, node) {
             return Some(Permission::HostManaged);
         }
@@ -380,7 +380,7 @@ impl<'a> UpdateFilter<'a> {
             .any(|version| matches!(version, Version::Kernel(_)) && self.is_suspect(version))
     }
 
-    pub(crate) fn is_banned(&self, package: &PackageName) -> bool {
+    pub(crate) fn is_banned(&self, package: &PackageId) -> bool {
         self.bans.includes(package)
     }
 
@@ -400,19 +400,19 @@ impl<'a> UpdateFilter<'a> {
     }
 
     /// Returns true if a node has completed an update with `package`.
-    pub(crate) fn is_proven(&self, package: &PackageName) -> bool {
+    pub(crate) fn is_proven(&self, package: &PackageId) -> bool {
         self.proven.contains(&Version::Package(package.clone()))
     }
 
     /// Returns the reason why a failure or an unfinished canary holds a package.
-    pub(crate) fn failure_hold(&self, package: &PackageName) -> Option<Permission> {
+    pub(crate) fn failure_hold(&self, package: &PackageId) -> Option<Permission> {
         self.canary_hold(&Version::Package(package.clone()))
     }
 
     /// Returns the permission to install a package for its own sake, regardless of other builds.
     pub(crate) fn package_permission(
         &self,
-        item: &AvailableUpdate<PackageName>,
+        item: &AvailableUpdate<PackageId>,
         node: NodeScope<'_>,
     ) -> Permission {
         if node.fix.selects(item) {
@@ -436,7 +436,7 @@ impl<'a> UpdateFilter<'a> {
     /// dependency is irrelevant.
     pub(crate) fn dependency_permission(
         &self,
-        item: &AvailableUpdate<PackageName>,
+        item: &AvailableUpdate<PackageId>,
         node: NodeScope<'_>,
     ) -> Permission {
         self.refusal(&item.name, node)
@@ -457,7 +457,7 @@ impl<'a> UpdateFilter<'a> {
         node.has_fresh_request(self.now) || self.node_scope(node).fix.is_released()
     }
 
-    fn watch_hold(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
+    fn watch_hold(&self, package: &PackageId, node: NodeScope<'_>) -> Option<Permission> {
         if node.awaits_lost_canary
             && self
                 .lost_canaries

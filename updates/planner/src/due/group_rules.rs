@@ -9,7 +9,7 @@ use updates_api::api::{
     Approval, GroupStatus, GroupUpdates, Reboots, RolloutStatuses, UpdateManagerSpec,
 };
 use updates_api::{
-    AGENT_REPORT_TIMEOUT, GroupName, MaintenanceWindow, NodeGroup, PackageName, PatchName,
+    AGENT_REPORT_TIMEOUT, GroupName, MaintenanceWindow, NodeGroup, PackageId, PatchName,
     WindowDuration, WindowGate, window_gate,
 };
 
@@ -39,7 +39,7 @@ struct EarlierGroups<'a> {
     groups: usize,
     /// Packages that at least one earlier node group or upstream cluster has on all of its nodes,
     /// by name.
-    packages: HashMap<&'a PackageName, ProvenUpdate>,
+    packages: HashMap<&'a PackageId, ProvenUpdate>,
     patches: HashMap<PatchName, ProvenUpdate>,
     /// Time from which the earlier node groups permit reboot-only updates in the waiting group.
     /// `None` if an earlier group must reboot first.
@@ -72,11 +72,11 @@ impl ProvenUpdate {
 
 impl<'a> GroupRules<'a> {
     /// Creates the rules for a group and its wave, or for the ungrouped nodes if `group` is `None`.
-    /// `standings` is the stored rollout status of all groups.
+    /// `rollout_statuses` is the stored rollout status of all groups.
     pub(crate) fn new(
         spec: &'a UpdateManagerSpec,
         group: Option<(&'a NodeGroup, usize)>,
-        standings: &'a RolloutStatuses,
+        rollout_statuses: &'a RolloutStatuses,
         now: Timestamp,
     ) -> Self {
         let (group, wave) = group.map_or((None, spec.groups.last_wave()), |(group, wave)| {
@@ -92,16 +92,17 @@ impl<'a> GroupRules<'a> {
             approval: group.and_then(|g| g.approval).unwrap_or(spec.approval),
             reboot: group.and_then(|g| g.reboot).unwrap_or(spec.reboot),
             earlier: {
-                let own = find_group_status(&standings.groups, group.map(|group| &group.name));
+                let own =
+                    find_group_status(&rollout_statuses.groups, group.map(|group| &group.name));
                 let clusters = spec.rollout.upstream_clusters.iter().map(|cluster| {
                     let status =
-                        find_group_status(&standings.upstream_clusters, Some(&cluster.name));
+                        find_group_status(&rollout_statuses.upstream_clusters, Some(&cluster.name));
                     (cluster.soak_time, status, Precedence::Upstream)
                 });
 
                 let before = spec.groups.iter().filter(|(_, other)| *other < wave);
                 let before = before.map(|(group, _)| {
-                    let status = find_group_status(&standings.groups, Some(&group.name));
+                    let status = find_group_status(&rollout_statuses.groups, Some(&group.name));
                     (group.soak_time, status, precedence_of(group, spec, now))
                 });
 
@@ -121,7 +122,7 @@ impl<'a> GroupRules<'a> {
     /// Returns the reason why earlier groups block a package, or `None` if the package is not
     /// blocked. Groups never block k3s, because k3s is upgraded on the servers first, regardless of
     /// their groups.
-    pub(crate) fn package_hold(&self, package: &PackageName) -> Option<Permission> {
+    pub(crate) fn package_hold(&self, package: &PackageId) -> Option<Permission> {
         let earlier = self.earlier.as_ref()?;
         if package.is_k3s_update() {
             return None;
@@ -130,14 +131,14 @@ impl<'a> GroupRules<'a> {
     }
 
     /// Returns the permission that a soaking package would have if all soak times were zero.
-    pub(crate) fn permission_without_soak(&self, package: &PackageName) -> Permission {
+    pub(crate) fn permission_without_soak(&self, package: &PackageId) -> Permission {
         let proven = self.earlier.as_ref().and_then(|e| e.packages.get(package));
         self.hold_until(proven.map(|proven| proven.without_soak))
             .unwrap_or(Permission::Yes)
     }
 
     /// Returns true if an overdue update may include `build` without waiting for earlier groups.
-    pub(crate) fn may_overtake(&self, build: &PackageName) -> bool {
+    pub(crate) fn may_overtake(&self, build: &PackageId) -> bool {
         self.earlier.as_ref().is_none_or(|earlier| {
             earlier
                 .progress
@@ -152,8 +153,8 @@ impl<'a> GroupRules<'a> {
     /// newer than `installed`.
     pub(crate) fn is_behind_earlier_groups(
         &self,
-        installed: &PackageName,
-        is_sound: impl Fn(&PackageName) -> bool,
+        installed: &PackageId,
+        is_sound: impl Fn(&PackageId) -> bool,
     ) -> bool {
         self.earlier
             .iter()
@@ -280,10 +281,12 @@ fn precedence_of(group: &NodeGroup, spec: &UpdateManagerSpec, now: Timestamp) ->
 }
 
 pub(crate) fn find_group_status<'a>(
-    standings: &'a [GroupStatus],
+    rollout_statuses: &'a [GroupStatus],
     name: Option<&GroupName>,
 ) -> Option<&'a GroupStatus> {
-    standings.iter().find(|known| known.name.as_ref() == name)
+    rollout_statuses
+        .iter()
+        .find(|known| known.name.as_ref() == name)
 }
 
 /// Returns the soak time: the duration for which a group must be healthy with an update. Defaults

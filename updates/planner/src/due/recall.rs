@@ -4,7 +4,7 @@
 use crate::input::{software, versions};
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Ban, Change, Probe, RecordState, Rollbacks, Symptom, Version};
-use updates_api::{PackageName, TransactionId};
+use updates_api::{PackageId, TransactionId};
 
 use crate::input::{NodeInput, PlanInput};
 
@@ -29,7 +29,7 @@ pub(crate) enum Urgency {
 #[derive(Debug, Clone)]
 pub(crate) struct Recall<'a> {
     pub(crate) ban: &'a Ban,
-    pub(crate) package: &'a PackageName,
+    pub(crate) package: &'a PackageId,
     pub(crate) update: &'a TransactionId,
     pub(crate) urgency: Urgency,
     pub(crate) drains: bool,

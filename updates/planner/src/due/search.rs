@@ -3,25 +3,25 @@
 //! If some packages are likely to be at fault, the first trial installs all others. Otherwise, a trial
 //! installs the first half. A part that passes stays installed, and is released. A part that fails becomes
 //! a case of its own, which waits until the rest has had its trial. With one bad package, that makes at
-//! most 2 × ⌈log2(groups)⌉ + 4 trials.
+//! most 2 × ⌈log2(sets)⌉ + 4 trials.
 
 use std::collections::BTreeSet;
 
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::{AvailableUpdate, Version};
 
 use crate::diagnosis::{Aftermath, Case, Diagnosis};
 use crate::input::NodeInput;
-use crate::input::package_sets::{self, Group};
+use crate::input::package_sets::{self, PackageSet};
 
-type Build = AvailableUpdate<PackageName>;
+type Build = AvailableUpdate<PackageId>;
 
 /// Returns the packages of the next trial of `case` on `node`.
 pub(super) fn next_part(
     node: &NodeInput<'_>,
     case: &Case,
     diagnosis: &Diagnosis,
-) -> Vec<PackageName> {
+) -> Vec<PackageId> {
     let mut builds = installable_builds(node, case, diagnosis);
 
     // Only the same trial can confirm a result that concerns the host or a workload.
@@ -41,7 +41,7 @@ pub(super) fn next_part(
     ];
     let likely = clues
         .into_iter()
-        .map(|is_likely| package_sets::dependent_groups(&builds, is_likely))
+        .map(|is_likely| package_sets::dependent_sets(&builds, is_likely))
         .find(|likely| {
             !likely.is_empty()
                 && builds.iter().any(|build| {
@@ -56,16 +56,13 @@ pub(super) fn next_part(
             .is_none_or(|likely| likely.contains(&build.name) == tries_likely)
     });
 
-    let mut groups = package_sets::ordered(&builds);
-    merge_inseparable(&mut groups, diagnosis);
+    let mut sets = package_sets::ordered(&builds);
+    merge_inseparable(&mut sets, diagnosis);
     if divides && likely.is_none() && case.installed_kernel(node).is_none() {
-        groups.truncate(first_half(&groups));
+        sets.truncate(first_half(&sets));
     }
 
-    let mut packages: Vec<_> = groups
-        .into_iter()
-        .flat_map(|group| group.packages)
-        .collect();
+    let mut packages: Vec<_> = sets.into_iter().flat_map(|set| set.packages).collect();
     packages.sort();
     packages
 }
@@ -73,7 +70,7 @@ pub(super) fn next_part(
 /// Returns true if no trial can install only some of the `packages` that `node` lists.
 pub(crate) fn is_indivisible(
     node: &NodeInput<'_>,
-    packages: &[PackageName],
+    packages: &[PackageId],
     diagnosis: &Diagnosis,
 ) -> bool {
     let builds: Vec<_> = node
@@ -81,13 +78,13 @@ pub(crate) fn is_indivisible(
         .iter()
         .filter(|build| packages.contains(&build.name))
         .collect();
-    let mut groups = package_sets::ordered(&builds);
-    merge_inseparable(&mut groups, diagnosis);
+    let mut sets = package_sets::ordered(&builds);
+    merge_inseparable(&mut sets, diagnosis);
 
-    builds.len() == packages.len() && groups.len() == 1
+    builds.len() == packages.len() && sets.len() == 1
 }
 
-fn contains(versions: &BTreeSet<Version>, package: &PackageName) -> bool {
+fn contains(versions: &BTreeSet<Version>, package: &PackageId) -> bool {
     versions.contains(&Version::Package(package.clone()))
 }
 
@@ -114,31 +111,30 @@ fn installable_builds<'a>(
     builds
 }
 
-/// Adds the groups that the host has refused to install on their own to the last of the other groups.
-fn merge_inseparable(groups: &mut Vec<Group>, diagnosis: &Diagnosis) {
-    let refused: Vec<_> = groups
-        .extract_if(.., |group| {
-            group
-                .packages
+/// Adds the sets that the host has refused to install on their own to the last of the other sets.
+fn merge_inseparable(sets: &mut Vec<PackageSet>, diagnosis: &Diagnosis) {
+    let refused: Vec<_> = sets
+        .extract_if(.., |set| {
+            set.packages
                 .iter()
                 .all(|package| contains(&diagnosis.inseparable, package))
         })
         .collect();
 
-    for group in refused {
-        match groups.last_mut() {
-            Some(last) => last.packages.extend(group.packages),
-            None => groups.push(group),
+    for set in refused {
+        match sets.last_mut() {
+            Some(last) => last.packages.extend(set.packages),
+            None => sets.push(set),
         }
     }
 }
 
-/// Returns the number of security fixes if there are other groups too, and otherwise half of all.
-fn first_half(groups: &[Group]) -> usize {
-    let fixes = groups.iter().filter(|group| group.is_fix).count();
-    if 0 < fixes && fixes < groups.len() {
+/// Returns the number of security fixes if there are other sets too, and otherwise half of all.
+fn first_half(sets: &[PackageSet]) -> usize {
+    let fixes = sets.iter().filter(|set| set.is_fix).count();
+    if 0 < fixes && fixes < sets.len() {
         fixes
     } else {
-        groups.len().div_ceil(2)
+        sets.len().div_ceil(2)
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use updates_api::api::AvailableUpdate;
-use updates_api::{PackageName, WindowGate};
+use updates_api::{PackageId, WindowGate};
 
 use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::{Choice, Permission};
@@ -19,7 +19,7 @@ pub(crate) struct Decision {
 }
 
 struct Build<'l> {
-    item: &'l AvailableUpdate<PackageName>,
+    item: &'l AvailableUpdate<PackageId>,
     /// Position of the oldest build of the same package.
     package: usize,
     /// Permission to install the build for its own sake.
@@ -51,7 +51,7 @@ impl Graph {
 /// Returns one decision for each build in `listed`, which has the builds of each package next to
 /// each other, from the oldest to the newest.
 pub(crate) fn decide(
-    listed: &[AvailableUpdate<PackageName>],
+    listed: &[AvailableUpdate<PackageId>],
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Vec<Decision> {
@@ -95,7 +95,7 @@ pub(crate) fn decide(
 }
 
 fn builds_of<'l>(
-    listed: &'l [AvailableUpdate<PackageName>],
+    listed: &'l [AvailableUpdate<PackageId>],
     decisions: &[Decision],
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
@@ -147,7 +147,7 @@ fn dependencies(builds: &[Build<'_>]) -> Graph {
         positions.extend(builds.iter().enumerate().map(|(at, b)| (&b.item.name, at)));
     }
 
-    let resolve = |name: &PackageName, is_fix: bool| {
+    let resolve = |name: &PackageId, is_fix: bool| {
         let first = *positions.get(name)?;
         let required = builds.get(first)?;
         let ignores_age = is_fix && required.as_dependency == Permission::Banned;
@@ -236,8 +236,7 @@ fn release_overdue(
         WindowGate::Closed(Some(opens)) => Permission::Soaking(opens),
         WindowGate::Closed(None) => Permission::WaitingForUpstream,
     };
-    let is_sound =
-        |name: &PackageName| !rules.is_banned(name) && rules.failure_hold(name).is_none();
+    let is_sound = |name: &PackageId| !rules.is_banned(name) && rules.failure_hold(name).is_none();
 
     for ((build, awaited), refusal) in builds.iter_mut().zip(awaited).zip(refusals) {
         build.is_overdue =

@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 use updates_api::api::Period;
-use updates_api::{PackageName, PatchName, WindowGate, window_gate};
+use updates_api::{PackageId, PatchName, WindowGate, window_gate};
 
 use super::filter::UpdateFilter;
 use super::{eligibility, search};
@@ -17,7 +17,7 @@ const OUTAGE_TTL: SignedDuration = SignedDuration::from_hours(24);
 /// An installation of suspect versions that repeats the conditions of their failure.
 #[derive(Debug, Clone)]
 pub(crate) struct DueTrial {
-    pub(crate) packages: Vec<PackageName>,
+    pub(crate) packages: Vec<PackageId>,
     pub(crate) patches: Vec<PatchName>,
     /// The release of a kernel that is still installed, and only needs a boot.
     pub(crate) kernel: Option<String>,
@@ -144,7 +144,7 @@ fn recent_outage(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> SignedDurati
 }
 
 /// Returns the part of `trial` that a node without the failure may run, if `due` has its due packages.
-fn due_part(mut trial: DueTrial, case: &Case, due: &[PackageName]) -> Option<DueTrial> {
+fn due_part(mut trial: DueTrial, case: &Case, due: &[PackageId]) -> Option<DueTrial> {
     let count = trial.packages.len();
     trial.packages.retain(|package| due.contains(package));
 
@@ -160,7 +160,7 @@ fn due_packages(
     diagnosis: &Diagnosis,
     input: &PlanInput<'_>,
     rules: &UpdateFilter<'_>,
-) -> Vec<PackageName> {
+) -> Vec<PackageId> {
     let without_suspects = Diagnosis {
         bans: diagnosis.bans.clone(),
         ..Diagnosis::default()

@@ -25,7 +25,7 @@ use updates_api::upgrade_plan::DuePlan;
 use updates_api::{
     DrainObservation, NodeCordon, NodeRequest, OtherMaintenance, SlotLease, UpdateStage,
 };
-use updates_api::{HealthResult, PackageName, TransactionId};
+use updates_api::{HealthResult, PackageId, TransactionId};
 use updates_api::{MoveObservation, Sample};
 
 use self::quorum_hold::EtcdState;
@@ -42,7 +42,7 @@ pub struct PlanInput<'a> {
     /// continue with the default settings.
     pub spec: Option<&'a UpdateManagerSpec>,
     /// Rollout status of groups and clusters from the `UpdateManager` status.
-    pub standings: &'a RolloutStatuses,
+    pub rollout_statuses: &'a RolloutStatuses,
     /// Latest report from each upstream cluster. Clusters that have not been queried yet have no
     /// entry.
     pub cluster_reports: &'a [ClusterReport],
@@ -222,7 +222,7 @@ impl<'a> NodeInput<'a> {
             }
         }
 
-        let mut newer: HashSet<_> = installing.map(PackageName::package).collect();
+        let mut newer: HashSet<_> = installing.map(PackageId::package).collect();
         for update in &mut updates {
             update
                 .packages
@@ -231,7 +231,7 @@ impl<'a> NodeInput<'a> {
         updates
     }
 
-    pub(super) fn listed_packages(&self) -> &'a [AvailableUpdate<PackageName>] {
+    pub(super) fn listed_packages(&self) -> &'a [AvailableUpdate<PackageId>] {
         listed_updates(self.status().and_then(|status| status.packages.as_ref()))
     }
 

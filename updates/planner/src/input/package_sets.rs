@@ -1,30 +1,30 @@
-//! Divides an update into groups: the source packages that must be installed together.
+//! Divides an update into sets: the source packages that must be installed together.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::AvailableUpdate;
 
 use super::graph::Graph;
 
-type Build = AvailableUpdate<PackageName>;
+type Build = AvailableUpdate<PackageId>;
 
 /// Builds that cannot be installed without each other.
 #[derive(Debug)]
-pub(crate) struct Group {
-    pub(crate) packages: Vec<PackageName>,
-    /// True if the group has a security fix, or if a security fix depends on the group.
+pub(crate) struct PackageSet {
+    pub(crate) packages: Vec<PackageId>,
+    /// True if the set has a security fix, or if a security fix depends on the set.
     pub(crate) is_fix: bool,
 }
 
-/// Divides `builds` into groups. Each group follows its dependencies, and the security fixes precede
-/// all other groups.
-pub(crate) fn ordered(builds: &[&Build]) -> Vec<Group> {
-    let graph = with_groups(builds);
+/// Divides `builds` into sets. Each set follows its dependencies, and the security fixes precede
+/// all other sets.
+pub(crate) fn ordered(builds: &[&Build]) -> Vec<PackageSet> {
+    let graph = with_sets(builds);
     let fixes = graph.spread(positions(builds, |build| build.security.is_some()));
 
-    // The members of a group reach the same builds, and a dependency reaches fewer builds.
-    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    // The members of a set reach the same builds, and a dependency reaches fewer builds.
+    let mut sets = BTreeMap::<_, Vec<_>>::new();
     for (at, (build, fix)) in builds.iter().zip(fixes).enumerate() {
         let reached: Vec<_> = graph
             .spread([(at, ())])
@@ -33,31 +33,30 @@ pub(crate) fn ordered(builds: &[&Build]) -> Vec<Group> {
             .filter_map(|(to, is)| is.map(|()| to))
             .collect();
         let key = (fix.is_none(), reached.len(), reached);
-        groups.entry(key).or_default().push(build.name.clone());
+        sets.entry(key).or_default().push(build.name.clone());
     }
 
-    groups
-        .into_iter()
-        .map(|((is_ordinary, ..), packages)| Group {
+    sets.into_iter()
+        .map(|((is_ordinary, ..), packages)| PackageSet {
             packages,
             is_fix: !is_ordinary,
         })
         .collect()
 }
 
-/// Returns the selected builds, the other builds of their groups, and all groups that depend on them.
-pub(crate) fn dependent_groups(
+/// Returns the selected builds, the other builds of their sets, and all sets that depend on them.
+pub(crate) fn dependent_sets(
     builds: &[&Build],
     is_selected: impl Fn(&Build) -> bool,
-) -> BTreeSet<PackageName> {
-    reaching(builds, &with_groups(builds), is_selected)
+) -> BTreeSet<PackageId> {
+    reaching(builds, &with_sets(builds), is_selected)
 }
 
 /// Returns the selected builds, and all builds that require one of them.
 pub(crate) fn dependent_builds(
     builds: &[&Build],
     is_selected: impl Fn(&Build) -> bool,
-) -> BTreeSet<PackageName> {
+) -> BTreeSet<PackageId> {
     reaching(builds, &requirements(builds), is_selected)
 }
 
@@ -65,7 +64,7 @@ fn reaching(
     builds: &[&Build],
     graph: &Graph,
     is_selected: impl Fn(&Build) -> bool,
-) -> BTreeSet<PackageName> {
+) -> BTreeSet<PackageId> {
     let reached = graph.reversed().spread(positions(builds, is_selected));
     builds
         .iter()
@@ -102,8 +101,8 @@ fn requirements(builds: &[&Build]) -> Graph {
 }
 
 /// Returns the requirements, with a cycle through the builds of each source package. A new package
-/// is installed only as a dependency, and therefore joins the group of its first dependent.
-fn with_groups(builds: &[&Build]) -> Graph {
+/// is installed only as a dependency, and therefore joins the set of its first dependent.
+fn with_sets(builds: &[&Build]) -> Graph {
     let Graph(mut edges) = requirements(builds);
     let dependents = Graph(edges.clone()).reversed();
 
@@ -155,8 +154,8 @@ mod tests {
         ]
     }
 
-    fn names<'a>(packages: impl IntoIterator<Item = &'a PackageName>) -> String {
-        let names: Vec<_> = packages.into_iter().map(PackageName::name).collect();
+    fn names<'a>(packages: impl IntoIterator<Item = &'a PackageId>) -> String {
+        let names: Vec<_> = packages.into_iter().map(PackageId::name).collect();
         names.join("+")
     }
 
@@ -164,13 +163,13 @@ mod tests {
     fn fixes_and_dependencies_come_first() {
         let builds = builds();
         let builds: Vec<_> = builds.iter().collect();
-        let groups: Vec<_> = ordered(&builds)
+        let sets: Vec<_> = ordered(&builds)
             .iter()
             .map(|g| names(&g.packages))
             .collect();
 
         assert_eq!(
-            groups,
+            sets,
             ["zlib", "curl", "bash", "libssl+openssl", "app+libnew"]
         );
     }
@@ -182,7 +181,7 @@ mod tests {
         let is_openssl = |build: &Build| build.name.name() == "openssl";
 
         assert_eq!(
-            names(&dependent_groups(&builds, is_openssl)),
+            names(&dependent_sets(&builds, is_openssl)),
             "app+libnew+libssl+openssl"
         );
         assert_eq!(names(&dependent_builds(&builds, is_openssl)), "openssl");

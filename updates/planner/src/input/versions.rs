@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use updates_api::api::{PeriodResult, Tristate, UpdateTransaction, Version};
-use updates_api::{BannedPackages, K3sUpdate, PackageName};
+use updates_api::{BannedPackages, K3sUpdate, PackageId};
 
 use crate::input::NodeInput;
 
 /// Returns the version of a package, or `None` for a certificate renewal. A renewal installs
 /// nothing, and a suspect renewal would let the certificates of other nodes expire.
-pub(crate) fn of_package(package: &PackageName) -> Option<Version> {
+pub(crate) fn of_package(package: &PackageId) -> Option<Version> {
     (K3sUpdate::of_package(package) != Some(K3sUpdate::Renewal))
         .then(|| Version::Package(package.clone()))
 }

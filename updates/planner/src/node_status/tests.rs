@@ -89,7 +89,7 @@ fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus
 
     let input = PlanInput {
         spec,
-        standings: &RolloutStatuses::default(),
+        rollout_statuses: &RolloutStatuses::default(),
         cluster_reports: &[],
         nodes: &simulated.iter().map(NodeInput::from).collect::<Vec<_>>(),
         locks: &[],

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use updates_api::api::Reason;
 
-pub(crate) use self::suspects::canary_status;
+pub(crate) use self::suspects::diagnosis_status;
 use crate::context::PlanContext;
 use crate::input::outage::is_set_aside;
 use crate::plan::{NextStep, PlanAction};

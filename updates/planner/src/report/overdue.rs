@@ -12,7 +12,7 @@ use updates_api::api::{
     AvailableUpdate, BlockCause, Exposure, Reason, SecurityFix, UpdateManagerSpec, Version,
 };
 use updates_api::{
-    BannedPackages, Blackout, MaintenanceWindow, PackageName, WindowGate, window_gate,
+    BannedPackages, Blackout, MaintenanceWindow, PackageId, WindowGate, window_gate,
 };
 
 use crate::due::filter::UpdateFilter;
@@ -50,8 +50,8 @@ struct Lack<'a> {
 
 /// Returns true if the fix of an installed package among `listed` requires `build`.
 pub(super) fn is_required_by_fix(
-    build: &AvailableUpdate<PackageName>,
-    listed: &[AvailableUpdate<PackageName>],
+    build: &AvailableUpdate<PackageId>,
+    listed: &[AvailableUpdate<PackageId>],
 ) -> bool {
     listed.iter().any(|other| {
         other.installed.is_some()
@@ -62,7 +62,7 @@ pub(super) fn is_required_by_fix(
 
 /// Returns the values of [`Exposure::version`] for a node that runs the release `running`, and lacks
 /// the kernel `build`.
-fn kernel_versions(build: &PackageName, running: &str) -> Vec<String> {
+fn kernel_versions(build: &PackageId, running: &str) -> Vec<String> {
     let mut versions = vec![format!("{UNTIL_REBOOT}{running:.64}")];
 
     // Debian can fix a kernel without changing the release, which then also describes a fixed node.
@@ -83,7 +83,7 @@ fn lacks<'a>(
         return Vec::new();
     };
 
-    let mut builds: Vec<(&AvailableUpdate<PackageName>, bool)> = Vec::new();
+    let mut builds: Vec<(&AvailableUpdate<PackageId>, bool)> = Vec::new();
     if let Some(listing) = &status.packages {
         builds.extend(
             listing
@@ -105,7 +105,7 @@ fn lacks<'a>(
         .map(|(build, _)| *build)
         .filter(|build| refused.includes(&build.name))
         .collect();
-    let is_acknowledged = |build: &AvailableUpdate<PackageName>| {
+    let is_acknowledged = |build: &AvailableUpdate<PackageId>| {
         banned.iter().any(|other| {
             build.requires.contains(&other.name)
                 || other.name == build.name
@@ -155,7 +155,7 @@ fn lacks<'a>(
 }
 
 pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
-    let before = &input.standings.exposures;
+    let before = &input.rollout_statuses.exposures;
     let (Some(spec), Some(stamp)) = (input.spec, whole_seconds(now)) else {
         return before.clone();
     };
@@ -281,7 +281,7 @@ pub(super) fn find<'a>(
 ) -> Option<(Cause, BTreeSet<&'a str>)> {
     let (spec, now) = (input.spec?, rules.now);
     let old: BTreeMap<_, _> = input
-        .standings
+        .rollout_statuses
         .exposures
         .iter()
         .filter(|exposure| exposure.until.is_none() && later(exposure.since.0, MIN_AGE) <= now)

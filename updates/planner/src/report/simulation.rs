@@ -15,7 +15,7 @@ use updates_api::api::{
     Reason, RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
     UpdateTransaction, needs_drain,
 };
-use updates_api::{DrainObservation, FixReport, NodeCordon, PackageName, UpdateSlot, WaitReason};
+use updates_api::{DrainObservation, FixReport, NodeCordon, PackageId, UpdateSlot, WaitReason};
 use updates_api::{MoveObservation, Sample, SampleResult};
 
 pub use self::forecast::{PlannedUpdate, SimulatedNode, UpdateForecast};
@@ -72,7 +72,7 @@ const MAX_ROUNDS: usize = 200_000;
 
 struct Simulation<'a> {
     spec: &'a UpdateManagerSpec,
-    standings: RolloutStatuses,
+    rollout_statuses: RolloutStatuses,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
     drain_observations: BTreeMap<String, DrainObservation>,
@@ -85,7 +85,9 @@ struct Simulation<'a> {
 /// Simulates the updates of the next seven days, starting at `now`.
 pub fn simulate_updates(
     spec: &UpdateManagerSpec,
-    UpdateManagerStatus { standings, .. }: UpdateManagerStatus,
+    UpdateManagerStatus {
+        rollout_statuses, ..
+    }: UpdateManagerStatus,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
     now: Timestamp,
@@ -104,7 +106,7 @@ pub fn simulate_updates(
     spec.rollout.download.max_concurrent = u32::MAX;
     let mut simulation = Simulation {
         spec: &spec,
-        standings,
+        rollout_statuses,
         nodes,
         locks,
         drain_observations: BTreeMap::new(),
@@ -157,7 +159,7 @@ pub fn current_fixes(
         .collect();
     let input = PlanInput {
         spec: Some(spec),
-        standings: &stored.standings,
+        rollout_statuses: &stored.rollout_statuses,
         cluster_reports: &[],
         nodes: &inputs,
         locks: &locks.iter().map(UpdateSlot::lock).collect::<Vec<_>>(),
@@ -195,7 +197,7 @@ struct SimulatedDecision {
     watches: BTreeMap<String, WatchStep>,
     waiting: Vec<(String, WaitReason)>,
     unlock: Vec<u32>,
-    standings: RolloutStatuses,
+    rollout_statuses: RolloutStatuses,
 }
 
 impl SimulatedDecision {
@@ -220,7 +222,7 @@ impl SimulatedDecision {
                 .map(|(name, step)| (name.to_owned(), step))
                 .collect(),
             unlock: decision.unlock,
-            standings: decision.standings,
+            rollout_statuses: decision.rollout_statuses,
         }
     }
 
@@ -286,7 +288,7 @@ impl Simulation<'_> {
 
         let input = PlanInput {
             spec: Some(self.spec),
-            standings: &self.standings,
+            rollout_statuses: &self.rollout_statuses,
             cluster_reports: &[],
             nodes: &nodes,
             locks: &locks,
@@ -319,8 +321,8 @@ impl Simulation<'_> {
     /// Stores the rollout status of the groups from the planner's decision in the simulation.
     /// Returns true if the status changed.
     fn observe_groups(&mut self, decided: &SimulatedDecision) -> bool {
-        let is_new = self.standings != decided.standings;
-        self.standings.clone_from(&decided.standings);
+        let is_new = self.rollout_statuses != decided.rollout_statuses;
+        self.rollout_statuses.clone_from(&decided.rollout_statuses);
         is_new
     }
 
@@ -584,7 +586,7 @@ fn simulate_host(
         Phase::ReleasingVip => status.has_vip = false,
         Phase::Confirming => status.boot = None,
         Phase::Installing => {
-            if transaction.packages.iter().any(PackageName::is_kernel) {
+            if transaction.packages.iter().any(PackageId::is_kernel) {
                 status.reboot.needed = Tristate::Yes;
             }
             if let Some(listing) = &mut status.packages {
@@ -622,7 +624,7 @@ fn simulate_host(
 }
 
 /// Predicts the available builds after the installation of `packages`.
-fn remove_installed(available: &mut Vec<AvailableUpdate<PackageName>>, packages: &[PackageName]) {
+fn remove_installed(available: &mut Vec<AvailableUpdate<PackageId>>, packages: &[PackageId]) {
     let mut unneeded = BTreeSet::new();
     available.retain_mut(|item| {
         let Some(installed) = packages.iter().find(|p| p.is_same_package(&item.name)) else {
@@ -834,7 +836,7 @@ mod tests {
             let spec = UpdateManagerSpec::default();
             let mut simulation = Simulation {
                 spec: &spec,
-                standings: RolloutStatuses::default(),
+                rollout_statuses: RolloutStatuses::default(),
                 nodes: vec![unready, node("h2", false, &json!({}))],
                 locks: vec![UpdateSlot {
                     number: 0,

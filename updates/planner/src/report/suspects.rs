@@ -1,15 +1,15 @@
 //! Describes the suspect versions, and what happens to them next.
 
 use updates_api::api::WatchSubject;
-use updates_api::api::{CanaryStatus, Suspect, Version, describe_versions};
+use updates_api::api::{DiagnosisStatus, Suspect, Version, describe_versions};
 use updates_api::time_format::in_utc;
 
 use crate::diagnosis::{Aftermath, Case, Diagnosis, Experiment};
 
 const MAX_LISTED_NODES: usize = 3;
 
-/// Returns the value of `status.canary`. The cases of one search appear as one suspect.
-pub(crate) fn canary_status(diagnosis: &Diagnosis) -> CanaryStatus {
+/// Returns the value of `status.diagnosis`. The cases of one search appear as one suspect.
+pub(crate) fn diagnosis_status(diagnosis: &Diagnosis) -> DiagnosisStatus {
     let mut suspects: Vec<Suspect> = Vec::new();
 
     for Experiment {
@@ -49,7 +49,7 @@ pub(crate) fn canary_status(diagnosis: &Diagnosis) -> CanaryStatus {
     }
     suspects.reverse();
 
-    CanaryStatus {
+    DiagnosisStatus {
         evidence: diagnosis.evidence.clone(),
         suspects,
         bans: diagnosis.bans.clone(),

@@ -11,7 +11,7 @@ use updates_api::api::{
     GroupReboots, GroupStatus, GroupUpdates, Phase, RolloutStatuses, UpdateListing, Version,
 };
 use updates_api::{
-    AGENT_REPORT_TIMEOUT, GroupName, PackageName, PatchName, UpstreamCluster, WindowDuration,
+    AGENT_REPORT_TIMEOUT, GroupName, PackageId, PatchName, UpstreamCluster, WindowDuration,
 };
 
 use crate::context::PlanContext;
@@ -30,7 +30,7 @@ use crate::node_status::{Hold, hold_reasons, is_agent_silent};
 pub(crate) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> RolloutStatuses {
     let groups = &ctx.spec.groups;
     let clusters = &ctx.spec.rollout.upstream_clusters;
-    let before = ctx.input.standings;
+    let before = ctx.input.rollout_statuses;
 
     if ctx.input.spec.is_none() {
         let mut unknown = before.clone();
@@ -60,7 +60,7 @@ pub(crate) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
 
     let all: Vec<_> = observed.iter().collect();
     RolloutStatuses {
-        canary: updates_api::api::CanaryStatus::default(),
+        diagnosis: updates_api::api::DiagnosisStatus::default(),
         exposures: Vec::new(),
         groups: if has_order {
             observed
@@ -86,15 +86,15 @@ pub(crate) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
 /// later waves are also blocked. Returns `None` if no wave is blocked.
 pub(crate) fn first_held_wave(
     ctx: &PlanContext<'_, '_>,
-    standings: &RolloutStatuses,
+    rollout_statuses: &RolloutStatuses,
 ) -> Option<usize> {
-    let of_clusters = standings
+    let of_clusters = rollout_statuses
         .upstream_clusters
         .iter()
         .filter(|c| c.unhealthy_reason.is_some())
         .map(|_| 0);
     let groups = ctx.spec.groups.iter().filter(|(group, _)| {
-        let status = find_group_status(&standings.groups, Some(&group.name));
+        let status = find_group_status(&rollout_statuses.groups, Some(&group.name));
         status.is_some_and(|status| status.unhealthy_reason.is_some())
     });
     of_clusters.chain(groups.map(|(_, wave)| wave + 1)).min()
@@ -117,7 +117,7 @@ fn observe_cluster(
     groups: &[&GroupObservation<'_>],
     ctx: &PlanContext<'_, '_>,
 ) -> GroupStatus {
-    let known = &ctx.input.standings.upstream_clusters;
+    let known = &ctx.input.rollout_statuses.upstream_clusters;
     let before = find_group_status(known, Some(&cluster.name));
     let Some(report) = ctx
         .input
@@ -234,7 +234,7 @@ fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -
             restarts_soak: false,
         });
     }
-    combined.group_status(&[], ctx.input.standings.cluster.as_ref(), ctx)
+    combined.group_status(&[], ctx.input.rollout_statuses.cluster.as_ref(), ctx)
 }
 
 /// Maximum length of `unhealthyReason`, in characters.
@@ -292,7 +292,7 @@ struct GroupObservation<'a> {
     /// node group, or if the cluster reports no such time.
     healthy_since: Option<Timestamp>,
     needs_reboot: bool,
-    packages: HashMap<&'a PackageName, ListedUpdate>,
+    packages: HashMap<&'a PackageId, ListedUpdate>,
     patches: HashMap<PatchName, ListedUpdate>,
 }
 
@@ -328,7 +328,7 @@ impl<'a> GroupObservation<'a> {
 
         // Later groups do not wait for a blocked drain if another node has tested the package.
         let is_blocked = node.blocked_drain().is_some() || ctx.rules.drains.is_overdue(node);
-        let is_awaited = |name: &PackageName| !is_blocked || !ctx.rules.is_proven(name);
+        let is_awaited = |name: &PackageId| !is_blocked || !ctx.rules.is_proven(name);
 
         // A reboot requirement that persists after a reboot does not block later groups.
         let reboot_delayed = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
@@ -418,7 +418,7 @@ impl<'a> GroupObservation<'a> {
     /// the groups that wait for this group.
     fn status_among(&self, all: &[Self], ctx: &PlanContext<'_, '_>) -> GroupStatus {
         let later: Vec<_> = all.iter().filter(|other| other.wave > self.wave).collect();
-        let before = find_group_status(&ctx.input.standings.groups, self.name);
+        let before = find_group_status(&ctx.input.rollout_statuses.groups, self.name);
         self.group_status(&later, before, ctx)
     }
 

@@ -5,7 +5,7 @@ use updates_api::api::{
     Change, DrainMode, FailureCause, Outcome, PeriodResult, Phase, PlannedReboot, Reason, Step,
     Tristate, UpdateTransaction, Version, Work,
 };
-use updates_api::{HealthResult, PackageName};
+use updates_api::{HealthResult, PackageId};
 
 use super::route::Route;
 use super::{ActiveUpdate, BANNED_KERNEL_MESSAGE, CHECK_HEALTH, SKIPPED_MESSAGE};
@@ -175,7 +175,7 @@ impl ActiveUpdate<'_, '_> {
     /// Adds the versions that take effect with the reboot, but that `t` has not installed, to its period.
     pub(super) fn record_activation(&self, t: &mut UpdateTransaction) {
         self.record_kernel(t);
-        let has_kernel = t.packages.iter().any(PackageName::is_kernel);
+        let has_kernel = t.packages.iter().any(PackageId::is_kernel);
         let Some(period) = t.periods.last_mut() else {
             return;
         };
@@ -320,7 +320,7 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Returns the packages of the transaction that the update agent did not skip.
-    pub(super) fn installable_packages(&self) -> Vec<PackageName> {
+    pub(super) fn installable_packages(&self) -> Vec<PackageId> {
         let skipped = self
             .progress
             .map(|p| p.skipped_packages.as_slice())

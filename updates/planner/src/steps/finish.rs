@@ -8,7 +8,7 @@ use updates_api::api::{
     Outcome, PeriodResult, Phase, PlannedReboot, Reason, RollbackOutcome, Step, Tristate,
     UpdateBackoff, UpdateTransaction, Version, Work,
 };
-use updates_api::{NodeCordon, PackageName, WindowGate};
+use updates_api::{NodeCordon, PackageId, WindowGate};
 
 use super::route::{Route, TransactionBuilder};
 use super::{ActiveUpdate, rollback, store};
@@ -227,7 +227,7 @@ impl ActiveUpdate<'_, '_> {
 
     /// Returns an OS package that the host lacks after an apparently successful update. For
     /// example, an administrator has downgraded the package.
-    fn missing_package(&self) -> Option<PackageName> {
+    fn missing_package(&self) -> Option<PackageId> {
         let t = self.transaction;
         let status = self.status?;
         let has_succeeded = t.host_modified() && t.failure.is_none();

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{DrainMode, PlannedReboot, Reboots, Step, UpdateTransaction, Work};
 use updates_api::upgrade_plan::PlanRun;
-use updates_api::{NodeRequest, PackageName, PatchName, TransactionId};
+use updates_api::{NodeRequest, PackageId, PatchName, TransactionId};
 
 use crate::due::eligibility::transaction_id;
 use crate::due::trial::DueTrial;
@@ -84,7 +84,7 @@ impl TransactionBuilder<'_> {
     /// Installs the given versions, or only reboots the host if there are none.
     pub(crate) fn update(
         &self,
-        packages: Vec<PackageName>,
+        packages: Vec<PackageId>,
         patches: Vec<PatchName>,
     ) -> UpdateTransaction {
         self.installation(packages, patches, false)
@@ -183,7 +183,7 @@ impl TransactionBuilder<'_> {
     /// The download can add a drain, and the installation can add or remove the reboot.
     fn installation(
         &self,
-        packages: Vec<PackageName>,
+        packages: Vec<PackageId>,
         patches: Vec<PatchName>,
         is_drained: bool,
     ) -> UpdateTransaction {
@@ -201,7 +201,7 @@ impl TransactionBuilder<'_> {
         let reboot = PlannedReboot::of(
             self.reboot,
             !packages.is_empty(),
-            packages.iter().any(PackageName::is_kernel),
+            packages.iter().any(PackageId::is_kernel),
         );
 
         let route = Route {

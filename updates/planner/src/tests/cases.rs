@@ -206,7 +206,9 @@ fn with_plan<T>(
     read: impl FnOnce(UpdatePlan<'_>) -> T,
 ) -> T {
     let (state, mut stored) = ((alerts, operation), RolloutStatuses::default());
-    stored.canary = with_stored_plan(state, &stored, spec, hosts, |plan| plan.standings.canary);
+    stored.diagnosis = with_stored_plan(state, &stored, spec, hosts, |plan| {
+        plan.rollout_statuses.diagnosis
+    });
     with_stored_plan(state, &stored, spec, hosts, read)
 }
 
@@ -243,7 +245,7 @@ fn next_transaction(host: Host) -> UpdateTransaction {
 /// Runs the planner once, and passes the plan to `read`.
 fn with_stored_plan<T>(
     (alerts, operation): (&AlertState, &OperationState),
-    standings: &RolloutStatuses,
+    rollout_statuses: &RolloutStatuses,
     spec: &UpdateManagerSpec,
     hosts: &[Host],
     read: impl FnOnce(UpdatePlan<'_>) -> T,
@@ -263,7 +265,7 @@ fn with_stored_plan<T>(
     let decision = plan_updates(
         &PlanInput {
             spec: Some(spec),
-            standings,
+            rollout_statuses,
             cluster_reports: &[],
             nodes: &nodes,
             locks: &locks,
@@ -288,7 +290,7 @@ fn describe_plan(decision: UpdatePlan<'_>) -> String {
         .iter()
         .map(|(name, n)| format!("{name} {}", next(n)))
         .collect();
-    for ban in decision.standings.canary.bans {
+    for ban in decision.rollout_statuses.diagnosis.bans {
         let bans: Vec<_> = ban.versions.iter().map(ToString::to_string).collect();
         lines.push(format!("learns: bans {bans:?}"));
     }

@@ -152,10 +152,10 @@ fn follows_upstream(updates: Result<Value, String>) -> bool {
 
     let node = node("p1", &[], json!({}));
     let nodes = [NodeInput::from(&node)];
-    let run_planner = |standings: &RolloutStatuses| {
+    let run_planner = |rollout_statuses: &RolloutStatuses| {
         let input = PlanInput {
             spec: Some(&spec),
-            standings,
+            rollout_statuses,
             cluster_reports: &reports,
             nodes: &nodes,
             locks: &[],
@@ -168,7 +168,7 @@ fn follows_upstream(updates: Result<Value, String>) -> bool {
             .nodes
             .iter()
             .any(|(_, next)| matches!(next, NextStep::Act(_)));
-        (plan.standings, acts)
+        (plan.rollout_statuses, acts)
     };
 
     // A report takes effect in the pass after the one that stores the report.
@@ -275,11 +275,11 @@ fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
         updates["since"] = since(hours);
     }
     let healthy_since = before["recovers"].is_null().then(|| since(100));
-    let standings = json!({ "groups": [{
+    let rollout_statuses = json!({ "groups": [{
         "name": "dev", "nodes": 1, "healthySince": healthy_since, "updates": [updates],
         "reboots": { "needed": false, "since": since(100) },
     }] });
-    let standings: RolloutStatuses = serde_json::from_value(standings).unwrap();
+    let rollout_statuses: RolloutStatuses = serde_json::from_value(rollout_statuses).unwrap();
     let nodes: Vec<_> = dev
         .into_iter()
         .chain([node("p1", &[], json!({}))])
@@ -287,7 +287,7 @@ fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
     let inputs: Vec<_> = nodes.iter().map(NodeInput::from).collect();
     let input = PlanInput {
         spec: Some(&spec),
-        standings: &standings,
+        rollout_statuses: &rollout_statuses,
         cluster_reports: &[],
         nodes: &inputs,
         locks: &[],
@@ -296,7 +296,7 @@ fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
         alerts: &AlertState::Quiet,
     };
     let plan = plan_updates(&input, now());
-    let dev = &plan.standings.groups[0];
+    let dev = &plan.rollout_statuses.groups[0];
     let held = if dev.unhealthy_reason.is_some() {
         ", held"
     } else {

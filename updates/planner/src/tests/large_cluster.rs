@@ -28,7 +28,7 @@ fn package(n: usize) -> String {
 struct Cluster {
     /// The spec, or `None` if the spec is invalid.
     spec: Option<UpdateManagerSpec>,
-    standings: RolloutStatuses,
+    rollout_statuses: RolloutStatuses,
     nodes: Vec<SimulatedNode>,
 }
 
@@ -80,7 +80,7 @@ impl Cluster {
         Self {
             nodes: nodes.collect(),
             spec: Some(spec),
-            standings: RolloutStatuses::default(),
+            rollout_statuses: RolloutStatuses::default(),
         }
     }
 
@@ -113,7 +113,7 @@ impl Cluster {
         }
         let proven = (0..3).map(|n| Version::Package(package(n).parse().unwrap()));
         let id = "0123456789abcdef".parse().unwrap();
-        self.standings.canary.evidence.push(Period {
+        self.rollout_statuses.diagnosis.evidence.push(Period {
             versions: proven.collect(),
             result: PeriodResult::Passed,
             ..Period::new("canary", &id, Change::Install, now())
@@ -128,7 +128,7 @@ impl Cluster {
         let nodes: Vec<_> = self.nodes.iter().map(NodeInput::from).collect();
         let input = PlanInput {
             spec,
-            standings: &self.standings,
+            rollout_statuses: &self.rollout_statuses,
             cluster_reports: &[],
             nodes: &nodes,
             locks: &[],
@@ -323,7 +323,7 @@ fn the_evidence_of_a_point_release_on_5000_nodes_fits_into_etcd() {
     let failure = json!({ "reason": "HealthCheckFailed", "check": "network/dns", "message": "x".repeat(1024), "at": now() });
 
     // Every fiftieth node fails with the whole release, and each other node passes with a part.
-    let evidence = &mut cluster.standings.canary.evidence;
+    let evidence = &mut cluster.rollout_statuses.diagnosis.evidence;
     for node in 0..5000 {
         if node % 50 == 49 {
             evidence.push(Period {
@@ -349,7 +349,7 @@ fn the_evidence_of_a_point_release_on_5000_nodes_fits_into_etcd() {
     assert!(json!(all).to_string().len() > 3_000_000);
 
     let stored = cluster.with_input(cluster.spec.as_ref(), |input| {
-        plan_updates(input, now()).standings.canary
+        plan_updates(input, now()).rollout_statuses.diagnosis
     });
     assert_eq!(stored.suspects[0].versions.len(), 500);
     assert!(json!(stored).to_string().len() < 500_000);

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use system::{ErrorKind, Machine, Result};
 use updates_api::api::{PackageSelection, RecordState, RollbackTrigger};
-use updates_api::{BannedPackages, PackageName, TransactionId};
+use updates_api::{BannedPackages, PackageId, TransactionId};
 use updates_packages::{Downgrader, PackageManager, PackageTransaction, PackageUpgrade, rollback};
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -23,7 +23,7 @@ pub struct Package {
 /// The repository of the host under test.
 pub trait Fixture {
     /// Returns the name of a build in the syntax of the package manager.
-    fn id(&self, name: &str, version: u8) -> PackageName;
+    fn id(&self, name: &str, version: u8) -> PackageId;
 
     /// Installs the packages with version 1 without offering them, and offers the other packages.
     fn publish(&self, packages: &[Package]);
@@ -81,14 +81,14 @@ struct Contract<'a> {
 }
 
 impl Contract<'_> {
-    fn ids(&self, names: &[&str], version: u8) -> BTreeSet<PackageName> {
+    fn ids(&self, names: &[&str], version: u8) -> BTreeSet<PackageId> {
         names
             .iter()
             .map(|name| self.fixture.id(name, version))
             .collect()
     }
 
-    async fn installed(&self) -> Result<BTreeSet<PackageName>> {
+    async fn installed(&self) -> Result<BTreeSet<PackageId>> {
         self.manager.installed(self.host).await
     }
 

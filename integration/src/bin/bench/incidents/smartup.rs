@@ -126,8 +126,8 @@ fn ensure_available(scene: &Scene, package: &str) -> Result<()> {
 
 fn status_of(manager_status: &Value, updates: &[Value]) -> Status {
     let mut status = Status {
-        suspects: versions(&manager_status["canary"]["suspects"]),
-        bans: versions(&manager_status["canary"]["bans"]),
+        suspects: versions(&manager_status["diagnosis"]["suspects"]),
+        bans: versions(&manager_status["diagnosis"]["bans"]),
         ..Status::default()
     };
 

@@ -15,7 +15,7 @@ use super::version::Version;
 /// Results of the updates that other nodes depend on. Only the controller writes these results.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct CanaryStatus {
+pub struct DiagnosisStatus {
     /// Periods in which a node failed, or first passed with a version that other nodes still lack. The
     /// list starts with the oldest period, and outlasts the nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -32,7 +32,7 @@ pub struct CanaryStatus {
     pub failed_requests: BTreeSet<Version>,
 }
 
-impl CanaryStatus {
+impl DiagnosisStatus {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }

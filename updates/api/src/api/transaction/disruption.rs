@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::PackageName;
+use crate::PackageId;
 use crate::api::listing::AvailableUpdate;
 use crate::api::settings::Reboots;
 
@@ -32,7 +32,7 @@ impl PlannedReboot {
 
 /// Returns true if an update is known to drain the node, for one of its `builds` or for its `reboot`.
 pub fn needs_drain<'a>(
-    builds: impl IntoIterator<Item = &'a AvailableUpdate<PackageName>>,
+    builds: impl IntoIterator<Item = &'a AvailableUpdate<PackageId>>,
     reboot: PlannedReboot,
 ) -> bool {
     reboot == PlannedReboot::Yes || builds.into_iter().any(AvailableUpdate::disrupts_pods)

@@ -21,7 +21,7 @@ use super::settings::Reboots;
 use crate::api::PlanRun;
 use crate::schema;
 use crate::values::string_enum::choice;
-use crate::{BootId, MetadataKey, NodeRequest, PackageName, PatchName, ServiceName, TransactionId};
+use crate::{BootId, MetadataKey, NodeRequest, PackageId, PatchName, ServiceName, TransactionId};
 
 choice! {
     /// Kind of work that an update does.
@@ -111,7 +111,7 @@ pub struct UpdateTransaction {
     /// Package versions to install. A package that depends on an unlisted version is skipped
     /// and reported in `status.progress.skippedPackages`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub packages: Vec<PackageName>,
+    pub packages: Vec<PackageId>,
     /// Live patches to install.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub patches: Vec<PatchName>,
@@ -471,7 +471,7 @@ pub struct AgentProgress {
     /// Packages that are not installed because they depend on builds outside this update. Set from
     /// the `Downloading` phase onward.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub skipped_packages: Vec<PackageName>,
+    pub skipped_packages: Vec<PackageId>,
     /// True if the live patches are not installed because the live patching tool would have made
     /// other changes too. Set from the `Installing` phase onward.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -580,8 +580,8 @@ impl UpdateRun {
 
     /// Sets `package_names` of the history entry to as many names from `packages` as fit in 256
     /// bytes as a sentence, and counts the other names.
-    pub fn set_package_names<'a>(&mut self, packages: impl Iterator<Item = &'a PackageName>) {
-        let names: Vec<&str> = packages.map(PackageName::name).collect();
+    pub fn set_package_names<'a>(&mut self, packages: impl Iterator<Item = &'a PackageId>) {
+        let names: Vec<&str> = packages.map(PackageId::name).collect();
         let kept = (1..=names.len())
             .take_while(|shown| {
                 config::shorten_list(&names, *shown, ", ").len() <= MAX_NAMES_LENGTH

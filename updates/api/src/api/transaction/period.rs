@@ -15,7 +15,7 @@ use crate::api::baseline::Probe;
 use crate::api::version::Version;
 use crate::schema;
 use crate::values::string_enum::choice;
-use crate::{BootId, PackageName, TransactionId};
+use crate::{BootId, PackageId, TransactionId};
 
 /// Maximum number of periods in the evidence of one node. That is half a year of weekly updates.
 pub const MAX_NODE_PERIODS: usize = 32;
@@ -219,7 +219,7 @@ impl Period {
         }
     }
 
-    pub fn packages(&self) -> impl Iterator<Item = &PackageName> {
+    pub fn packages(&self) -> impl Iterator<Item = &PackageId> {
         self.versions.iter().filter_map(|version| match version {
             Version::Package(package) if !package.is_k3s_update() => Some(package),
             _ => None,
@@ -250,7 +250,7 @@ impl Period {
 pub struct InstalledUpdate<'a> {
     pub period: &'a Period,
     /// The packages that no later rollback has removed.
-    pub packages: Vec<&'a PackageName>,
+    pub packages: Vec<&'a PackageId>,
     /// True if the host has booted with the update, and has passed its node checks in that boot.
     pub has_good_boot: bool,
     /// True if the controller has requested such a boot. Only then has the node been compared with its

@@ -72,7 +72,7 @@ pub(super) fn due(
     let manager = cluster.manager.as_deref();
     let bans = manager
         .iter()
-        .flat_map(|manager| &manager.status.standings.canary.bans);
+        .flat_map(|manager| &manager.status.rollout_statuses.diagnosis.bans);
     let last_ban = bans.map(|ban| ban.at.clone()).max();
     let is_banned_after = |at: &Time| last_ban.as_ref().is_some_and(|ban| ban > at);
 

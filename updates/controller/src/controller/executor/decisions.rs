@@ -18,7 +18,7 @@ use crate::controller::observed::{NodeView, ObservedCluster};
 pub(in crate::controller) struct NodeDecisions {
     /// The next step for each node, by node name.
     pub(in crate::controller) nodes: BTreeMap<String, NextStep>,
-    pub(in crate::controller) standings: RolloutStatuses,
+    pub(in crate::controller) rollout_statuses: RolloutStatuses,
     /// The patch status of each node, by node name.
     pub(in crate::controller) assessments: BTreeMap<String, node_status::NodeAssessment>,
     pub(in crate::controller) webhook: WebhookStatus,
@@ -49,7 +49,7 @@ impl NodeDecisions {
         let UpdatePlan {
             nodes,
             unlock,
-            mut standings,
+            mut rollout_statuses,
             outages,
             is_calm,
             awaiting_drain,
@@ -57,7 +57,7 @@ impl NodeDecisions {
             watches,
             holds: _,
         } = decision;
-        standings.exposures = updates_planner::track_exposures(input, now);
+        rollout_statuses.exposures = updates_planner::track_exposures(input, now);
 
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
             // Between two trials, the node stays in maintenance.
@@ -82,7 +82,7 @@ impl NodeDecisions {
                 .into_iter()
                 .map(|(name, next)| (name.to_owned(), next))
                 .collect(),
-            standings,
+            rollout_statuses,
             assessments,
             webhook,
             outages,

@@ -250,13 +250,15 @@ impl Executor {
         now: Timestamp,
     ) -> NodeDecisions {
         let status = cluster.manager.as_ref().map(|m| &m.status);
-        let mut standings = status.map(|s| s.standings.clone()).unwrap_or_default();
+        let mut rollout_statuses = status
+            .map(|s| s.rollout_statuses.clone())
+            .unwrap_or_default();
         if let Some(annotation) = cluster
             .manager
             .as_ref()
             .and_then(|m| m.release_requested.as_ref())
         {
-            standings.canary.apply_release(annotation);
+            rollout_statuses.diagnosis.apply_release(annotation);
         }
 
         let plans = due_plans(cluster, now);
@@ -264,7 +266,7 @@ impl Executor {
         let locks: Vec<_> = slots.iter().map(UpdateSlot::lock).collect();
         let input = PlanInput {
             spec: spec_of(cluster),
-            standings: &standings,
+            rollout_statuses: &rollout_statuses,
             cluster_reports: &cluster.cluster_reports,
             nodes: &nodes,
             locks: &locks,

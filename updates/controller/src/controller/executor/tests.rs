@@ -129,7 +129,7 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
         assessments: BTreeMap::new(),
         webhook: WebhookStatus::default(),
         nodes,
-        standings: RolloutStatuses::default(),
+        rollout_statuses: RolloutStatuses::default(),
         outages: None,
         notices: vec![],
         unlock: vec![],

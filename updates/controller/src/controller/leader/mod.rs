@@ -265,7 +265,7 @@ impl LeadingController {
         let mut plan = plan_writes(&cluster, &decided, rollout.as_ref(), now);
         self.metrics.passes.observe(started.elapsed().as_secs_f64());
 
-        if let Some(rollout_status) = &decided.standings.cluster {
+        if let Some(rollout_status) = &decided.rollout_statuses.cluster {
             publisher.publish(&self.client, rollout_status, now).await;
         }
 

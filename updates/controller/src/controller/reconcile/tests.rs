@@ -69,7 +69,7 @@ fn hosts_receive_only_the_kernels_among_the_bans_and_suspects() {
         "versions": ["linux-image-6.2-amd64=1", "bash=5", Version::of_kernel("6.2-amd64"), Version::of_kernel("6.3-amd64")],
         "failure": { "reason": "RebootFailed", "message": "no boot", "at": now() }, "nextStep": "Decide",
     });
-    let mut canary = CanaryStatus::default();
+    let mut canary = DiagnosisStatus::default();
     canary
         .suspects
         .push(serde_json::from_value(suspect).unwrap());
@@ -92,13 +92,18 @@ fn a_suspect_is_announced_once_and_remains_in_the_condition() {
     });
     let mut manager = Arc::unwrap_or_clone(cluster(&[]).manager.unwrap());
     manager.status =
-        serde_json::from_value(serde_json::json!({ "canary": { "suspects": [suspect] } })).unwrap();
+        serde_json::from_value(serde_json::json!({ "diagnosis": { "suspects": [suspect] } }))
+            .unwrap();
 
     let events = new_suspects(&UpdateManagerStatus::default(), &manager.status);
     assert!(events[0].is_warning);
     assert_eq!(new_suspects(&manager.status, &manager.status), []);
     assert_eq!(
-        blocked_reason(&manager, &manager.status.standings, Timestamp::UNIX_EPOCH),
+        blocked_reason(
+            &manager,
+            &manager.status.rollout_statuses,
+            Timestamp::UNIX_EPOCH
+        ),
         Some(("Suspect", events[0].note.clone()))
     );
 }
@@ -109,7 +114,7 @@ fn a_ban_is_announced_once() {
         "node": "h1", "transaction": "0123456789abcdef", "versions": ["bash-5-1.noarch"], "at": now(), "message": "it crashed",
     });
     let status =
-        serde_json::from_value(serde_json::json!({ "canary": { "bans": [ban] } })).unwrap();
+        serde_json::from_value(serde_json::json!({ "diagnosis": { "bans": [ban] } })).unwrap();
 
     let events = new_suspects(&UpdateManagerStatus::default(), &status);
     assert!(events[0].is_warning);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::rpm::arch_of;
 use crate::rpm::capability::{Dependency, marks_install_only, name_of};
@@ -14,10 +14,10 @@ pub(super) struct Need<'a> {
     /// The unmet dependency, for messages.
     pub subject: String,
     /// The builds that meet the need, in order of preference.
-    pub options: Vec<&'a PackageName>,
+    pub options: Vec<&'a PackageId>,
 }
 
-type Build<'a> = (&'a PackageName, &'a Metadata);
+type Build<'a> = (&'a PackageId, &'a Metadata);
 
 /// Builds by package name or capability name.
 struct Index<'a>(BTreeMap<&'a str, Vec<Build<'a>>>);
@@ -49,9 +49,9 @@ impl<'a> Index<'a> {
 pub(super) struct Graph<'a> {
     catalog: &'a Catalog,
     /// A map from an installed build to its updates, from the oldest to the newest version.
-    pub updates: BTreeMap<&'a PackageName, Vec<&'a PackageName>>,
+    pub updates: BTreeMap<&'a PackageId, Vec<&'a PackageId>>,
     /// The inverse of `updates`.
-    pub replaced: BTreeMap<&'a PackageName, &'a PackageName>,
+    pub replaced: BTreeMap<&'a PackageId, &'a PackageId>,
     installed_names: Index<'a>,
     installed_providers: Index<'a>,
     /// The installed builds that require or conflict with a capability.
@@ -90,14 +90,14 @@ impl<'a> Graph<'a> {
         }
 
         for (old, updates) in &mut graph.updates {
-            let is_renamed = |new: &PackageName| new.name() != old.name();
+            let is_renamed = |new: &PackageId| new.name() != old.name();
             updates.sort_by(|a, b| is_renamed(a).cmp(&is_renamed(b)).then(a.cmp_version(b)));
         }
         graph
     }
 
     /// Returns the newest installed build of the same package, if that build is older than `new`.
-    pub(super) fn predecessor(&self, new: &PackageName) -> Option<&'a PackageName> {
+    pub(super) fn predecessor(&self, new: &PackageId) -> Option<&'a PackageId> {
         self.installed_names
             .get(new.name())
             .map(|(old, _)| old)
@@ -107,7 +107,7 @@ impl<'a> Graph<'a> {
     }
 
     /// Returns true if the offered build is an update, or a package that is not installed.
-    pub(super) fn is_lacking(&self, new: &PackageName) -> bool {
+    pub(super) fn is_lacking(&self, new: &PackageId) -> bool {
         let mut installed = self.installed_names.get(new.name());
         self.replaced.contains_key(new) || !installed.any(|(old, _)| is_compatible(old, new))
     }
@@ -154,11 +154,7 @@ impl<'a> Graph<'a> {
 
     /// Returns the lacking builds that meet a dependency of `dependent`. Updates come first, from
     /// the oldest. New packages start with the newest, because the package manager selects them.
-    fn providers(
-        &self,
-        dependency: &Dependency<'_>,
-        dependent: &PackageName,
-    ) -> Vec<&'a PackageName> {
+    fn providers(&self, dependency: &Dependency<'_>, dependent: &PackageId) -> Vec<&'a PackageId> {
         let (mut updates, mut added): (Vec<_>, Vec<_>) = self
             .offered_providers
             .meeting(dependency)
@@ -301,7 +297,7 @@ impl<'a> Graph<'a> {
 }
 
 /// Returns true if a build of one architecture can replace a build of the other architecture.
-fn is_compatible(a: &PackageName, b: &PackageName) -> bool {
+fn is_compatible(a: &PackageId, b: &PackageId) -> bool {
     let a = arch_of(a);
     let b = arch_of(b);
     a == b || a == "noarch" || b == "noarch"

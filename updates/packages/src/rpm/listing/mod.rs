@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Machine, Result};
 use updates_api::api::{BlockCause, PackageSelection, SecurityFix};
-use updates_api::{BannedPackages, PackageName};
+use updates_api::{BannedPackages, PackageId};
 
 use self::graph::Graph;
 use super::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
@@ -31,7 +31,7 @@ pub(crate) async fn available(
     manager: &impl Frontend,
     host: &Machine,
     selection: &PackageSelection,
-    known_fixes: &[(PackageName, SecurityFix)],
+    known_fixes: &[(PackageId, SecurityFix)],
 ) -> Result<AvailableUpgrades> {
     let policy = if selection.ignore_host_policy {
         Policy::default()
@@ -108,7 +108,7 @@ async fn is_offered(
     manager: &impl Frontend,
     host: &Machine,
     catalog: &Catalog,
-    builds: &[PackageName],
+    builds: &[PackageId],
 ) -> Result<bool> {
     if builds.is_empty() {
         return Ok(false);
@@ -122,8 +122,8 @@ async fn is_offered(
 
 /// Records each newer kernel as a fix. `parts` has the installed builds with the files of the running
 /// flavor. A metapackage has no files, but has the same version.
-fn add_kernel_fixes(catalog: &mut Catalog, parts: &[PackageName]) {
-    let is_part = |build: &&PackageName| {
+fn add_kernel_fixes(catalog: &mut Catalog, parts: &[PackageId]) {
+    let is_part = |build: &&PackageId| {
         parts.contains(build)
             || (build.is_kernel() && parts.iter().any(|part| part.cmp_version(build).is_eq()))
     };
@@ -144,10 +144,10 @@ fn add_kernel_fixes(catalog: &mut Catalog, parts: &[PackageName]) {
 
 /// Adds the known fixes that an offered build includes, but that no advisory covers anymore. Fedora
 /// and EPEL can drop an advisory together with the superseded build.
-fn restore_fixes(catalog: &mut Catalog, known_fixes: &[(PackageName, SecurityFix)]) {
+fn restore_fixes(catalog: &mut Catalog, known_fixes: &[(PackageId, SecurityFix)]) {
     for (build, fix) in known_fixes {
         let includes =
-            |new: &PackageName| new.name() == build.name() && new.cmp_version(build).is_ge();
+            |new: &PackageId| new.name() == build.name() && new.cmp_version(build).is_ge();
         if catalog.offered.keys().any(includes) && !catalog.fixes.keys().any(includes) {
             let advisories = catalog.fixes.entry(build.clone()).or_default();
             advisories.add(fix.names.iter().cloned(), fix.severity);
@@ -169,8 +169,8 @@ pub(crate) async fn download_size(
 pub(crate) async fn offered_sizes(
     manager: &impl Frontend,
     host: &Machine,
-    builds: &BTreeSet<PackageName>,
-) -> Result<BTreeMap<PackageName, u64>> {
+    builds: &BTreeSet<PackageId>,
+) -> Result<BTreeMap<PackageId, u64>> {
     let names = builds.iter().map(|p| p.name().to_owned()).collect();
     let offered = manager.providers(host, &Policy::default(), &names).await?;
     Ok(builds
@@ -197,7 +197,7 @@ async fn partial_upgrade(
     catalog: &Catalog,
 ) -> Result<PackageTransaction> {
     let requested = selection::newest_allowed(catalog);
-    let dry_run = async |subset: &BTreeSet<PackageName>| manager.dry_run(host, subset).await;
+    let dry_run = async |subset: &BTreeSet<PackageId>| manager.dry_run(host, subset).await;
     let resolved = resolve_requested(&requested, &BannedPackages::default(), dry_run).await?;
     Ok(resolved.transaction)
 }

@@ -1,6 +1,6 @@
 //! Recognizes the packages of a later release of the distribution.
 
-use updates_api::PackageName;
+use updates_api::PackageId;
 
 use crate::distribution::Release;
 use crate::rpm::catalog::{Catalog, Metadata};
@@ -9,7 +9,7 @@ use crate::rpm::catalog::{Catalog, Metadata};
 pub(super) fn candidate_of_later_release<'a>(
     catalog: &'a Catalog,
     release: &Release,
-) -> Option<&'a PackageName> {
+) -> Option<&'a PackageId> {
     let major = release
         .version
         .split('.')
@@ -30,7 +30,7 @@ pub(super) fn candidate_of_later_release<'a>(
 }
 
 /// Returns the number in a tag such as `.el9_4` or `.fc41`.
-fn dist_tag(build: &PackageName) -> Option<u32> {
+fn dist_tag(build: &PackageId) -> Option<u32> {
     let version = build.version();
     let (_, release) = version.rsplit_once('-')?;
     release.split(['.', '_', '+']).find_map(|word| {
@@ -44,7 +44,7 @@ fn dist_tag(build: &PackageName) -> Option<u32> {
 /// Returns true if `old` defines the release, and `new` defines another release. RHEL delivers its
 /// minor releases as updates, but a service pack of SUSE needs a migration. The version of a rolling
 /// release is a date, which has no series.
-fn changes_release(old: &PackageName, metadata: &Metadata, new: &PackageName) -> bool {
+fn changes_release(old: &PackageId, metadata: &Metadata, new: &PackageId) -> bool {
     if metadata.has_capability("system-release") {
         old.major_version() != new.major_version()
     } else {
@@ -74,11 +74,7 @@ mod tests {
                 false,
             ),
         ] {
-            let build = |version| {
-                format!("a-{version}.noarch")
-                    .parse::<PackageName>()
-                    .unwrap()
-            };
+            let build = |version| format!("a-{version}.noarch").parse::<PackageId>().unwrap();
             let metadata = Metadata {
                 provides: [provides.to_owned()].into(),
                 ..Metadata::default()

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use updates_api::api::{BlockCause, SecurityFix};
-use updates_api::{NamePattern, PackageName, UpdateImpact};
+use updates_api::{NamePattern, PackageId, UpdateImpact};
 
 use super::graph::{Graph, Need};
 use crate::rpm::catalog::{Block, Catalog, Metadata};
@@ -52,15 +52,15 @@ pub(super) fn select_updates(
 }
 
 /// Returns the newest update of each package that no lock, vendor or priority rules out.
-pub(super) fn newest_allowed(catalog: &Catalog) -> BTreeSet<PackageName> {
+pub(super) fn newest_allowed(catalog: &Catalog) -> BTreeSet<PackageId> {
     let selection = Selection::new(catalog, &[]);
-    let is_allowed = |new: &PackageName| {
+    let is_allowed = |new: &PackageId| {
         matches!(
             selection.blocks.get(new),
             None | Some((BlockCause::KeptBack, _))
         )
     };
-    let priority = |new: &PackageName| catalog.offered.get(new).map(|b| catalog.priority(b));
+    let priority = |new: &PackageId| catalog.offered.get(new).map(|b| catalog.priority(b));
 
     let newest = selection.graph.updates.values().filter_map(|updates| {
         let allowed = updates.iter().rev().copied().filter(|new| is_allowed(new));
@@ -72,10 +72,10 @@ pub(super) fn newest_allowed(catalog: &Catalog) -> BTreeSet<PackageName> {
 struct Selection<'a> {
     catalog: &'a Catalog,
     graph: Graph<'a>,
-    needs: BTreeMap<&'a PackageName, Vec<Need<'a>>>,
-    blocks: BTreeMap<&'a PackageName, Block>,
+    needs: BTreeMap<&'a PackageId, Vec<Need<'a>>>,
+    blocks: BTreeMap<&'a PackageId, Block>,
     /// The security versions of each package name, from the oldest to the newest.
-    fixes: BTreeMap<&'a str, Vec<&'a PackageName>>,
+    fixes: BTreeMap<&'a str, Vec<&'a PackageId>>,
 }
 
 impl<'a> Selection<'a> {
@@ -118,17 +118,17 @@ impl<'a> Selection<'a> {
         this
     }
 
-    fn is_installable(&self, new: &PackageName) -> bool {
+    fn is_installable(&self, new: &PackageId) -> bool {
         !self.blocks.contains_key(new)
     }
 
-    fn updates(&self, old: &PackageName) -> &[&'a PackageName] {
+    fn updates(&self, old: &PackageId) -> &[&'a PackageId] {
         self.graph.updates.get(old).map_or(&[], Vec::as_slice)
     }
 
     /// Returns a block if the package manager prefers another vendor or repository. An installation
     /// of the exact build would override that preference.
-    fn pin(&self, new: &PackageName, build: &Metadata) -> Option<Block> {
+    fn pin(&self, new: &PackageId, build: &Metadata) -> Option<Block> {
         let catalog = self.catalog;
         if catalog.candidates.contains(new) {
             return None;
@@ -249,7 +249,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Returns the builds that `new` pulls in, with one build per package.
-    fn requires(&self, new: &PackageName) -> Vec<&'a PackageName> {
+    fn requires(&self, new: &PackageId) -> Vec<&'a PackageId> {
         let mut required: Vec<_> = self
             .needs
             .get(new)
@@ -270,7 +270,7 @@ impl<'a> Selection<'a> {
         required
     }
 
-    fn installed(&self, new: &PackageName) -> Option<&'a PackageName> {
+    fn installed(&self, new: &PackageId) -> Option<&'a PackageId> {
         self.graph
             .replaced
             .get(new)
@@ -279,7 +279,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Returns the security versions that are newer than `old`, from the oldest to the newest.
-    fn missing_fixes(&self, old: &PackageName) -> impl DoubleEndedIterator<Item = &'a PackageName> {
+    fn missing_fixes(&self, old: &PackageId) -> impl DoubleEndedIterator<Item = &'a PackageId> {
         self.fixes
             .get(old.name())
             .into_iter()
@@ -288,7 +288,7 @@ impl<'a> Selection<'a> {
             .filter(move |fix| fix.cmp_version(old).is_gt())
     }
 
-    fn security(&self, new: &PackageName) -> Option<SecurityFix> {
+    fn security(&self, new: &PackageId) -> Option<SecurityFix> {
         let old = self.installed(new)?;
         let missing = self.missing_fixes(old);
         let included: Vec<_> = missing.filter(|fix| includes(new, fix)).collect();
@@ -314,7 +314,7 @@ impl<'a> Selection<'a> {
         })
     }
 
-    fn describe(&self, new: &PackageName) -> PackageUpgrade {
+    fn describe(&self, new: &PackageId) -> PackageUpgrade {
         let build = self.catalog.offered.get(new);
         PackageUpgrade {
             package: new.clone(),
@@ -327,7 +327,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    fn describe_blocked(&self, new: &PackageName) -> Option<BlockedUpgrade> {
+    fn describe_blocked(&self, new: &PackageId) -> Option<BlockedUpgrade> {
         let (cause, message) = self.blocks.get(new)?.clone();
         Some(BlockedUpgrade {
             upgrade: self.describe(new),
@@ -337,7 +337,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Returns the newest fix for an installed build, unless an installable build includes the fix.
-    fn blocked_fix(&self, old: &PackageName) -> Option<BlockedUpgrade> {
+    fn blocked_fix(&self, old: &PackageId) -> Option<BlockedUpgrade> {
         let fix = self.missing_fixes(old).next_back()?;
         let mut fixed = self.updates(old).iter().filter(|new| includes(new, fix));
         if fixed.clone().any(|new| self.is_installable(new)) {
@@ -357,7 +357,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Returns the newest update from the selected sources, if that update is blocked.
-    fn blocked_update(&self, old: &PackageName) -> Option<BlockedUpgrade> {
+    fn blocked_update(&self, old: &PackageId) -> Option<BlockedUpgrade> {
         let newest = self.updates(old).iter().rfind(|new| {
             !matches!(
                 self.blocks.get(**new),
@@ -372,7 +372,7 @@ impl<'a> Selection<'a> {
 }
 
 /// Returns true if `new` includes the security version `fix`, or obsoletes the vulnerable package.
-fn includes(new: &PackageName, fix: &PackageName) -> bool {
+fn includes(new: &PackageId, fix: &PackageId) -> bool {
     new.name() != fix.name() || new.cmp_version(fix).is_ge()
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use crate::node_status::takes_updates;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{AvailableUpdate, SecurityDelays, UpdateTransaction, Version, Work};
-use updates_api::{PackageName, WindowGate, window_gate};
+use updates_api::{PackageId, WindowGate, window_gate};
 
 use super::UpdateFilter;
 use crate::due::group_rules::GroupRules;
@@ -142,7 +142,7 @@ impl<'a> CanaryWaits<'a> {
         rules: &UpdateFilter<'_>,
     ) -> bool {
         // A newer version never restarts the wait of a fix that an earlier version had on the canary.
-        let has_waited = |build: &AvailableUpdate<PackageName>| {
+        let has_waited = |build: &AvailableUpdate<PackageId>| {
             let Some(since) = build.fix_since().filter(|since| *since < build.since.0) else {
                 return false;
             };

@@ -1,7 +1,7 @@
 //! The effect of `smartup updates run --package` and `--cve` on one node.
 
 use jiff::Timestamp;
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::{AvailableUpdate, FixLookup};
 
 use crate::input::NodeInput;
@@ -43,7 +43,7 @@ impl<'a> RequestedFix<'a> {
     }
 
     /// Returns true if `item` is a requested fix that the node should install now.
-    pub(super) fn selects(self, item: &AvailableUpdate<PackageName>) -> bool {
+    pub(super) fn selects(self, item: &AvailableUpdate<PackageId>) -> bool {
         self.released.is_some_and(|lookup| lookup.selects(item))
     }
 }

@@ -4,13 +4,13 @@
 
 use std::collections::{HashMap, HashSet};
 
-use updates_api::PackageName;
+use updates_api::PackageId;
 use updates_api::api::GroupUpdates;
 
 /// Name and architecture of a package.
 type Package<'a> = (&'a str, Option<&'a str>);
 
-pub(crate) fn newest_tested(updates: &[GroupUpdates]) -> HashMap<Package<'_>, &PackageName> {
+pub(crate) fn newest_tested(updates: &[GroupUpdates]) -> HashMap<Package<'_>, &PackageId> {
     let mut newest = HashMap::new();
     for build in updates
         .iter()
@@ -38,10 +38,10 @@ pub(super) enum Precedence {
 
 /// The progress of one earlier group or upstream cluster, by package.
 pub(super) struct Progress<'a> {
-    tested: HashMap<Package<'a>, &'a PackageName>,
+    tested: HashMap<Package<'a>, &'a PackageId>,
     lacked: HashSet<Package<'a>>,
     /// Builds that an overdue update may include without waiting for this group.
-    pub(super) released: HashSet<&'a PackageName>,
+    pub(super) released: HashSet<&'a PackageId>,
 }
 
 impl<'a> Progress<'a> {
@@ -55,7 +55,7 @@ impl<'a> Progress<'a> {
         let lacked: HashSet<_> = updates
             .iter()
             .filter(|updates| updates.since.is_none())
-            .flat_map(|updates| updates.packages.iter().map(PackageName::package))
+            .flat_map(|updates| updates.packages.iter().map(PackageId::package))
             .collect();
 
         let mut released = HashSet::new();
@@ -86,8 +86,8 @@ impl<'a> Progress<'a> {
     /// use for the package.
     pub(super) fn is_ahead_of(
         &self,
-        installed: &PackageName,
-        is_sound: impl Fn(&PackageName) -> bool,
+        installed: &PackageId,
+        is_sound: impl Fn(&PackageId) -> bool,
     ) -> bool {
         match self.tested.get(&installed.package()) {
             Some(tested) => tested.cmp_version(installed).is_gt() && is_sound(tested),

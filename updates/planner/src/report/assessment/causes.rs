@@ -285,7 +285,7 @@ impl Assessor<'_> {
         }
 
         let has_failed = self.plan.is_calm
-            && self.input.standings.canary.suspects.is_empty()
+            && self.input.rollout_statuses.diagnosis.suspects.is_empty()
             && overdue.iter().any(|wait| !wait.failing.is_empty());
         let connection = overdue
             .iter()

@@ -11,7 +11,7 @@ use updates_api::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, Reboots,
     UpdateListing, UpdateManagerSpec, Work,
 };
-use updates_api::{FixReport, MissingFix, PackageName, PatchStatus};
+use updates_api::{FixReport, MissingFix, PackageId, PatchStatus};
 
 use self::outlook::Openings;
 use super::overdue;
@@ -135,7 +135,7 @@ fn suspect_status(needs_person: bool) -> PatchStatus {
 
 /// The available builds of one package, with the permissions that are closest to an installation.
 struct PackageBuilds<'a> {
-    builds: &'a [AvailableUpdate<PackageName>],
+    builds: &'a [AvailableUpdate<PackageId>],
     any: Option<Permission>,
     /// Permission of the builds that contain a fix. `None` if the package has no fix.
     fix: Option<Permission>,
@@ -334,7 +334,7 @@ impl Assessor<'_> {
         }
     }
 
-    fn listing(&self) -> Option<&UpdateListing<PackageName>> {
+    fn listing(&self) -> Option<&UpdateListing<PackageId>> {
         self.node.status()?.packages.as_ref()
     }
 
@@ -369,7 +369,7 @@ impl Assessor<'_> {
         else {
             return false;
         };
-        let is_listed = |package: &PackageName| {
+        let is_listed = |package: &PackageId| {
             self.node
                 .listed_packages()
                 .iter()
@@ -504,7 +504,7 @@ impl Assessor<'_> {
             .unwrap_or_else(|| PatchStatus::of(Reason::Queued, None))
     }
 
-    fn block_status(&self, blocked: &BlockedUpdate<PackageName>) -> PatchStatus {
+    fn block_status(&self, blocked: &BlockedUpdate<PackageId>) -> PatchStatus {
         if blocked.cause != BlockCause::NotRunning && !self.rules.is_banned(&blocked.update.name) {
             return blocked.cause.into();
         }

@@ -199,7 +199,7 @@ fn a_report_keeps_a_cause_that_only_the_controller_observes() {
 
 #[test]
 fn a_suspect_kernel_does_not_explain_another_fix_that_is_not_running() {
-    let stored = json!({ "canary": { "evidence": [{
+    let stored = json!({ "diagnosis": { "evidence": [{
         "node": "h1", "transaction": "0123456789abcdef",
         "versions": ["kernel/6.2"], "since": NOW, "change": "Reboot", "booted": true,
         "failure": { "reason": "RebootFailed", "message": "", "at": NOW },

@@ -44,8 +44,11 @@ impl Assessor<'_> {
                 period.failure.as_ref()?.message
             );
             let starts_soon =
-                undo::is_unfit(self.node, period, &self.input.standings.canary.evidence)
-                    || !matches!(self.scope.group.gate, updates_api::WindowGate::Closed(_));
+                undo::is_unfit(
+                    self.node,
+                    period,
+                    &self.input.rollout_statuses.diagnosis.evidence,
+                ) || !matches!(self.scope.group.gate, updates_api::WindowGate::Closed(_));
             return Some(Cause {
                 remedy: Some(format!(
                     "To roll the update back now, run `smartup updates rollback {name}`."
@@ -219,7 +222,7 @@ impl Assessor<'_> {
             })
             .flat_map(|package| package.builds).filter(|build| build.security.is_some() && build.installed.is_some()).find_map(|build| {
             let package = &build.name;
-            let ban = self.input.standings.canary.bans.iter().find(|ban| ban.versions.contains(&Version::Package(package.clone())))?;
+            let ban = self.input.rollout_statuses.diagnosis.bans.iter().find(|ban| ban.versions.contains(&Version::Package(package.clone())))?;
             let workload = ban.workload.as_ref()?;
 
             let confirmed = self.rules.spec.blocked_packages(&[]);

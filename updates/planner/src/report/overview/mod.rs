@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use updates_api::api::{Ban, CanaryStatus, Finding, Overview, Reason, UpdateManagerSpec, Version};
+use updates_api::api::{
+    Ban, DiagnosisStatus, Finding, Overview, Reason, UpdateManagerSpec, Version,
+};
 
 use crate::node_status::{Cause, NodeAssessment, Outlook, whole_seconds};
 
@@ -24,7 +26,7 @@ pub struct OverviewInput<'a> {
     pub spec: Result<&'a UpdateManagerSpec, &'a str>,
     pub nodes: &'a BTreeMap<String, NodeAssessment>,
     /// The suspects and the automatic bans of the cluster.
-    pub canary: &'a CanaryStatus,
+    pub diagnosis: &'a DiagnosisStatus,
     pub causes: Vec<Cause>,
     /// The findings of the previous overview, which have the start of each cause.
     pub before: &'a [Finding],
@@ -134,7 +136,7 @@ fn cluster_causes<'a>(input: &OverviewInput<'a>) -> Vec<(Cause, Vec<&'a str>)> {
         .err()
         .map(|error| Cause::new(Reason::InvalidSpec, error).needs_action(true));
     let suspects = input
-        .canary
+        .diagnosis
         .suspects
         .iter()
         .take(MAX_FINDINGS)
@@ -210,12 +212,12 @@ fn bans<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
 
     let ban_of = |version: &Version| {
         input
-            .canary
+            .diagnosis
             .bans
             .iter()
             .find(|ban| ban.versions.contains(version))
     };
-    let mut versions = Vec::from_iter(spec.banned_versions(&input.canary.bans));
+    let mut versions = Vec::from_iter(spec.banned_versions(&input.diagnosis.bans));
     versions.sort_by_cached_key(|version| Reverse(ban_of(version).map(|ban| ban.at.0)));
     let newest_ban = versions.first().and_then(ban_of);
     let versions: Vec<_> = versions.iter().map(ToString::to_string).collect();

@@ -76,7 +76,7 @@ fn pass(
     nodes: &[SimulatedNode],
     before: &[Finding],
     minutes: i64,
-    standings: &mut RolloutStatuses,
+    rollout_statuses: &mut RolloutStatuses,
 ) -> Overview {
     let now = NOW.parse::<Timestamp>().unwrap() + SignedDuration::from_mins(minutes);
     let window = json!({ "schedule": "0 1 * * 0", "duration": "4h", "timeZone": "Europe/Berlin" });
@@ -88,7 +88,7 @@ fn pass(
 
     let input = PlanInput {
         spec: Some(&spec),
-        standings,
+        rollout_statuses,
         cluster_reports: &[],
         nodes: &nodes.iter().map(NodeInput::from).collect::<Vec<_>>(),
         locks: &[],
@@ -97,14 +97,14 @@ fn pass(
         alerts: &AlertState::Quiet,
     };
     let assessments = assess_nodes(&input, &plan_updates(&input, now), now);
-    standings.exposures = crate::track_exposures(&input, now);
+    rollout_statuses.exposures = crate::track_exposures(&input, now);
     let names = nodes.iter().map(|node| node.name.clone());
 
     let input = OverviewInput {
         cluster: "demo",
         spec: Ok(&spec),
         nodes: &names.zip(assessments).collect(),
-        canary: &CanaryStatus::default(),
+        diagnosis: &DiagnosisStatus::default(),
         causes: Vec::new(),
         before,
     };
@@ -334,7 +334,7 @@ fn the_source_packages_of_a_kernel_count_as_one_fix() {
 /// Returns the first day on which a fix is overdue at noon, and the finding. `state` returns the settings
 /// and the listing of each day.
 fn first_overdue(state: impl Fn(i64) -> (Value, Value)) -> Option<(i64, String)> {
-    let mut standings = RolloutStatuses::default();
+    let mut rollout_statuses = RolloutStatuses::default();
     (0..80).find_map(|day| {
         let (spec, listing) = state(day);
         let overview = pass(
@@ -342,7 +342,7 @@ fn first_overdue(state: impl Fn(i64) -> (Value, Value)) -> Option<(i64, String)>
             &[node("h1", &listing, None)],
             &[],
             day * 24 * 60,
-            &mut standings,
+            &mut rollout_statuses,
         );
         let finding = overview
             .findings
@@ -440,9 +440,10 @@ fn the_printed_ban_ends_the_alarm_for_a_held_kernel_with_headers() {
     let held = ["linux-headers-amd64", "linux-image-amd64"]
         .map(|name| json!({ "update": fix(name, "linux", NOW), "cause": "Held", "message": "m" }));
     let nodes = [node("h1", &json!({ "blocked": held }), None)];
-    let mut standings = RolloutStatuses::default();
-    let mut on_day =
-        |day: i64, spec: Value| pass(spec, &nodes, &[], day * 24 * 60, &mut standings).findings;
+    let mut rollout_statuses = RolloutStatuses::default();
+    let mut on_day = |day: i64, spec: Value| {
+        pass(spec, &nodes, &[], day * 24 * 60, &mut rollout_statuses).findings
+    };
 
     on_day(0, json!({}));
     let command = format!("ban {}`", bans.join(" "));

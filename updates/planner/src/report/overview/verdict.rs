@@ -32,7 +32,7 @@ pub(super) fn sentences(
 
 /// Returns true if a finding can upset the schedule. The verdict then promises no time.
 pub(super) fn can_be_delayed(input: &OverviewInput<'_>) -> bool {
-    !input.canary.suspects.is_empty() || input.nodes.values().any(|node| node.can_delay)
+    !input.diagnosis.suspects.is_empty() || input.nodes.values().any(|node| node.can_delay)
 }
 
 /// Returns true if a node may also lack the newest fix, because its last check is older, or predates
@@ -133,7 +133,9 @@ fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> 
 
     let withheld = match input.spec {
         Ok(spec) if spec.excluded_packages.is_empty() => "banned",
-        Ok(spec) if spec.banned_packages.is_empty() && input.canary.bans.is_empty() => "excluded",
+        Ok(spec) if spec.banned_packages.is_empty() && input.diagnosis.bans.is_empty() => {
+            "excluded"
+        }
         _ => "banned or excluded",
     };
     let be = |count: usize| if count == 1 { "is" } else { "are" };

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use updates_api::api::NodeUpdate;
 use updates_api::api::PlannedReboot;
-use updates_api::{BootId, NodeCordon, PackageName, PatchName, UpdateStage, WaitReason};
+use updates_api::{BootId, NodeCordon, PackageId, PatchName, UpdateStage, WaitReason};
 
 /// Current state of a node, as input for the simulation.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ pub struct PlannedUpdate {
     pub start_time: Timestamp,
     /// Predicted end time of the update, based on the duration of previous updates.
     pub end_time: Timestamp,
-    pub packages: Vec<PackageName>,
+    pub packages: Vec<PackageId>,
     pub patches: Vec<PatchName>,
     /// True if the predicted update drains the node before the installation.
     pub drain_first: bool,

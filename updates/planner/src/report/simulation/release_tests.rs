@@ -12,7 +12,7 @@ fn day(days: i64) -> Timestamp {
     Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * (20_000 + days))
 }
 
-fn build(package: &str, version: i64) -> PackageName {
+fn build(package: &str, version: i64) -> PackageId {
     format!("{package}={version}").parse().unwrap()
 }
 
@@ -46,7 +46,7 @@ impl Release {
         self
     }
 
-    fn image(&self) -> Option<PackageName> {
+    fn image(&self) -> Option<PackageId> {
         (self.package == "linux").then(|| build(&format!("image-{}", self.day), self.day))
     }
 }
@@ -66,7 +66,7 @@ impl Host {
         self.version(release.package) < release.day
     }
 
-    fn find_updates(&self, offered: &[&Release]) -> Vec<FoundUpdate<PackageName>> {
+    fn find_updates(&self, offered: &[&Release]) -> Vec<FoundUpdate<PackageId>> {
         let mut found = Vec::new();
         for release in offered.iter().filter(|release| self.lacks(release)) {
             let unmet = release.requires.filter(|(p, v)| self.version(p) < *v);
@@ -87,8 +87,8 @@ impl Host {
     }
 
     /// Installs builds, and panics if a package manager would refuse or extend the transaction.
-    fn install(&mut self, builds: &[PackageName], offered: &[&Release]) {
-        let packages: BTreeSet<_> = builds.iter().map(PackageName::name).collect();
+    fn install(&mut self, builds: &[PackageId], offered: &[&Release]) {
+        let packages: BTreeSet<_> = builds.iter().map(PackageId::name).collect();
         assert_eq!(packages.len(), builds.len(), "{builds:?}");
         for build in builds {
             let version = build.version().parse().unwrap();
@@ -152,7 +152,7 @@ impl<'a> Cluster<'a> {
         Self {
             simulation: Simulation {
                 spec,
-                standings: RolloutStatuses::default(),
+                rollout_statuses: RolloutStatuses::default(),
                 nodes: nodes.collect(),
                 locks: Vec::new(),
                 drain_observations: BTreeMap::new(),
@@ -228,7 +228,7 @@ impl<'a> Cluster<'a> {
         let nodes: Vec<_> = simulation.nodes.iter().map(NodeInput::from).collect();
         let input = PlanInput {
             spec: Some(simulation.spec),
-            standings: &simulation.standings,
+            rollout_statuses: &simulation.rollout_statuses,
             cluster_reports: &[],
             nodes: &nodes,
             locks: &[],
@@ -326,7 +326,7 @@ fn a_stop_also_holds_the_unproven_older_builds() {
         "since": day(22), "change": "Install", "result": "NodeFailed",
         "failure": { "reason": "InstallFailed", "message": "", "at": day(22) },
     }]});
-    cluster.simulation.standings.canary = serde_json::from_value(canary).unwrap();
+    cluster.simulation.rollout_statuses.diagnosis = serde_json::from_value(canary).unwrap();
     assert_eq!(cluster.timeline(60), ["43: app=1"]);
 }
 
@@ -401,7 +401,7 @@ fn an_overdue_build_respects_untested_packages_approvals_bans_and_stops() {
             "since": day(22), "change": "Install", "result": "NodeFailed",
             "failure": { "reason": "InstallFailed", "message": "", "at": day(22) },
         }]});
-        cluster.simulation.standings.canary = serde_json::from_value(canary).unwrap();
+        cluster.simulation.rollout_statuses.diagnosis = serde_json::from_value(canary).unwrap();
     });
     assert!(stopped.is_empty());
 }

@@ -36,7 +36,7 @@ const ROLLOUT_IDLE_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 /// Result of the scheduler. `nodes` contains the next step of each node, in the order of the input.
 pub(crate) struct ScheduleResult<'a> {
     pub(crate) nodes: Vec<NextStep>,
-    pub(crate) standings: RolloutStatuses,
+    pub(crate) rollout_statuses: RolloutStatuses,
     pub(crate) awaiting_drain: BTreeSet<&'a str>,
 }
 
@@ -62,8 +62,8 @@ pub(crate) fn schedule_updates<'a>(
         .collect();
 
     let harmed = harmed_nodes(ctx, &eligibilities);
-    let standings = group_observation::observe_groups(ctx, &harmed);
-    let held_wave = group_observation::first_held_wave(ctx, &standings);
+    let rollout_statuses = group_observation::observe_groups(ctx, &harmed);
+    let held_wave = group_observation::first_held_wave(ctx, &rollout_statuses);
     let fit_window = ctx.spec.rollout.fit_window;
     let fleet = fit_window.then(|| estimate::of_fleet(nodes));
 
@@ -172,7 +172,7 @@ pub(crate) fn schedule_updates<'a>(
     let awaiting_drain = nodes_awaiting_drain(queued, &next, ctx);
     ScheduleResult {
         nodes: next,
-        standings,
+        rollout_statuses,
         awaiting_drain,
     }
 }

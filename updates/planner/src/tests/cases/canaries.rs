@@ -29,7 +29,7 @@ impl Cluster {
         let state = (&AlertState::Quiet, &OperationState::Idle);
         with_stored_plan(state, &self.stored, &self.spec, hosts, |plan| {
             let steps = plan.nodes.into_iter().map(|(_, next)| next).collect();
-            (steps, plan.standings)
+            (steps, plan.rollout_statuses)
         })
     }
 
@@ -77,7 +77,7 @@ impl Cluster {
     fn prove(&mut self, name: &str) {
         let mut canary = host("canary", &json!({})).in_phase("Finalizing", &[name], &json!({}));
         self.stored
-            .canary
+            .diagnosis
             .evidence
             .append(&mut canary.transaction().periods);
     }
@@ -99,8 +99,8 @@ impl Cluster {
             }
         }
 
-        let (steps, standings) = self.plan(&hosts);
-        self.stored = serde_json::from_value(json!(standings)).unwrap();
+        let (steps, rollout_statuses) = self.plan(&hosts);
+        self.stored = serde_json::from_value(json!(rollout_statuses)).unwrap();
         let steps = steps.iter().map(|step| match step {
             NextStep::Act(PlanAction::Start { .. }) => "starts".into(),
             NextStep::Act(action) => describe_action(action),
@@ -114,15 +114,15 @@ impl Cluster {
         let versions = self.suspects().into_iter().map(|v| v.parse().unwrap());
         let annotation = self
             .stored
-            .canary
+            .diagnosis
             .release_annotation(&versions.collect(), "");
-        self.stored.canary.apply_release(&annotation);
+        self.stored.diagnosis.apply_release(&annotation);
         annotation
     }
 
     fn suspects(&self) -> Vec<String> {
         self.stored
-            .canary
+            .diagnosis
             .suspects
             .iter()
             .flat_map(|suspect| &suspect.versions)
@@ -308,7 +308,7 @@ fn a_release_applies_to_a_failure_in_progress_but_to_no_later_failure() {
     later["failure"]["at"] = json!(now() + SignedDuration::from_secs(1));
     hosts[0] = ending(&json!({}), &["a"], &later);
     cluster.pass(&hosts);
-    cluster.stored.canary.apply_release(&annotation);
+    cluster.stored.diagnosis.apply_release(&annotation);
     assert!(cluster.pass(&hosts).ends_with("Suspect"));
 }
 
@@ -321,7 +321,7 @@ fn only_the_failed_node_repeats_a_failed_installation() {
         let mut h1 = idle("h1");
         h1.update.spec.retry = resulting_backoff(failed(&["a"], reason));
         assert_eq!(cluster.pass(&[h1, idle("h0")]), "starts, Suspect");
-        assert!(!cluster.stored.canary.suspects[0].needs_person());
+        assert!(!cluster.stored.diagnosis.suspects[0].needs_person());
     }
 }
 
@@ -335,7 +335,7 @@ fn a_ban_resolves_only_the_banned_version() {
         .push(package("b").parse().unwrap());
     assert_eq!(cluster.pass(&[idle("h2")]), "Suspect");
 
-    let suspect = &cluster.stored.canary.suspects[0];
+    let suspect = &cluster.stored.diagnosis.suspects[0];
     assert_eq!(suspect.failure.check.as_deref(), Some("network/dns"));
     insta::assert_snapshot!(suspect.describe(), @"a-1-1.noarch became suspect after a failure on node h1 (HealthCheckFailed: network/dns: timed out). No automatic rollback has tested the cause. To try again on one node, run `smartup updates unban a-1-1.noarch`. To skip the version, run `smartup updates ban a-1-1.noarch`");
 
@@ -344,7 +344,7 @@ fn a_ban_resolves_only_the_banned_version() {
         .banned_packages
         .push(package("a").parse().unwrap());
     assert_eq!(cluster.pass(&[idle("h2")]), "Banned");
-    assert!(cluster.stored.canary.suspects.is_empty());
+    assert!(cluster.stored.diagnosis.suspects.is_empty());
 }
 
 #[test]
@@ -394,7 +394,7 @@ fn invented_versions_do_not_displace_a_suspect() {
             json!({ "id": format!("{n:016}"), "failure": failure("HealthCheckFailed") });
         cluster.pass(&[ending(&json!({}), &[&name], &transaction), idle("h2")]);
     }
-    assert_eq!(cluster.stored.canary.evidence.len(), 64);
+    assert_eq!(cluster.stored.diagnosis.evidence.len(), 64);
     assert_eq!(cluster.pass(&[idle("h2")]), "Suspect");
     assert_eq!(cluster.suspects().len(), 64);
 }
@@ -732,7 +732,7 @@ fn a_release_applies_only_to_the_suspects_with_the_version() {
     }
 
     // The second release must not replace a release that the controller has not stored yet.
-    let canary = &mut cluster.stored.canary;
+    let canary = &mut cluster.stored.diagnosis;
     let annotation = ["a", "c"].iter().fold(String::new(), |previous, name| {
         canary.release_annotation(&[package(name).parse().unwrap()].into(), &previous)
     });
@@ -754,7 +754,7 @@ fn a_locked_package_manager_blames_no_version_on_any_number_of_nodes() {
     for name in ["h1", "h2"] {
         cluster.pass(&[failed_on(name, &["a"], "PackageManagerLocked")]);
     }
-    assert!(cluster.suspects().is_empty() && cluster.stored.canary.evidence.is_empty());
+    assert!(cluster.suspects().is_empty() && cluster.stored.diagnosis.evidence.is_empty());
 }
 
 #[test]
@@ -822,7 +822,7 @@ fn a_trial_avoids_a_server_that_the_quorum_needs() {
 
         let mut cluster = Cluster::new();
         cluster.pass(&hosts);
-        let next = cluster.stored.canary.suspects[0].trial_node.as_ref();
+        let next = cluster.stored.diagnosis.suspects[0].trial_node.as_ref();
         assert_eq!(next.unwrap(), expected);
     }
 }

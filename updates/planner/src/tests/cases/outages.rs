@@ -216,14 +216,14 @@ fn a_node_that_is_set_aside_leaves_its_group_healthy() {
             .chain([due()])
             .collect();
         let (quiet, idle) = (&AlertState::Quiet, &OperationState::Idle);
-        let standings = with_plan(quiet, idle, &spec, &hosts, |plan| plan.standings);
+        let rollout_statuses = with_plan(quiet, idle, &spec, &hosts, |plan| plan.rollout_statuses);
 
         assert_eq!(
-            standings.groups[0].unhealthy_reason.is_none(),
+            rollout_statuses.groups[0].unhealthy_reason.is_none(),
             is_group_healthy
         );
         assert_eq!(
-            standings.cluster.unwrap().unhealthy_reason.is_none(),
+            rollout_statuses.cluster.unwrap().unhealthy_reason.is_none(),
             is_cluster_healthy
         );
     }

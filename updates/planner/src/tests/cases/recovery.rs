@@ -42,7 +42,7 @@ fn a_local_rollback_withholds_its_versions_until_a_release() {
         let state = (&AlertState::Quiet, &OperationState::Idle);
         let spec = UpdateManagerSpec::default();
         with_stored_plan(state, stored, &spec, std::slice::from_ref(h1), |plan| {
-            (plan.nodes[0].1.clone(), plan.standings)
+            (plan.nodes[0].1.clone(), plan.rollout_statuses)
         })
     };
 
@@ -56,8 +56,8 @@ fn a_local_rollback_withholds_its_versions_until_a_release() {
     assert!(matches!(next, NextStep::Wait(wait) if wait.reason == Reason::Suspect));
 
     let versions = [package("a").parse().unwrap()].into();
-    let annotation = stored.canary.release_annotation(&versions, "");
-    stored.canary.apply_release(&annotation);
+    let annotation = stored.diagnosis.release_annotation(&versions, "");
+    stored.diagnosis.apply_release(&annotation);
     for _ in 0..2 {
         let next;
         (next, stored) = plan(&h1, &stored);
@@ -150,13 +150,13 @@ fn nodes_roll_back_a_banned_version_one_at_a_time_until_a_rollback_fails() {
     });
     let mut stored = RolloutStatuses::default();
     stored
-        .canary
+        .diagnosis
         .bans
         .push(serde_json::from_value(ban).unwrap());
     let mut starts = |hosts: &[Host]| {
         let state = (&AlertState::Quiet, &OperationState::Idle);
         with_stored_plan(state, &stored.clone(), &spec, hosts, |plan| {
-            stored = plan.standings.clone();
+            stored = plan.rollout_statuses.clone();
             describe_plan(plan)
                 .matches("rollback of an earlier update")
                 .count()

@@ -38,7 +38,7 @@ fn steps(mut spec: Value, hosts: &[Host]) -> Vec<String> {
         NextStep::Act(PlanAction::Start { transaction, .. }) => transaction
             .packages
             .iter()
-            .map(updates_api::PackageName::name)
+            .map(updates_api::PackageId::name)
             .collect::<Vec<_>>()
             .join("+"),
         NextStep::Act(action) => describe_action(action),
