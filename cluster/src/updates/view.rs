@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use updates_api::api::{
     DiagnosisStatus, Finding, ItemsStatus, NODES_AVAILABLE, NodeStatus, NodeUpdateSpec,
-    NodeUpdateStatus, Overview, PeriodResult, Reason, Rollback, RollbackOutcome, State, Suspect,
-    TrialBoot, TrialBootState, Tristate, UpdateManagerSpec, UpdateManagerStatus, describe_versions,
+    NodeUpdateStatus, Overview, Reason, Rollback, RollbackOutcome, State, Suspect, TrialBoot,
+    TrialBootState, Tristate, UpdateManagerSpec, UpdateManagerStatus, describe_versions,
 };
 use updates_api::time_format::TIME_FORMAT;
 
@@ -317,7 +317,7 @@ fn describe_progress(reports: &Reports) -> Vec<String> {
             .evidence
             .iter()
             .rfind(|period| !period.versions.is_empty())
-            && period.result == PeriodResult::AwaitsReboot
+            && period.owes_boot
             && status.reboot.needed == Tristate::Yes
         {
             lines.push(format!(

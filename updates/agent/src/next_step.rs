@@ -212,10 +212,10 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
         Step::Verifying => view.on_verifying(),
         // Wait for a fresh listing. Otherwise, the controller would immediately request the updates
         // that were just installed.
-        Step::Finalizing if transaction.host_modified() && observed.listing_stale => {
+        Step::Finalizing { .. } if transaction.host_modified() && observed.listing_stale => {
             view.keep_running("checking for remaining updates")
         }
-        Step::Confirming | Step::Finalizing => view.report(Outcome::Done, None),
+        Step::Confirming | Step::Finalizing { .. } => view.report(Outcome::Done, None),
         Step::Recovering => {
             let command = observed.rules.post_update_command.as_ref();
             let message = "waiting for postUpdateCommand to succeed";

@@ -62,13 +62,11 @@ pub use settings::{
     NodeMetadata, NotifySettings, PackageSelection, PhaseTimeouts, Reboots, SecurityDelays,
     ServiceRestarts, StageDelays,
 };
-pub use transaction::disruption::{PlannedReboot, needs_drain};
-pub use transaction::period::{
-    Change, InstalledUpdate, MAX_NODE_PERIODS, MIN_KEPT_UPDATES, Period, PeriodResult,
-    installed_updates,
-};
+pub use transaction::disruption::{Disruption, Drain, PlannedReboot};
+pub use transaction::layer::{Layer, installed_updates, layers};
+pub use transaction::period::{Change, MAX_NODE_PERIODS, MIN_KEPT_UPDATES, Period, PeriodResult};
 pub use transaction::pod_move::{PodMove, TestedWorkload};
-pub use transaction::step::{DrainMode, Phase, Step};
+pub use transaction::step::{DrainMode, FollowUp, Phase, Step};
 pub use transaction::{
     AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, RebootNeed,
     Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,

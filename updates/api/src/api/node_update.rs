@@ -15,7 +15,8 @@ use super::fix::{FixLookup, FixRequest};
 use super::listing::UpdateListing;
 use super::recovery::{BootStatus, RollbackForecast, RollbackRecord, WithheldKernels};
 use super::settings::HostRules;
-use super::transaction::period::{self, InstalledUpdate, Period};
+use super::transaction::layer::{self, Layer};
+use super::transaction::period::{self, Period};
 use super::transaction::{
     AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
 };
@@ -196,14 +197,14 @@ impl NodeUpdateSpec {
     }
 
     /// Returns the updates that the node has after its evidence and the `current` periods, newest first.
-    pub fn installed_updates<'a>(&'a self, current: &'a [Period]) -> Vec<InstalledUpdate<'a>> {
-        period::installed_updates(self.evidence.iter().chain(current))
+    pub fn installed_updates<'a>(&'a self, current: &'a [Period]) -> Vec<Layer<'a>> {
+        layer::installed_updates(self.evidence.iter().chain(current))
     }
 
     /// Returns the earlier updates that can have caused a failure of `t`, newest first. After a boot,
     /// these are the updates since the last good boot. The controller and the host guard share this rule.
     pub fn earlier_candidates(&self, t: &UpdateTransaction) -> Vec<TransactionId> {
-        let is_candidate = |update: &InstalledUpdate<'_>| match t.work {
+        let is_candidate = |update: &Layer<'_>| match t.work {
             Work::Check if !update.unchecked.is_empty() => !t.periods.is_empty(),
             Work::Install | Work::Trial | Work::Reboot | Work::Check => {
                 t.rebooted() && !update.has_good_boot

@@ -50,6 +50,14 @@ pub enum RequestKind {
 }
 
 impl Version {
+    /// Returns the package, unless the version is a k3s release or no package at all.
+    pub fn os_package(&self) -> Option<&PackageId> {
+        match self {
+            Self::Package(package) if !package.is_k3s_update() => Some(package),
+            _ => None,
+        }
+    }
+
     pub fn of_plan(run: &PlanRun) -> Self {
         Self::Plan {
             name: run.name.clone(),

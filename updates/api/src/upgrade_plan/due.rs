@@ -419,6 +419,9 @@ pub(super) mod tests {
             plan: "k3s-agent".into(),
             hash: hash.into(),
             backoff: UpdateBackoff {
+                cause_gone: false,
+                host_suspected: false,
+                only_reboot: false,
                 due_digest: None,
                 failure: UpdateFailure {
                     reason: Reason::CommandFailed,

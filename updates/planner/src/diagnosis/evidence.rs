@@ -54,8 +54,8 @@ pub(super) fn collect(
         }
 
         if let Some(t) = node.transaction() {
-            let precedes_trial = t.step == Step::Finalizing && !t.is_ending();
-            if ending.contains(node.name()) || precedes_trial || is_failure(&t.periods) {
+            let is_handed_over = matches!(t.step, Step::Finalizing { follow_up: Some(_) });
+            if ending.contains(node.name()) || is_handed_over || is_failure(&t.periods) {
                 put(&t.periods);
             }
         }

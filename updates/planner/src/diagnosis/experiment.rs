@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::input::software;
 use jiff::Timestamp;
 use updates_api::api::WatchSubject;
 use updates_api::api::{
-    AvailableUpdate, Reason, Rollbacks, UpdateTransaction, Version, Work, installed_updates,
+    AvailableUpdate, Rollbacks, UpdateTransaction, Version, Work, installed_updates,
 };
 use updates_api::{PackageId, PatchName};
 
@@ -65,7 +64,10 @@ impl Experiment {
 
         let is_irreversible = |node: &NodeInput<'_>| {
             node.transaction().is_none()
-                && software::reversible_updates(node, &case.failure.versions, input).is_empty()
+                && node
+                    .software()
+                    .reversible_updates(&case.failure.versions, input)
+                    .is_empty()
         };
         if case.awaits_rollback() && own.is_none_or(is_irreversible) {
             case.ruling = Ruling::AskPerson;
@@ -98,7 +100,7 @@ impl Experiment {
             || is_on_hosts
             || running.is_some()
             || case.awaits_rollback()
-                && own.is_some_and(|node| software::runs_any(node, &case.versions))
+                && own.is_some_and(|node| node.software().runs_any(&case.versions))
             || own.is_some_and(|node| case.installed_kernel(node).is_some());
         if case.versions.is_empty() || is_installed || !may_be_needed {
             return None;
@@ -148,9 +150,13 @@ impl Case {
     pub(crate) fn awaits_boot_on(&self, node: &NodeInput<'_>) -> bool {
         self.needs_boot
             && node
-                .installed_updates()
+                .software()
+                .installed()
                 .iter()
-                .any(|update| !update.has_good_boot && update.includes_any(&self.versions))
+                .filter(|update| !update.has_good_boot)
+                .flat_map(|update| &update.versions)
+                // A host can keep a kernel installed without booting that kernel.
+                .any(|version| !version.is_kernel() && self.versions.contains(version))
     }
 
     /// Returns the packages since the last good boot that `node` still had after a rollback that did not help.
@@ -177,7 +183,7 @@ impl Case {
         .filter(|update| {
             !update.has_good_boot && update.period.transaction != self.failure.period.transaction
         })
-        .flat_map(|update| update.packages)
+        .flat_map(|update| Vec::from_iter(update.packages()))
         .filter(|package| !package.is_kernel())
         .map(|package| Version::Package(package.clone()))
         .collect()
@@ -325,7 +331,7 @@ fn best_node<'a>(
         let retry = node.spec().and_then(|spec| spec.retry.as_ref());
         let is_away = !node.ready
             || node.is_broken()
-            || retry.is_some_and(|retry| retry.failure.reason == Reason::Broken)
+            || retry.is_some_and(|retry| retry.host_suspected)
             || !hold_reasons(input.spec, &node.node, now).is_empty();
         (
             is_away,

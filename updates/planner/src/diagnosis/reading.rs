@@ -99,7 +99,7 @@ pub(crate) fn time_to_fail(period: &Period) -> Option<SignedDuration> {
     if !period.change.is_late() {
         return None;
     }
-    period.effect_seconds.map(SignedDuration::from_secs)
+    period.seconds_until_failure.map(SignedDuration::from_secs)
 }
 
 /// Splits evidence into attempts. Each attempt has its first period and all of its periods.

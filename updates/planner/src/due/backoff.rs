@@ -83,7 +83,7 @@ pub(crate) fn next_backoff(
     let attempts = before
         .filter(|b| is_download(failure) || !is_download(&b.failure))
         .filter(|b| FailureKind::of(&b.failure.reason) == kind)
-        .map_or(0, |b| b.failure_count)
+        .map_or(0, UpdateBackoff::standing_failures)
         .saturating_add(1);
     let delay = doubled_delay(
         match kind {
@@ -102,18 +102,12 @@ pub(crate) fn next_backoff(
         || failure.reason.blocks_only_drains()
         || failure.reason == Reason::BlockedOnHost;
     match before.filter(|b| b.failure.reason.is_harmful() && !replaces_record) {
-        Some(harm) => UpdateBackoff {
-            failure: harm.failure.clone(),
+        Some(harm) => UpdateBackoff::new(
+            harm.failure.clone(),
             not_before,
-            failure_count: attempts.max(harm.failure_count),
-            due_digest: None,
-        },
-        None => UpdateBackoff {
-            failure: failure.clone(),
-            not_before,
-            failure_count: attempts,
-            due_digest: None,
-        },
+            attempts.max(harm.failure_count),
+        ),
+        None => UpdateBackoff::new(failure.clone(), not_before, attempts),
     }
 }
 

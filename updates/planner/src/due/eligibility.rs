@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use jiff::Timestamp;
 use sha2::{Digest as _, Sha256};
 use updates_api::api::{
-    AvailableUpdate, NodeUpdateStatus, PlannedReboot, Reason, Tristate, UpdateBackoff,
-    UpdateTransaction, Work,
+    AvailableUpdate, Disruption, Drain, NodeUpdateStatus, PlannedReboot, Reason, Tristate,
+    UpdateBackoff, UpdateTransaction, Work,
 };
 use updates_api::{PackageId, PatchName, TransactionId, WaitReason};
 
@@ -64,9 +64,15 @@ pub(crate) fn active_backoff<'a>(
     rules: &UpdateFilter<'_>,
 ) -> Option<&'a UpdateBackoff> {
     let retry = node.spec()?.retry.as_ref()?;
-    let is_due = |digest: &TransactionId| *digest == due_digest(node, status, rules);
-    (retry.not_before.0 > rules.now && retry.due_digest.as_ref().is_none_or(is_due))
-        .then_some(retry)
+    let applies = || {
+        let (packages, patches) = next_installation(node, status, rules);
+        match &retry.due_digest {
+            _ if retry.only_reboot => packages.is_empty() && patches.is_empty(),
+            Some(digest) => *digest == salted_digest(Vec::new(), &packages, &patches),
+            None => true,
+        }
+    };
+    (retry.not_before.0 > rules.now && applies()).then_some(retry)
 }
 
 /// Returns true if the backoff of a node delays a trial of suspect versions. The backoff after the
@@ -74,26 +80,28 @@ pub(crate) fn active_backoff<'a>(
 pub(crate) fn delays_trial(node: &NodeInput<'_>, now: Timestamp) -> bool {
     let retry = node.spec().and_then(|spec| spec.retry.as_ref());
     retry.is_some_and(|retry| {
-        let delays_only_reboot =
-            retry.due_digest == Some(digest_of(&[], &[])) && node.blocked_drain().is_none();
+        let delays_only_reboot = retry.only_reboot && node.blocked_drain().is_none();
         retry.not_before.0 > now && !delays_only_reboot
     })
 }
 
-/// Returns the digest of the packages and the live patch that are due on a node.
-pub(crate) fn due_digest(
+/// Returns the packages and the live patch that are due on a node.
+pub(crate) fn next_installation(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     rules: &UpdateFilter<'_>,
-) -> TransactionId {
+) -> (Vec<PackageId>, Vec<PatchName>) {
     let scope = rules.node_scope(node);
-    let packages = next_packages(node, status, scope, rules);
-    digest_of(&packages, due_patch(status, scope, rules).as_slice())
+    (
+        next_packages(node, status, scope, rules),
+        Vec::from_iter(due_patch(status, scope, rules)),
+    )
 }
 
-/// Returns the value of `UpdateBackoff::due_digest` for the given updates.
-pub(crate) fn digest_of(packages: &[PackageId], patches: &[PatchName]) -> TransactionId {
-    salted_digest(Vec::new(), packages, patches)
+/// Limits a backoff to the update with these versions. An update without versions is a reboot.
+pub(crate) fn delay_only(retry: &mut UpdateBackoff, packages: &[PackageId], patches: &[PatchName]) {
+    retry.only_reboot = packages.is_empty() && patches.is_empty();
+    retry.due_digest = (!retry.only_reboot).then(|| salted_digest(Vec::new(), packages, patches));
 }
 
 /// Returns true if the backoff of a node records that an update attempt skipped all due updates.
@@ -221,8 +229,11 @@ pub(crate) fn will_drain(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> bool {
-    may_reboot(status, scope, rules)
-        || due_builds(status, scope, rules).any(|build| scope.drains_for(build))
+    let (builds, reboots) = (
+        due_builds(status, scope, rules),
+        may_reboot(status, scope, rules),
+    );
+    Disruption::of(builds, scope.group.reboot, reboots).drain() == Drain::Yes
 }
 
 pub(crate) fn due_packages<'r>(
@@ -314,10 +325,7 @@ pub(crate) fn next_versions(
         return (Vec::new(), Vec::new());
     }
 
-    (
-        next_packages(node, status, scope, rules),
-        Vec::from_iter(due_patch(status, scope, rules)),
-    )
+    next_installation(node, status, rules)
 }
 
 /// Derives a transaction ID from the node's UID, the time and the updates. The ID differs for each

@@ -11,8 +11,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    Approval, AvailableUpdate, Installer, PlannedReboot, Reboots, StageDelays, UpdateManagerSpec,
-    Version, needs_drain,
+    Approval, AvailableUpdate, Disruption, Drain, Installer, Reboots, StageDelays,
+    UpdateManagerSpec, Version,
 };
 use updates_api::{BannedPackages, BootId, PackageId, PatchName, UpdateStage};
 
@@ -25,7 +25,7 @@ use crate::due::group_rules::{GroupRules, later};
 use crate::due::permission::{Choice, Permission};
 use crate::due::recall::{self, Recall};
 use crate::input::outage::is_set_aside;
-use crate::input::{NodeInput, PlanInput, versions};
+use crate::input::{NodeInput, PlanInput};
 use crate::node_status::{is_agent_silent, takes_updates};
 
 /// Longest time that the replacement of a build in its repository adds to the stage delay, and to
@@ -107,7 +107,7 @@ impl NodeScope<'_> {
     }
 
     pub(crate) fn drains_for(&self, package: &AvailableUpdate<PackageId>) -> bool {
-        needs_drain([package], PlannedReboot::of(self.group.reboot, true, false))
+        Disruption::of([package], self.group.reboot, false).drain() == Drain::Yes
     }
 }
 
@@ -143,7 +143,7 @@ fn canary_holds<'a>(
     input
         .nodes
         .iter()
-        .map(|node| (node, versions::awaiting_reboot(node)))
+        .map(|node| (node, node.software().unbooted()))
         .filter(|(node, versions)| !versions.is_empty() && will_reboot(node))
         .flat_map(|(_, versions)| versions)
         .filter(|version| !diagnosis.proven.contains(version))

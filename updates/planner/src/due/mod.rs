@@ -1,4 +1,5 @@
-//! Decides what is due on a node, regardless of the other nodes.
+//! Decides which versions and which other work are due on a node. A version also waits for its canary and for
+//! earlier groups. Windows, the health of the cluster and the slots belong to `start`.
 
 pub(crate) mod backoff;
 pub(crate) mod eligibility;

@@ -1,7 +1,7 @@
 //! Decides what follows from the updates that a node already has: a rollback of a version that an
 //! experiment has banned since, or probes that have not run yet.
 
-use crate::input::{software, versions};
+use crate::input::software;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Ban, Change, Probe, RecordState, Rollbacks, Symptom, Version};
 use updates_api::{PackageId, TransactionId};
@@ -78,11 +78,10 @@ pub(crate) fn recalls<'a>(
 
         // A host does not boot a banned kernel, so only a kernel that runs is a concern.
         let mut has_newer_kernel = false;
-        for update in node.installed_updates() {
-            let runs_kernel = !has_newer_kernel && software::runs_any(node, &ban.versions);
-            has_newer_kernel |=
-                update.has_good_boot && update.packages.iter().any(|package| package.is_kernel());
-            let Some(package) = update.packages.iter().find(|package| {
+        for update in node.software().installed() {
+            let runs_kernel = !has_newer_kernel && node.software().runs_any(&ban.versions);
+            has_newer_kernel |= update.has_good_boot && update.packages().any(PackageId::is_kernel);
+            let Some(package) = update.packages().find(|package| {
                 ban.versions
                     .contains(&Version::Package((**package).clone()))
                     && (runs_kernel || !package.is_kernel())
@@ -90,8 +89,10 @@ pub(crate) fn recalls<'a>(
                 continue;
             };
 
-            let has_booted = software::has_booted_with(node, update.period);
-            let awaits_reboot = versions::awaiting_reboot(node)
+            let has_booted = node.software().has_booted_with(update.period);
+            let awaits_reboot = node
+                .software()
+                .unbooted()
                 .iter()
                 .any(|version| ban.versions.contains(version));
             let urgency = match ban.symptom {
@@ -140,7 +141,8 @@ pub(crate) fn unchecked_probes(node: &NodeInput<'_>, recalls: &[Recall<'_>]) -> 
     }
 
     let mut probes = node
-        .installed_updates()
+        .software()
+        .installed()
         .into_iter()
         .next()
         .map(|update| update.unchecked)

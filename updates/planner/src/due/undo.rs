@@ -7,7 +7,7 @@ use updates_api::api::{Change, Period, PeriodResult, Version, WatchFailure};
 
 use super::filter::UpdateFilter;
 use crate::diagnosis::{Diagnosis, Ruling};
-use crate::input::{NodeInput, PlanInput, software};
+use crate::input::{NodeInput, PlanInput};
 
 /// The response to a failure after the end of an update.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ pub(crate) fn open_failure<'a>(
             .versions
             .iter()
             .any(|version| rules.is_withheld(version))
-        && (period.change == Change::Relapse || software::runs_any(node, &period.versions));
+        && (period.change == Change::Relapse || node.software().runs_any(&period.versions));
     is_open.then_some(period)
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn due(
         versions.extend(other_candidates(node, failure, input));
     }
 
-    let updates = software::reversible_updates(node, &versions, input);
+    let updates = node.software().reversible_updates(&versions, input);
     (is_unfit || !needs_person && !updates.is_empty()).then_some(Undo { updates, is_unfit })
 }
 
@@ -113,9 +113,13 @@ pub(crate) fn other_candidates(
     failure: &Period,
     input: &PlanInput<'_>,
 ) -> BTreeSet<Version> {
-    let mut versions = software::first_booted_with(node, &failure.versions);
+    let mut versions = node.software().first_booted_with(&failure.versions);
     if failure.result == PeriodResult::ApplicationFailed {
-        versions.extend(input.other_nodes(node).flat_map(software::lacking));
+        versions.extend(
+            input
+                .other_nodes(node)
+                .flat_map(|other| other.software().lacking()),
+        );
     }
     versions
 }

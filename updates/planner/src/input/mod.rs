@@ -8,14 +8,10 @@ pub(crate) mod rank;
 pub(crate) mod software;
 pub(crate) mod versions;
 
-use std::collections::HashSet;
-
 use config::Role;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::Watch;
-use updates_api::api::{
-    AvailableUpdate, Baseline, InstalledUpdate, Period, PeriodResult, TrialBootState, UpdateListing,
-};
+use updates_api::api::{AvailableUpdate, Baseline, Period, TrialBootState, UpdateListing};
 use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
@@ -29,6 +25,7 @@ use updates_api::{HealthResult, PackageId, TransactionId};
 use updates_api::{MoveObservation, Sample};
 
 use self::quorum_hold::EtcdState;
+use self::software::Software;
 use crate::node_status;
 
 /// Time after which a request for an immediate update expires.
@@ -195,40 +192,8 @@ impl<'a> NodeInput<'a> {
         self.spec().map_or(&[], |spec| &spec.evidence)
     }
 
-    /// Returns the packages of earlier transactions that the node still has, starting with the newest
-    /// update. A newer version replaces a package, and a listed version is not installed.
-    pub(super) fn installed_updates(&self) -> Vec<InstalledUpdate<'a>> {
-        let mut updates = self
-            .spec()
-            .map(|spec| spec.installed_updates(&[]))
-            .unwrap_or_default();
-        let listed: HashSet<_> = self
-            .listed_packages()
-            .iter()
-            .map(|build| &build.name)
-            .collect();
-        let installing = self
-            .transaction()
-            .filter(|t| t.host_modified())
-            .into_iter()
-            .flat_map(|t| &t.packages);
-
-        // The period of a later boot repeats these packages, but only their own update can be rolled back.
-        let mut deferred = HashSet::new();
-        for update in updates.iter_mut().rev() {
-            update.packages.retain(|build| !deferred.contains(build));
-            if update.period.result == PeriodResult::AwaitsReboot {
-                deferred.extend(update.packages.iter().copied());
-            }
-        }
-
-        let mut newer: HashSet<_> = installing.map(PackageId::package).collect();
-        for update in &mut updates {
-            update
-                .packages
-                .retain(|build| !listed.contains(build) && newer.insert(build.package()));
-        }
-        updates
+    pub(super) fn software(&self) -> Software<'a, '_> {
+        Software { node: self }
     }
 
     pub(super) fn listed_packages(&self) -> &'a [AvailableUpdate<PackageId>] {

@@ -1,38 +1,25 @@
-//! The versions that a node runs after its earlier updates, according to its evidence.
+//! The one view of a node's software: what the node has installed, runs, and has yet to boot.
+//!
+//! Every answer is a selection from the same [`layers`], checked against the last report of the node.
 
 use std::collections::{BTreeSet, HashSet};
 
 use jiff::Timestamp;
-use updates_api::TransactionId;
 use updates_api::api::{
-    Change, InstalledUpdate, Period, PeriodResult, RecordState, Rollbacks, UpdateManagerSpec,
-    UpdateTransaction, Version, Work, installed_updates,
+    Change, Disruption, Drain, Layer, Period, RecordState, Rollbacks, Tristate, UpdateManagerSpec,
+    UpdateTransaction, Version, Work, installed_updates, layers,
 };
+use updates_api::{PackageId, TransactionId};
 
 use super::{NodeInput, PlanInput, versions};
 
-/// An installation or a reboot that has passed its checks.
-pub(crate) struct Activation<'a> {
-    pub(crate) period: &'a Period,
-    /// The versions that no later change has removed or replaced. Never empty.
-    pub(crate) versions: Vec<&'a Version>,
-}
-
-impl Activation<'_> {
-    /// Returns false if a part of the update takes effect only with the next boot.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.period.result != PeriodResult::AwaitsReboot
-    }
-
-    pub(crate) fn includes_any(&self, versions: &BTreeSet<Version>) -> bool {
-        self.versions
-            .iter()
-            .any(|version| versions.contains(version))
-    }
+#[derive(Clone, Copy)]
+pub(crate) struct Software<'a, 'n> {
+    pub(super) node: &'n NodeInput<'a>,
 }
 
 /// Returns true if `period` has put software into service. A Plan or a command cannot be tested or undone.
-pub(crate) fn activates(period: &Period) -> bool {
+fn activates(period: &Period) -> bool {
     (period.change.installs() || period.change == Change::Reboot)
         && period.result.has_passed()
         && period.versions.iter().any(is_software)
@@ -40,10 +27,7 @@ pub(crate) fn activates(period: &Period) -> bool {
 
 /// Returns true if the versions of `period` take effect only with a drain.
 pub(crate) fn needs_drain(period: &Period) -> bool {
-    period.booted
-        || period
-            .packages()
-            .any(|package| updates_api::UpdateImpact::of_package(package.name()).is_some())
+    Disruption::of_installed(period.packages(), period.booted).drain() == Drain::Yes
 }
 
 fn is_software(version: &Version) -> bool {
@@ -53,157 +37,227 @@ fn is_software(version: &Version) -> bool {
     )
 }
 
-/// Returns the activations of a node, newest first.
-pub(crate) fn of_node<'a>(node: &NodeInput<'a>) -> Vec<Activation<'a>> {
-    let mut activations = Vec::new();
-    let (mut removed, mut replaced, mut has_kernel) = (HashSet::new(), HashSet::new(), false);
+impl<'a> Software<'a, '_> {
+    fn layers(self) -> impl Iterator<Item = Layer<'a>> + use<'a> {
+        layers(self.node.evidence().iter())
+    }
 
-    for period in node.evidence().iter().rev() {
-        if period.change.rolls_back() {
-            removed.extend(&period.versions);
-        }
-        if !activates(period) {
-            continue;
+    /// Returns the updates whose packages the node still has, newest first. A newer version replaces a
+    /// package, and a listed version is not installed.
+    pub(crate) fn installed(self) -> Vec<Layer<'a>> {
+        let mut updates: Vec<_> = self.layers().filter(Layer::is_installed_update).collect();
+
+        // The period of a later boot repeats these packages, but only their own update can be rolled back.
+        let mut deferred = HashSet::new();
+        for update in updates.iter_mut().rev() {
+            update
+                .versions
+                .retain(|version| !deferred.contains(version));
+            if update.period.owes_boot {
+                deferred.extend(update.versions.iter().copied());
+            }
         }
 
-        let versions: Vec<_> = period
-            .versions
+        let listed: HashSet<_> = self
+            .node
+            .listed_packages()
             .iter()
-            .filter(|version| match version {
-                _ if removed.contains(version)
-                    || version.is_kernel()
-                        && (has_kernel || period.result == PeriodResult::AwaitsReboot) =>
-                {
-                    false
-                }
-                Version::Package(package) => replaced.insert(package.package()),
-                Version::Kernel(release) => node
-                    .status()
-                    .is_some_and(|status| status.kernel == *release),
-                _ => is_software(version),
-            })
+            .map(|build| &build.name)
             .collect();
-        has_kernel |= versions.iter().any(|version| version.is_kernel());
-        if !versions.is_empty() {
-            activations.push(Activation { period, versions });
+        let installing = self.node.transaction().filter(|t| t.host_modified());
+        let mut newer: HashSet<_> = installing
+            .into_iter()
+            .flat_map(|t| &t.packages)
+            .map(PackageId::package)
+            .collect();
+        for update in &mut updates {
+            update.versions.retain(|version| {
+                let package = version.os_package();
+                package
+                    .is_some_and(|build| !listed.contains(build) && newer.insert(build.package()))
+            });
         }
+        updates
     }
-    activations
-}
 
-/// Returns the periods whose versions go into service at the end of `t`, newest first. The trials of a search share
-/// one drain and one baseline.
-pub(crate) fn of_transaction<'a>(
-    node: &NodeInput<'a>,
-    t: &'a UpdateTransaction,
-) -> Vec<&'a Period> {
-    let own = t
-        .periods
-        .first()
-        .filter(|period| t.periods.len() == 1 && activates(period));
-    let trials = of_node(node)
-        .into_iter()
-        .map(|activation| activation.period)
-        .filter(|period| {
-            t.work == Work::Trial
-                && t.baseline
-                    .as_ref()
-                    .is_some_and(|baseline| baseline.at <= period.since)
+    /// Returns the installations and reboots that have passed their checks, newest first. Each has the
+    /// versions that the node still runs, and at least one.
+    pub(crate) fn active(self) -> Vec<Layer<'a>> {
+        let running = self.node.status().map(|status| &status.kernel);
+        let (mut replaced, mut has_kernel) = (HashSet::new(), false);
+
+        let mut layers: Vec<_> = self
+            .layers()
+            .filter(|layer| activates(layer.period))
+            .collect();
+        layers.retain_mut(|layer| {
+            let runs_other_kernel = has_kernel || layer.period.owes_boot;
+            layer.versions.retain(|version| match version {
+                _ if version.is_kernel() && runs_other_kernel => false,
+                Version::Package(package) => replaced.insert(package.package()),
+                Version::Kernel(release) => running == Some(release),
+                _ => is_software(version),
+            });
+            has_kernel |= layer.versions.iter().any(|version| version.is_kernel());
+            !layer.versions.is_empty()
         });
-    own.into_iter().chain(trials).collect()
-}
-
-/// Returns the start of the outage and the last update, if `node` has gone down during the watch of that update.
-pub(crate) fn before_outage<'a>(
-    node: &NodeInput<'a>,
-    spec: &UpdateManagerSpec,
-) -> Option<(Timestamp, Activation<'a>)> {
-    if node.ready || node.transaction().is_some() {
-        return None;
+        layers
     }
 
-    let since = node.unready_since?;
-    let update = of_node(node).into_iter().next()?;
-    let was_watched = node.watch().is_some()
-        || since.duration_since(update.period.since.0) < spec.health_checks.watch_time.get();
-    was_watched.then_some((since, update))
-}
+    /// Returns the versions that earlier updates have installed, and whose required reboot has not happened.
+    pub(crate) fn unbooted(self) -> BTreeSet<&'a Version> {
+        let is_current = self.node.status().is_some_and(|status| {
+            status.reboot.needed == Tristate::No && status.boot_id.as_ref() == self.known_boot()
+        });
+        let owes_nothing = self.node.evidence().iter().all(|period| !period.owes_boot);
+        let mut versions = BTreeSet::<&Version>::new();
+        if owes_nothing || is_current && self.node.transaction().is_none() {
+            return versions;
+        }
 
-pub(crate) fn runs_any(node: &NodeInput<'_>, versions: &BTreeSet<Version>) -> bool {
-    of_node(node)
-        .iter()
-        .any(|activation| activation.includes_any(versions))
-}
-
-/// Returns the versions that `node` lacks, is installing or has not booted.
-pub(crate) fn lacking(node: &NodeInput<'_>) -> BTreeSet<Version> {
-    versions::outstanding(node)
-        .chain(versions::pending_kernel(node).map(Version::of_kernel))
-        .collect()
-}
-
-/// Returns the newest complete activation of `node` that has one of the `versions`.
-pub(crate) fn newest_with<'a>(
-    node: &NodeInput<'a>,
-    versions: &BTreeSet<Version>,
-) -> Option<Activation<'a>> {
-    of_node(node)
-        .into_iter()
-        .find(|activation| activation.is_complete() && activation.includes_any(versions))
-}
-
-/// Returns true if the host has booted in or after `period`.
-pub(crate) fn has_booted_with(node: &NodeInput<'_>, period: &Period) -> bool {
-    node.evidence()
-        .iter()
-        .any(|later| later.has_boot() && later.since >= period.since)
-}
-
-/// Returns the updates with one of the `versions` that `node` can roll back automatically, newest first.
-pub(crate) fn reversible_updates(
-    node: &NodeInput<'_>,
-    versions: &BTreeSet<Version>,
-    input: &PlanInput<'_>,
-) -> Vec<TransactionId> {
-    if node.rollback_policy(input.spec) == Rollbacks::Manual {
-        return Vec::new();
+        for layer in self.layers().filter(|layer| layer.owes_boot) {
+            // The reboot starts only the latest kernel.
+            let has_release = versions.iter().any(|v| matches!(v, Version::Kernel(_)));
+            let has_kernel = versions
+                .iter()
+                .filter_map(|v| v.os_package())
+                .any(PackageId::is_kernel);
+            versions.extend(layer.versions.into_iter().filter(|version| match version {
+                Version::Kernel(_) => !has_release,
+                _ => !(has_kernel && version.is_kernel()),
+            }));
+        }
+        versions
     }
 
-    node.installed_updates()
-        .iter()
-        .filter(|update| {
-            is_reversible(node, update)
-                && update
-                    .packages
-                    .iter()
-                    .any(|package| versions.contains(&Version::Package((*package).clone())))
-        })
-        .map(|update| update.period.transaction.clone())
-        .collect()
-}
+    /// Returns the versions that the node lacks, is installing or has not booted.
+    pub(crate) fn lacking(self) -> BTreeSet<Version> {
+        versions::outstanding(self.node)
+            .chain(versions::pending_kernel(self.node).map(Version::of_kernel))
+            .collect()
+    }
 
-fn is_reversible(node: &NodeInput<'_>, update: &InstalledUpdate<'_>) -> bool {
-    node.rollback_record(&update.period.transaction)
-        .is_some_and(|record| record.state == RecordState::Available)
-}
+    /// Returns the installations and reboots that have passed their checks, even if the node no longer has
+    /// their versions.
+    pub(crate) fn passed(self) -> impl Iterator<Item = &'a Period> + use<'a> {
+        self.node
+            .evidence()
+            .iter()
+            .filter(|period| activates(period))
+    }
 
-/// Returns the packages of earlier updates that had their first boot together with `versions`, and that
-/// `node` can roll back.
-pub(crate) fn first_booted_with(
-    node: &NodeInput<'_>,
-    versions: &BTreeSet<Version>,
-) -> BTreeSet<Version> {
-    let evidence = node.evidence();
-    let Some(boot) = evidence.iter().rposition(|period| {
-        activates(period) && period.booted && !period.versions.is_disjoint(versions)
-    }) else {
-        return BTreeSet::new();
-    };
+    pub(crate) fn last_installation(self) -> Option<&'a Period> {
+        self.node
+            .evidence()
+            .iter()
+            .rfind(|period| period.change.installs())
+    }
 
-    installed_updates(evidence.iter().take(boot))
-        .into_iter()
-        .filter(|update| !update.has_good_boot && is_reversible(node, update))
-        .flat_map(|update| update.packages)
-        .map(|package| Version::Package(package.clone()))
-        .collect()
+    /// Returns the boot ID of the host at its last recorded change.
+    pub(crate) fn known_boot(self) -> Option<&'a updates_api::BootId> {
+        self.node.evidence().last()?.boot_id.as_ref()
+    }
+
+    /// Returns the kernel packages that a rollback has stopped together with the release `kernel`.
+    pub(crate) fn stopped_with(self, kernel: &Version) -> Vec<&'a Version> {
+        let mut rollbacks = self
+            .node
+            .evidence()
+            .iter()
+            .filter(|p| p.change.rolls_back());
+        let rollback = rollbacks.rfind(|period| period.versions.contains(kernel));
+        let versions = rollback.into_iter().flat_map(|period| &period.versions);
+        versions.filter(|version| version.is_kernel()).collect()
+    }
+
+    pub(crate) fn runs_any(self, versions: &BTreeSet<Version>) -> bool {
+        self.active()
+            .iter()
+            .any(|layer| layer.includes_any(versions))
+    }
+
+    /// Returns the newest active layer that has one of the `versions`, and that needed no further boot.
+    pub(crate) fn newest_with(self, versions: &BTreeSet<Version>) -> Option<Layer<'a>> {
+        let mut layers = self.active().into_iter();
+        layers.find(|layer| !layer.period.owes_boot && layer.includes_any(versions))
+    }
+
+    /// Returns true if the host has booted in or after `period`.
+    pub(crate) fn has_booted_with(self, period: &Period) -> bool {
+        let mut periods = self.node.evidence().iter();
+        periods.any(|later| later.has_boot() && later.since >= period.since)
+    }
+
+    /// Returns the periods whose versions go into service at the end of `t`, newest first. The trials of a
+    /// search share one drain and one baseline.
+    pub(crate) fn activated_by(self, t: &'a UpdateTransaction) -> Vec<&'a Period> {
+        let own = t
+            .periods
+            .first()
+            .filter(|period| t.periods.len() == 1 && activates(period));
+        let trials = self
+            .active()
+            .into_iter()
+            .map(|layer| layer.period)
+            .filter(|period| {
+                let baseline = t.baseline.as_ref();
+                t.work == Work::Trial
+                    && baseline.is_some_and(|baseline| baseline.at <= period.since)
+            });
+        own.into_iter().chain(trials).collect()
+    }
+
+    /// Returns the start of the outage and the last update, if the node has gone down during the watch of
+    /// that update.
+    pub(crate) fn before_outage(self, spec: &UpdateManagerSpec) -> Option<(Timestamp, Layer<'a>)> {
+        if self.node.ready || self.node.transaction().is_some() {
+            return None;
+        }
+
+        let since = self.node.unready_since?;
+        let update = self.active().into_iter().next()?;
+        let was_watched = self.node.watch().is_some()
+            || since.duration_since(update.period.since.0) < spec.health_checks.watch_time.get();
+        was_watched.then_some((since, update))
+    }
+
+    /// Returns the updates with one of the `versions` that the node can roll back automatically, newest first.
+    pub(crate) fn reversible_updates(
+        self,
+        versions: &BTreeSet<Version>,
+        input: &PlanInput<'_>,
+    ) -> Vec<TransactionId> {
+        if self.node.rollback_policy(input.spec) == Rollbacks::Manual {
+            return Vec::new();
+        }
+
+        self.installed()
+            .iter()
+            .filter(|update| self.is_reversible(update) && update.includes_any(versions))
+            .map(|update| update.period.transaction.clone())
+            .collect()
+    }
+
+    fn is_reversible(self, update: &Layer<'_>) -> bool {
+        let record = self.node.rollback_record(&update.period.transaction);
+        record.is_some_and(|record| record.state == RecordState::Available)
+    }
+
+    /// Returns the packages of earlier updates that had their first boot together with `versions`, and that
+    /// the node can roll back.
+    pub(crate) fn first_booted_with(self, versions: &BTreeSet<Version>) -> BTreeSet<Version> {
+        let evidence = self.node.evidence();
+        let Some(boot) = evidence.iter().rposition(|period| {
+            activates(period) && period.booted && !period.versions.is_disjoint(versions)
+        }) else {
+            return BTreeSet::new();
+        };
+
+        installed_updates(evidence.iter().take(boot))
+            .iter()
+            .filter(|update| !update.has_good_boot && self.is_reversible(update))
+            .flat_map(Layer::packages)
+            .map(|package| Version::Package(package.clone()))
+            .collect()
+    }
 }

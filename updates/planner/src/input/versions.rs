@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use updates_api::api::{PeriodResult, Tristate, UpdateTransaction, Version};
+use updates_api::api::{UpdateTransaction, Version};
 use updates_api::{BannedPackages, K3sUpdate, PackageId};
 
 use crate::input::NodeInput;
@@ -57,7 +57,7 @@ pub(crate) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Vers
         .chain(node.plan.map(|plan| Version::of_plan(&plan.run)))
         .chain(node.request.map(Version::of_request))
         .chain(node.transaction().into_iter().flat_map(of_transaction))
-        .chain(awaiting_reboot(node).into_iter().cloned())
+        .chain(node.software().unbooted().into_iter().cloned())
 }
 
 pub(crate) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> bool {
@@ -67,42 +67,4 @@ pub(crate) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> 
 /// Returns the release of the new kernel that the next boot of a node starts.
 pub(crate) fn pending_kernel<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
     node.status()?.reboot.kernel.as_deref()
-}
-
-/// Returns the versions that earlier updates have installed, and whose required reboot was deferred.
-pub(crate) fn awaiting_reboot<'a>(node: &NodeInput<'a>) -> BTreeSet<&'a Version> {
-    let mut versions = BTreeSet::<&Version>::new();
-    if node.transaction().is_none()
-        && node.status().is_some_and(|status| {
-            status.reboot.needed == Tristate::No
-                && status.boot_id.as_ref()
-                    == node
-                        .evidence()
-                        .last()
-                        .and_then(|period| period.boot_id.as_ref())
-        })
-    {
-        return versions;
-    }
-
-    let mut removed = BTreeSet::new();
-    for period in node.evidence().iter().rev() {
-        if period.result == PeriodResult::AwaitsReboot {
-            // The reboot starts only the latest kernel.
-            let has_release = versions.iter().any(|v| matches!(v, Version::Kernel(_)));
-            let has_kernel = versions
-                .iter()
-                .any(|v| matches!(v, Version::Package(p) if p.is_kernel()));
-            versions.extend(period.versions.iter().filter(|version| match version {
-                Version::Kernel(_) => !has_release,
-                _ => !(removed.contains(version) || has_kernel && version.is_kernel()),
-            }));
-        } else if period.has_boot() {
-            break;
-        } else if period.change.rolls_back() {
-            removed.extend(&period.versions);
-        }
-    }
-
-    versions
 }

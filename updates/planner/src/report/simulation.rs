@@ -13,7 +13,7 @@ use updates_api::api::Baseline;
 use updates_api::api::{
     AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, PlannedReboot,
     Reason, RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
-    UpdateTransaction, needs_drain,
+    UpdateTransaction,
 };
 use updates_api::{DrainObservation, FixReport, NodeCordon, PackageId, UpdateSlot, WaitReason};
 use updates_api::{MoveObservation, Sample, SampleResult};
@@ -509,7 +509,7 @@ fn planned_update(
         end_time: now,
         packages: transaction.packages.clone(),
         patches: transaction.patches.clone(),
-        drain_first: needs_drain(builds, PlannedReboot::No)
+        drain_first: builds.into_iter().any(AvailableUpdate::disrupts_pods)
             || reboot != PlannedReboot::Yes && transaction.will_drain(),
         reboot,
         boot_id: if is_reboot_only {

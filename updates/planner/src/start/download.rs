@@ -248,6 +248,7 @@ fn fail_download(
         retry.clone_from(blocked);
     }
 
-    retry.due_digest = Some(eligibility::due_digest(node, status, ctx.rules));
+    let (packages, patches) = eligibility::next_installation(node, status, ctx.rules);
+    eligibility::delay_only(&mut retry, &packages, &patches);
     NextStep::Act(PlanAction::FailDownload { failure, retry })
 }

@@ -21,8 +21,8 @@ use crate::due::group_rules::overtaking::newest_tested;
 use crate::due::group_rules::{find_group_status, soak_time, soaked_at};
 use crate::due::permission::Permission;
 use crate::due::selection;
+use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
-use crate::input::{NodeInput, versions};
 use crate::node_status::{Hold, hold_reasons, is_agent_silent};
 
 /// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
@@ -212,7 +212,7 @@ fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -
         .input
         .nodes
         .iter()
-        .flat_map(versions::awaiting_reboot)
+        .flat_map(|node| node.software().unbooted())
         .filter(|version| !ctx.diagnosis.proven.contains(version));
     for version in ctx.diagnosis.suspect_versions().chain(deferred) {
         match version {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use updates_api::api::{PeriodResult, Symptom, Version};
 
 use crate::context::PlanContext;
-use crate::input::{NodeInput, software};
+use crate::input::NodeInput;
 
 /// Returns the names of the nodes that get the `PreferNoSchedule` taint.
 pub(crate) fn avoided_nodes<'a>(
@@ -61,7 +61,7 @@ pub(crate) fn avoided_nodes<'a>(
         .input
         .nodes
         .iter()
-        .filter(|node| node.transaction().is_none() && software::runs_any(node, &harmful))
+        .filter(|node| node.transaction().is_none() && node.software().runs_any(&harmful))
         .map(NodeInput::name)
         .collect();
     if affected.is_empty() {

@@ -1,8 +1,8 @@
 //! Moves a transaction to its next step, or aborts the transaction.
 
 use updates_api::api::{
-    Change, DrainMode, Period, PeriodResult, Phase, Reason, Step, UpdateFailure, UpdateTransaction,
-    Work,
+    Change, DrainMode, FollowUp, Period, PeriodResult, Phase, Reason, Step, UpdateFailure,
+    UpdateTransaction, Work,
 };
 use updates_api::{NodeCordon, WaitReason};
 
@@ -26,7 +26,7 @@ impl ActiveUpdate<'_, '_> {
     pub(super) fn next_step(&self, mut t: UpdateTransaction) -> NextStep {
         loop {
             t.step = if t.next.is_empty() {
-                Step::Finalizing
+                Step::END
             } else {
                 t.next.remove(0)
             };
@@ -128,7 +128,7 @@ impl ActiveUpdate<'_, '_> {
                 Some(Change::Rollback)
             }
             Step::Rebooting { .. } if t.periods.is_empty() => Some(Change::Reboot),
-            Step::Rebooting { .. } | Step::Finalizing => None,
+            Step::Rebooting { .. } | Step::Finalizing { .. } => None,
             _ => return,
         };
         if let Some(change) = change {
@@ -210,7 +210,7 @@ impl ActiveUpdate<'_, '_> {
             return self.follow(t, Route::default());
         }
 
-        t.next = vec![Step::Recovering, Step::Finalizing];
+        t.next = vec![Step::Recovering, Step::END];
         self.next_step(t)
     }
 
@@ -257,7 +257,8 @@ impl ActiveUpdate<'_, '_> {
         if rollback::cleared_updates(&t).is_some()
             && let Some(checks) = t.next.iter().position(|step| *step == Step::Verifying)
         {
-            t.next.insert(checks, Step::Finalizing);
+            let follow_up = Some(FollowUp::Reinstall);
+            t.next.insert(checks, Step::Finalizing { follow_up });
         }
         self.next_step(t)
     }

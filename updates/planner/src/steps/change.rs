@@ -181,14 +181,13 @@ impl ActiveUpdate<'_, '_> {
         };
 
         // The reboot starts only the latest kernel, and only the latest version of each package.
-        let installed: Vec<_> = self
-            .node
-            .installed_updates()
-            .into_iter()
-            .flat_map(|update| update.packages)
-            .collect();
-        let deferred = versions::awaiting_reboot(self.node).into_iter().filter(|version| {
-            matches!(version, Version::Package(package) if installed.contains(&package) && !(has_kernel && package.is_kernel()))
+        let software = self.node.software();
+        let installed = software.installed();
+        let deferred = software.unbooted().into_iter().filter(|version| {
+            installed
+                .iter()
+                .any(|update| update.versions.contains(version))
+                && !(has_kernel && version.is_kernel())
         });
         let count = period.versions.len();
         period.versions.extend(deferred.cloned());
@@ -200,16 +199,11 @@ impl ActiveUpdate<'_, '_> {
         let kernel = Version::of_kernel(release);
 
         // A later boot of a kernel that has remained installed activates its packages again.
-        let earlier = self
-            .node
-            .evidence()
-            .iter()
-            .rfind(|p| p.change.rolls_back() && p.versions.contains(&kernel));
         period.versions.extend(
-            earlier
+            self.node
+                .software()
+                .stopped_with(&kernel)
                 .into_iter()
-                .flat_map(|p| &p.versions)
-                .filter(|v| v.is_kernel())
                 .cloned(),
         );
 

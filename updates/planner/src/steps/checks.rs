@@ -1,8 +1,8 @@
 //! The steps that decide whether a node is fit to serve: `Verifying`, `Confirming` and `Recovering`.
 
 use updates_api::api::{
-    Change, DrainMode, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step, TrialBootState,
-    UpdateFailure, UpdateTransaction,
+    Change, DrainMode, FollowUp, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step,
+    TrialBootState, UpdateFailure, UpdateTransaction,
 };
 use updates_api::{FailedChecks, Fault, HealthResult, NodeCordon};
 
@@ -103,7 +103,8 @@ impl ActiveUpdate<'_, '_> {
         let mut t = self.with_result(self.transaction.clone(), PeriodResult::NodePassed);
         t.next = RETURN_TO_SERVICE.to_vec();
         if self.may_precede_trial(&t) {
-            t.next.insert(1, Step::Finalizing);
+            let follow_up = Some(FollowUp::Trial);
+            t.next.insert(1, Step::Finalizing { follow_up });
         }
         self.next_step(t)
     }
@@ -342,7 +343,8 @@ impl ActiveUpdate<'_, '_> {
                 is_down.then(|| self.ctx.now.duration_since(t.started_at.0).as_secs());
             if result == PeriodResult::NodePassed {
                 // A failure that has ended by itself was only a slow start.
-                period.effect_seconds = period
+                period.seconds_until_failure = None;
+                period.check_seconds = period
                     .change
                     .rolls_back()
                     .then(|| self.time_in_phase().as_secs());

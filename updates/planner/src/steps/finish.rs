@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    Outcome, PeriodResult, Phase, PlannedReboot, Reason, RollbackOutcome, Step, Tristate,
+    FollowUp, Outcome, PeriodResult, Reason, Reboots, RollbackOutcome, Step, Tristate,
     UpdateBackoff, UpdateTransaction, Version, Work,
 };
-use updates_api::{NodeCordon, PackageId, WindowGate};
+use updates_api::{NodeCordon, PackageId, PatchName, WindowGate};
 
 use super::route::{Route, TransactionBuilder};
 use super::{ActiveUpdate, rollback, store};
@@ -19,7 +19,7 @@ use crate::node_status::takes_updates;
 use crate::plan::{NextStep, PlanAction};
 
 impl ActiveUpdate<'_, '_> {
-    pub(super) fn on_finalizing(&self) -> NextStep {
+    pub(super) fn on_finalizing(&self, follow_up: Option<FollowUp>) -> NextStep {
         let t = self.transaction;
         if t.is_ending() && self.node.cordon == NodeCordon::Ours {
             return NextStep::Act(PlanAction::Uncordon);
@@ -32,11 +32,10 @@ impl ActiveUpdate<'_, '_> {
             let message = format!("{package} is not installed at the end of the update");
             return self.restart_step(self.failed(Reason::HealthCheckFailed, &message));
         }
-        if !t.is_ending() {
-            let next = if t.has_step(Phase::Verifying) {
-                self.reinstall()
-            } else {
-                self.hand_over()
+        if let Some(follow_up) = follow_up {
+            let next = match follow_up {
+                FollowUp::Reinstall => self.reinstall(),
+                FollowUp::Trial => self.hand_over(),
             };
             return next.unwrap_or_else(|| self.next_step(t.clone()));
         }
@@ -147,22 +146,23 @@ impl ActiveUpdate<'_, '_> {
             .is_none_or(|failure| failure.reason.leaves_update_installed());
         let is_required = self.status?.reboot.needed == Tristate::Yes;
 
-        // With `reboot: never`, the other nodes would wait forever for the reboot.
-        let awaits_reboot =
-            is_installed && PlannedReboot::of(t.reboot, false, is_required) == PlannedReboot::Yes;
         let [period] = t.periods.as_mut_slice() else {
             return None;
         };
-        if !awaits_reboot
+        if !(is_installed && is_required)
             || period.booted
             || !period.change.installs()
             || !period.result.has_passed()
-            || period.result == PeriodResult::AwaitsReboot
+            || period.owes_boot
         {
             return None;
         }
 
-        period.result = PeriodResult::AwaitsReboot;
+        // With `reboot: never`, the other nodes would wait forever for a proof.
+        if t.reboot != Reboots::Never {
+            period.result = PeriodResult::AwaitsReboot;
+        }
+        period.owes_boot = true;
         period
             .versions
             .extend(versions::pending_kernel(self.node).map(Version::of_kernel));
@@ -184,7 +184,9 @@ impl ActiveUpdate<'_, '_> {
         let Some(mut retry) = retry else {
             return self.remaining_block().cloned();
         };
-        retry.due_digest = self.delayed_updates().or(retry.due_digest);
+        if let Some((packages, patches)) = self.delayed_updates() {
+            eligibility::delay_only(&mut retry, packages, patches);
+        }
 
         if self.has_drain_timed_out() {
             let gate = self.ctx.rules.node_scope(self.node).group.gate;
@@ -192,7 +194,7 @@ impl ActiveUpdate<'_, '_> {
         }
 
         // Another node tries the versions, and this host tries them again after a time for repairs.
-        let blames_host =
+        let is_host_suspected =
             self.ctx
                 .diagnosis
                 .experiments
@@ -202,15 +204,16 @@ impl ActiveUpdate<'_, '_> {
                         && case.failure.aftermath == Aftermath::InstallFailed
                         && matches!(case.ruling, Ruling::TrialElsewhere(_))
                 });
-        if blames_host {
-            retry.failure.reason = Reason::Broken;
+        if is_host_suspected {
+            retry.host_suspected = true;
+            retry.failure.reason = Reason::HostProblem;
             retry.not_before = Time(
                 self.ctx
                     .now
                     .saturating_add(REPAIR_TIME)
                     .unwrap_or(Timestamp::MAX),
             );
-            retry.due_digest = Some(eligibility::digest_of(&t.packages, &t.patches));
+            eligibility::delay_only(&mut retry, &t.packages, &t.patches);
         }
 
         Some(retry)
@@ -263,9 +266,11 @@ impl ActiveUpdate<'_, '_> {
         (applies && t.installs()).then_some(retry)
     }
 
-    /// Returns the digest of the updates that must wait after this failed update, or `None` if the
-    /// failure would also affect other updates.
-    fn delayed_updates(&self) -> Option<updates_api::TransactionId> {
+    /// Returns the versions that must wait after this failed update, or `None` if the failure would also
+    /// affect other updates.
+    fn delayed_updates(&self) -> Option<(&[PackageId], &[PatchName])> {
+        const ONLY_REBOOT: (&[PackageId], &[PatchName]) = (&[], &[]);
+
         let t = self.transaction;
         match &t.failure.as_ref()?.reason {
             // Only the experience of other nodes has led to this drain, so the packages need not wait.
@@ -275,12 +280,12 @@ impl ActiveUpdate<'_, '_> {
                     && !t.host_modified()
                     && self.moves_pods_first() =>
             {
-                Some(eligibility::digest_of(&[], &[]))
+                Some(ONLY_REBOOT)
             }
             Reason::DownloadFailed
             | Reason::BlockedOnHost
             | Reason::PodDisruptionBudget
-            | Reason::DrainFailed => Some(eligibility::digest_of(&t.packages, &t.patches)),
+            | Reason::DrainFailed => Some((&t.packages, &t.patches)),
             // The failed versions are suspect or banned, so only a reboot waits.
             reason
                 if (matches!(t.work, Work::Install | Work::Trial | Work::Reboot)
@@ -288,7 +293,7 @@ impl ActiveUpdate<'_, '_> {
                     && t.host_modified()
                     && reason.is_harmful() =>
             {
-                Some(eligibility::digest_of(&[], &[]))
+                Some(ONLY_REBOOT)
             }
             _ => None,
         }

@@ -1,7 +1,8 @@
 //! Decides the next step of each transaction in progress.
 //!
 //! A transaction works through its list of steps, and records what happens in its periods. A failure
-//! replaces the rest of the list. No step decides which version is at fault.
+//! replaces the rest of the list. Only the diagnosis decides which version is at fault. A step reads the
+//! diagnosis to repeat the conditions of a failure in a trial, and to choose the backoff.
 
 mod advance;
 mod change;
@@ -176,7 +177,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Step::Verifying => self.on_verifying(),
             Step::Confirming => self.on_confirming(),
             Step::Recovering => self.on_recovering(),
-            Step::Finalizing => self.on_finalizing(),
+            Step::Finalizing { follow_up } => self.on_finalizing(*follow_up),
         }
     }
 

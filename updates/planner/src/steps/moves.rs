@@ -8,8 +8,8 @@ use std::cmp::Reverse;
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    Change, DrainMode, Period, PeriodResult, PodMove, Reason, TestedWorkload, UpdateTransaction,
-    Work, WorkloadName,
+    Change, DrainMode, Layer, Period, PeriodResult, PodMove, Reason, TestedWorkload,
+    UpdateTransaction, Work, WorkloadName,
 };
 use updates_api::{
     Arrival, ArrivalState, FailedChecks, Fault, MoveObservation, MoveRequest, NodeCordon,
@@ -19,7 +19,7 @@ use super::route::Route;
 use super::{ActiveUpdate, store};
 use crate::due::filter::canary_wait::{canary_versions, first_in_order};
 use crate::due::undo;
-use crate::input::software::{self, Activation};
+
 use crate::input::{NodeInput, versions};
 use crate::plan::{NextStep, PlanAction};
 
@@ -30,14 +30,14 @@ impl<'i> ActiveUpdate<'i, '_> {
     /// Returns true if another node runs a version that this node lacks.
     pub(super) fn tests_other_nodes(&self) -> bool {
         let t = self.transaction;
-        let lacking = software::lacking(self.node);
+        let lacking = self.node.software().lacking();
         matches!(t.work, Work::Install | Work::Reboot)
             && t.request.is_none()
             && self
                 .ctx
                 .input
                 .other_nodes(self.node)
-                .any(|other| software::newest_with(other, &lacking).is_some())
+                .any(|other| other.software().newest_with(&lacking).is_some())
     }
 
     /// Returns true if the pods should leave before the installation, because a reboot will follow. Any
@@ -49,12 +49,12 @@ impl<'i> ActiveUpdate<'i, '_> {
             .ctx
             .input
             .other_nodes(self.node)
-            .filter_map(|other| software::newest_with(other, &own))
+            .filter_map(|other| other.software().newest_with(&own))
             .take(2)
             .collect();
         let has_rebooted_others = !elsewhere.is_empty()
             && t.reboot != updates_api::api::Reboots::Never
-            && elsewhere.iter().all(|Activation { period, .. }| {
+            && elsewhere.iter().all(|Layer { period, .. }| {
                 period.booted
                     && period
                         .packages()
@@ -68,7 +68,7 @@ impl<'i> ActiveUpdate<'i, '_> {
     }
 
     /// Returns the node with this name and its update, if this node lacks that update.
-    fn updated_node(&self, name: &str) -> Option<(&'i NodeInput<'i>, Activation<'i>)> {
+    fn updated_node(&self, name: &str) -> Option<(&'i NodeInput<'i>, Layer<'i>)> {
         let node = *self
             .ctx
             .nodes
@@ -76,7 +76,8 @@ impl<'i> ActiveUpdate<'i, '_> {
             .filter(|node| node.name() != self.node.name())?;
         Some((
             node,
-            software::newest_with(node, &software::lacking(self.node))?,
+            node.software()
+                .newest_with(&self.node.software().lacking())?,
         ))
     }
 
@@ -207,7 +208,7 @@ impl<'i> ActiveUpdate<'i, '_> {
             return None;
         }
         let later = ctx.input.other_nodes(self.node).filter(|other| {
-            other.transaction().is_none() && !software::lacking(other).is_disjoint(&versions)
+            other.transaction().is_none() && !other.software().lacking().is_disjoint(&versions)
         });
         Some(MoveRequest::Replicas(
             first_in_order(later, ctx.input, ctx.rules)?
@@ -392,7 +393,7 @@ impl<'i> ActiveUpdate<'i, '_> {
 
         Some(NextStep::Act(PlanAction::RecordPeriod(Box::new(Period {
             versions: activation.versions.into_iter().cloned().collect(),
-            booted: software::has_booted_with(node, activation.period),
+            booted: node.software().has_booted_with(activation.period),
             boot_id: node.evidence().last()?.boot_id.clone(),
             result: PeriodResult::ApplicationFailed,
             workload: Some(Box::new(witness.tested_workload())),

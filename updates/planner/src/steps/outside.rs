@@ -9,7 +9,7 @@ use updates_api::api::{
 };
 
 use crate::due::eligibility::transaction_id;
-use crate::input::{NodeInput, versions};
+use crate::input::NodeInput;
 
 pub(super) fn unrecorded_change(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
     local_rollback(node, now).or_else(|| unplanned_boot(node, now))
@@ -30,8 +30,7 @@ fn local_rollback(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
                 .into_iter()
                 .find(|update| update.period.transaction == record.transaction)?;
             let removed: Vec<_> = update
-                .packages
-                .into_iter()
+                .packages()
                 .filter(|p| record.packages.contains(p))
                 .cloned()
                 .collect();
@@ -56,7 +55,7 @@ fn local_rollback(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
 /// started its new kernel, that kernel has failed, unless the kernel still waits for its trial boot.
 fn unplanned_boot(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
     let status = node.status()?;
-    let known = node.evidence().last()?.boot_id.as_ref()?;
+    let known = node.software().known_boot()?;
     if node.transaction().is_some() || status.boot_id.as_ref()? == known {
         return None;
     }
@@ -68,10 +67,7 @@ fn unplanned_boot(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
         ..Period::new(node.name(), &id, Change::UnplannedBoot, now)
     };
 
-    let deferred: BTreeSet<_> = versions::awaiting_reboot(node)
-        .into_iter()
-        .cloned()
-        .collect();
+    let deferred: BTreeSet<_> = node.software().unbooted().into_iter().cloned().collect();
     let kernel = deferred.iter().find_map(|version| match version {
         Version::Kernel(release) => Some(release.as_str()),
         _ => None,
@@ -83,6 +79,7 @@ fn unplanned_boot(node: &NodeInput<'_>, now: Timestamp) -> Option<Period> {
             .is_some_and(|boot| boot.no_fallback.is_none())
         {
             period.result = PeriodResult::AwaitsReboot;
+            period.owes_boot = true;
         } else {
             period.versions = deferred;
             period.failure = Some(UpdateFailure {

@@ -83,7 +83,7 @@ impl ActiveUpdate<'_, '_> {
             && rollback.node == self.node.name()
             && (rollback.booted || !t.rebooted());
         is_known.then_some(SignedDuration::from_secs(
-            rollback.effect_seconds?.saturating_mul(2),
+            rollback.check_seconds?.saturating_mul(2),
         ))
     }
 
@@ -102,13 +102,13 @@ impl ActiveUpdate<'_, '_> {
         let [period] = self.transaction.periods.as_slice() else {
             return None;
         };
-        if period.effect_seconds.is_some() || period.change.rolls_back() {
+        if period.seconds_until_failure.is_some() || period.change.rolls_back() {
             return None;
         }
 
         let onset = self.exposure(period).saturating_sub(CONFIRMATION_TIME);
         let mut t = self.transaction.clone();
-        t.periods.first_mut()?.effect_seconds = Some(onset.as_secs().max(0));
+        t.periods.first_mut()?.seconds_until_failure = Some(onset.as_secs().max(0));
         Some(t)
     }
 
@@ -130,7 +130,7 @@ impl ActiveUpdate<'_, '_> {
             && case.time_to_fail.is_none()
             && !period.versions.is_disjoint(&case.candidates)
             && t.step == step
-            && self.exposure(period).as_secs() < failed.effect_seconds?.saturating_mul(2)
+            && self.exposure(period).as_secs() < failed.seconds_until_failure?.saturating_mul(2)
             && self.time_in_phase() < timeout.get() / 2;
 
         can_still_appear.then(|| {

@@ -9,7 +9,6 @@ use updates_api::api::{
 
 use super::{ActiveUpdate, SKIPPED_MESSAGE, route};
 use crate::due::undo;
-use crate::input::software;
 use crate::input::{JobState, versions};
 use crate::plan::{NextStep, PlanAction};
 
@@ -238,7 +237,7 @@ impl ActiveUpdate<'_, '_> {
                 .ctx
                 .input
                 .other_nodes(self.node)
-                .all(|other| !other.ready || software::runs_any(other, &failure.versions))
+                .all(|other| !other.ready || other.software().runs_any(&failure.versions))
         {
             baseline.probes.retain(|probe| *probe != Probe::Inbound);
         }

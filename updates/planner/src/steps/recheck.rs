@@ -1,7 +1,7 @@
 //! Handles the probes that cannot verify an update. Only a check that ran counts.
 
 use updates_api::WindowGate;
-use updates_api::api::{Baseline, Change, Period, PeriodResult, Probe, Reason, Version, Work};
+use updates_api::api::{Baseline, Change, Period, PeriodResult, Probe, Reason, Work};
 
 use super::route::Route;
 use super::{ActiveUpdate, RESTART_TIME};
@@ -130,7 +130,8 @@ impl ActiveUpdate<'_, '_> {
             && self.ctx.nodes.len() == 2
             && self
                 .node
-                .installed_updates()
+                .software()
+                .installed()
                 .iter()
                 .any(|update| update.unchecked.contains(&Probe::Pods))
     }
@@ -146,14 +147,13 @@ impl ActiveUpdate<'_, '_> {
 
         for update in self
             .node
-            .installed_updates()
+            .software()
+            .installed()
             .into_iter()
             .filter(|update| !update.unchecked.is_empty())
         {
             period.booted |= update.has_good_boot;
-            period
-                .versions
-                .extend(update.packages.into_iter().cloned().map(Version::Package));
+            period.versions.extend(update.versions.into_iter().cloned());
         }
         period
     }

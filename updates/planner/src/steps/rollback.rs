@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use crate::due::undo;
-use crate::input::software;
 use jiff::SignedDuration;
 use updates_api::api::{
     Change, DrainMode, Outcome, Period, PeriodResult, Phase, Reason, Reboots, RecordState,
@@ -22,7 +21,7 @@ const NO_RECORD_MESSAGE: &str = "the host has no previous packages for this upda
 impl ActiveUpdate<'_, '_> {
     /// Returns the step that starts or resumes a rollback for a cause other than a failed check.
     pub(super) fn interrupt_for_rollback(&self) -> Option<NextStep> {
-        if self.transaction.step == Step::Finalizing {
+        if self.transaction.phase() == Phase::Finalizing {
             return None;
         }
 
@@ -282,8 +281,7 @@ impl ActiveUpdate<'_, '_> {
         }
 
         let updates = match t.late_failure() {
-            Some(failure) => software::reversible_updates(
-                self.node,
+            Some(failure) => self.node.software().reversible_updates(
                 &undo::other_candidates(self.node, failure, self.ctx.input),
                 self.ctx.input,
             ),
@@ -391,7 +389,8 @@ impl ActiveUpdate<'_, '_> {
 
         let mut updates: Vec<_> = self
             .node
-            .installed_updates()
+            .software()
+            .installed()
             .iter()
             .map(|later| later.period.transaction.clone())
             .take_while(|later| later != update)
@@ -483,8 +482,7 @@ impl ActiveUpdate<'_, '_> {
                 && record.state == RecordState::Restored
             {
                 let packages = update
-                    .packages
-                    .into_iter()
+                    .packages()
                     .filter(|package| record.packages.contains(package));
                 removed.extend(packages.cloned().map(Version::Package));
             }

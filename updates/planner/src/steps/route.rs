@@ -3,7 +3,9 @@
 use crate::due::undo::Undo;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{DrainMode, PlannedReboot, Reboots, Step, UpdateTransaction, Work};
+use updates_api::api::{
+    Disruption, DrainMode, PlannedReboot, Reboots, Step, UpdateTransaction, Work,
+};
 use updates_api::upgrade_plan::PlanRun;
 use updates_api::{NodeRequest, PackageId, PatchName, TransactionId};
 
@@ -12,8 +14,7 @@ use crate::due::trial::DueTrial;
 use crate::input::NodeInput;
 
 /// The steps after the node checks.
-pub(super) const RETURN_TO_SERVICE: [Step; 3] =
-    [Step::Confirming, Step::Recovering, Step::Finalizing];
+pub(super) const RETURN_TO_SERVICE: [Step; 3] = [Step::Confirming, Step::Recovering, Step::END];
 
 /// What remains to be done on a node. The default only checks the node, and returns it to service.
 #[derive(Default)]
@@ -109,7 +110,7 @@ impl TransactionBuilder<'_> {
     /// Runs the probes. Further steps follow only if a probe fails.
     pub(crate) fn check(&self) -> UpdateTransaction {
         UpdateTransaction {
-            next: vec![Step::Finalizing],
+            next: vec![Step::END],
             ..self.transaction(Work::Check, Route::default())
         }
     }
@@ -191,18 +192,13 @@ impl TransactionBuilder<'_> {
             return self.transaction(Work::Reboot, Route::reboot(DrainMode::Planned));
         }
 
-        // A new kernel affects no pod until the reboot.
-        let builds = self
-            .node
-            .listed_packages()
-            .iter()
-            .filter(|build| !build.name.is_kernel() && packages.contains(&build.name));
-        let drains = is_drained || updates_api::api::needs_drain(builds, PlannedReboot::No);
-        let reboot = PlannedReboot::of(
-            self.reboot,
-            !packages.is_empty(),
-            packages.iter().any(PackageId::is_kernel),
-        );
+        let listed = self.node.listed_packages().iter();
+        let builds = listed.filter(|build| packages.contains(&build.name));
+        let Disruption {
+            drains_first,
+            reboot,
+        } = Disruption::of(builds, self.reboot, false);
+        let drains = is_drained || drains_first;
 
         let route = Route {
             drain: drains.then_some(DrainMode::Planned),

@@ -46,7 +46,7 @@ fn step_timeout(t: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> Option<Sign
         Step::Rebooting { .. } => timeouts.reboot.get(),
         Step::Verifying | Step::Confirming => timeouts.verify.get(),
         Step::Recovering => timeouts.workloads.get().saturating_add(settle_time(t)),
-        Step::Finalizing => HISTORY_TIMEOUT,
+        Step::Finalizing { .. } => HISTORY_TIMEOUT,
     })
 }
 

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    Change, DrainMode, Period, PeriodResult, Reason, UpdateFailure, Version, Watch, WatchFailure,
-    WatchSubject,
+    Change, DrainMode, Layer, Period, PeriodResult, Reason, UpdateFailure, Version, Watch,
+    WatchFailure, WatchSubject,
 };
 use updates_api::{ArrivalState, FailedChecks, Sample, SampleResult};
 
@@ -19,7 +19,7 @@ use crate::due::eligibility::transaction_id;
 use crate::due::filter::UpdateFilter;
 use crate::due::undo;
 use crate::input::NodeInput;
-use crate::input::software::{self, Activation};
+
 use crate::plan::WatchStep;
 
 /// The interval between two samples is a tenth of the age of the watch, within these limits.
@@ -126,18 +126,21 @@ impl Watched<'_> {
         let counts = self.watch.subject != WatchSubject::Update
             || at >= self.watch.since.0
             || self.ctx.now.duration_since(at) < start::length(self.node, self.ctx)
-                && software::of_node(self.node)
+                && self
+                    .node
+                    .software()
+                    .active()
                     .iter()
                     .any(|update| update.period.since.0 <= at);
         counts.then_some(at)
     }
 
     /// Returns the updates whose watch has not ended, newest first.
-    fn activations(&self) -> Vec<Activation<'_>> {
+    fn activations(&self) -> Vec<Layer<'_>> {
         let length = start::length(self.node, self.ctx);
         let watched_at = self.first_outage().unwrap_or(self.ctx.now);
-        let mut activations = software::of_node(self.node);
-        activations.retain(|Activation { period, .. }| {
+        let mut activations = self.node.software().active();
+        activations.retain(|Layer { period, .. }| {
             period.transaction == self.watch.transaction
                 || self.watch.subject == WatchSubject::Update
                     && watched_at.duration_since(period.since.0) < length
@@ -166,7 +169,7 @@ impl Watched<'_> {
         self.ctx
             .input
             .other_nodes(self.node)
-            .filter(move |other| !software::runs_any(other, &versions))
+            .filter(move |other| !other.software().runs_any(&versions))
     }
 
     fn is_obsolete(&self) -> bool {
@@ -353,7 +356,7 @@ impl Watched<'_> {
         self.ctx
             .input
             .other_nodes(self.node)
-            .any(|other| may_be_faulty(other) || software::runs_any(other, &removed))
+            .any(|other| may_be_faulty(other) || other.software().runs_any(&removed))
     }
 
     /// Returns true if a sample without a result would clear a recent failure, or end the wait of other nodes.
@@ -434,14 +437,14 @@ impl Watched<'_> {
         };
         let period = Period {
             result,
-            booted: software::has_booted_with(self.node, oldest),
+            booted: self.node.software().has_booted_with(oldest),
             indivisible: change == Change::TrialEnd && own.indivisible,
             workload: self
                 .node
                 .sample
                 .and_then(|sample| sample.load.clone())
                 .map(Box::new),
-            effect_seconds: Some(since.duration_since(start.0).max(FAILURE_TIME).as_secs()),
+            seconds_until_failure: Some(since.duration_since(start.0).max(FAILURE_TIME).as_secs()),
             failure: Some(UpdateFailure {
                 reason: Reason::HealthCheckFailed,
                 check: checks.check.clone(),
@@ -466,7 +469,7 @@ impl Watched<'_> {
     /// all versions that the node has rolled back without success.
     fn remaining_candidates(&self) -> (Change, BTreeSet<Version>) {
         let mut versions = self.versions();
-        let earlier = software::first_booted_with(self.node, &versions);
+        let earlier = self.node.software().first_booted_with(&versions);
         if !earlier.is_empty() {
             return (Change::LateFailure, earlier);
         }
@@ -489,11 +492,7 @@ impl Watched<'_> {
             .collect();
         Period {
             versions,
-            boot_id: self
-                .node
-                .evidence()
-                .last()
-                .and_then(|period| period.boot_id.clone()),
+            boot_id: self.node.software().known_boot().cloned(),
             ..Period::new(
                 self.node.name(),
                 &transaction_id(self.node, &packages, &[], now),

@@ -71,7 +71,7 @@ pub(crate) fn after_transaction(
         || !ctx
             .input
             .other_nodes(node)
-            .any(|other| software::runs_any(other, &first.versions))
+            .any(|other| other.software().runs_any(&first.versions))
         || hold.is_some();
 
     Some(Watch {
@@ -151,7 +151,7 @@ fn subject_of<'a>(
         }
         _ if length(node, ctx).is_zero() => None,
         _ => Some((
-            *software::of_transaction(node, t).first()?,
+            *node.software().activated_by(t).first()?,
             WatchSubject::Update,
             length(node, ctx),
         )),

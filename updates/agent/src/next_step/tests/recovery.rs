@@ -48,7 +48,7 @@ fn a_kernel_becomes_the_default_only_after_the_workloads_have_recovered() {
     scenario.trial_boot = Some(TrialBootState::Disarmed);
     assert_eq!(started_task(&scenario), None);
 
-    scenario.transaction.step = Step::Finalizing;
+    scenario.transaction.step = Step::END;
     assert_eq!(started_task(&scenario), Some(TaskKind::SettleBoot));
     assert_eq!(
         scenario

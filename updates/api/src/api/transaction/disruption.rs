@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use crate::PackageId;
 use crate::api::listing::AvailableUpdate;
 use crate::api::settings::Reboots;
+use crate::{PackageId, UpdateImpact};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -30,10 +30,72 @@ impl PlannedReboot {
     }
 }
 
-/// Returns true if an update is known to drain the node, for one of its `builds` or for its `reboot`.
-pub fn needs_drain<'a>(
-    builds: impl IntoIterator<Item = &'a AvailableUpdate<PackageId>>,
-    reboot: PlannedReboot,
-) -> bool {
-    reboot == PlannedReboot::Yes || builds.into_iter().any(AvailableUpdate::disrupts_pods)
+/// Whether an update drains its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Drain {
+    No,
+    /// The installation can turn out to need a reboot.
+    IfNeeded,
+    Yes,
+}
+
+/// What an update is known to do to its node before the update starts. The host can add a drain after the
+/// download, and a reboot after the installation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Disruption {
+    /// True if the installation itself affects the pods. A new kernel affects no pod until the reboot.
+    pub drains_first: bool,
+    pub reboot: PlannedReboot,
+}
+
+impl Disruption {
+    /// Returns the disruption by listed builds. `is_reboot_required` is true if the host needs a reboot anyway.
+    pub fn of<'a>(
+        builds: impl IntoIterator<Item = &'a AvailableUpdate<PackageId>>,
+        policy: Reboots,
+        is_reboot_required: bool,
+    ) -> Self {
+        let packages = builds
+            .into_iter()
+            .map(|build| (&build.name, build.disruptive_trigger));
+        Self::with_triggers(packages, policy, is_reboot_required)
+    }
+
+    /// Returns the disruption by packages that the host no longer lists.
+    pub fn of_installed<'a>(
+        packages: impl Iterator<Item = &'a PackageId>,
+        has_rebooted: bool,
+    ) -> Self {
+        let packages = packages.map(|package| (package, false));
+        Self::with_triggers(packages, Reboots::WhenNeeded, has_rebooted)
+    }
+
+    fn with_triggers<'a>(
+        packages: impl Iterator<Item = (&'a PackageId, bool)>,
+        policy: Reboots,
+        mut is_reboot_required: bool,
+    ) -> Self {
+        let (mut has_packages, mut drains_first) = (false, false);
+        for (package, has_trigger) in packages {
+            has_packages = true;
+            match UpdateImpact::of_package(package.name()) {
+                Some(UpdateImpact::Kernel) => is_reboot_required = true,
+                impact => drains_first |= has_trigger || impact.is_some(),
+            }
+        }
+
+        Self {
+            drains_first,
+            reboot: PlannedReboot::of(policy, has_packages, is_reboot_required),
+        }
+    }
+
+    pub fn drain(self) -> Drain {
+        match self.reboot {
+            _ if self.drains_first => Drain::Yes,
+            PlannedReboot::Yes => Drain::Yes,
+            PlannedReboot::IfNeeded => Drain::IfNeeded,
+            PlannedReboot::No => Drain::No,
+        }
+    }
 }

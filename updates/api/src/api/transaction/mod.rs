@@ -2,6 +2,7 @@
 //! update agent reports.
 
 pub(super) mod disruption;
+pub(super) mod layer;
 pub(super) mod period;
 pub(super) mod pod_move;
 pub(super) mod step;
@@ -197,7 +198,7 @@ impl UpdateTransaction {
 
     /// Returns true in the last step, in which the node is back in service.
     pub fn is_ending(&self) -> bool {
-        self.step == Step::Finalizing && self.next.is_empty()
+        self.step == Step::END
     }
 
     /// Returns true if only a repair of the node lets the transaction continue.
@@ -426,13 +427,46 @@ pub struct UpdateBackoff {
     /// Earliest time of the next attempt.
     #[schemars(schema_with = "schema::time_schema")]
     pub not_before: Time,
-    /// Number of consecutive failures of the same kind. Zero after their cause has gone.
+    /// Number of consecutive failures of the same kind.
     pub failure_count: u32,
+    /// True if the cause of the failures has gone since. The next failure then counts as the first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cause_gone: bool,
+    /// True if the host, and not a version, is suspected of the failed installation. Another node runs the trial.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub host_suspected: bool,
+    /// True if the backoff delays only an update that installs nothing, and reboots the host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_reboot: bool,
     /// Digest of the updates that the backoff delays. The backoff does not apply if a different set
-    /// of updates is due. If unset, the backoff delays every update of the node.
+    /// of updates is due. Without this field and `onlyReboot`, the backoff delays every update of the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "TransactionId")]
     pub due_digest: Option<TransactionId>,
+}
+
+impl UpdateBackoff {
+    /// Returns a backoff that delays every update of the node.
+    pub fn new(failure: UpdateFailure, not_before: Time, failure_count: u32) -> Self {
+        Self {
+            failure,
+            not_before,
+            failure_count,
+            cause_gone: false,
+            host_suspected: false,
+            only_reboot: false,
+            due_digest: None,
+        }
+    }
+
+    /// Returns the number of consecutive failures whose cause can still exist.
+    pub fn standing_failures(&self) -> u32 {
+        if self.cause_gone {
+            0
+        } else {
+            self.failure_count
+        }
+    }
 }
 
 /// Progress of the update agent. The update agent reports every change, and reports once a minute

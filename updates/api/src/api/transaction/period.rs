@@ -1,6 +1,7 @@
 //! The evidence about a node: what changed, who changed it, and what the checks then showed.
 //!
-//! Periods hold no conclusions. Only the controller writes them.
+//! Only the controller writes periods. They name no culprit, but two results depend on the diagnosis of their
+//! time: `Watched` and `Unsteady`. The periods of a transaction can change until that transaction ends.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::UpdateFailure;
+use super::layer::installed_updates;
 use crate::api::baseline::Probe;
 use crate::api::version::Version;
 use crate::schema;
@@ -90,7 +92,7 @@ choice! {
         NodePassed = "NodePassed",
         /// The node checks and the applications passed.
         Passed = "Passed",
-        /// The node checks passed, but the host still needed a reboot to activate the versions.
+        /// The node checks passed, but only the checks after the reboot by the controller prove the versions.
         AwaitsReboot = "AwaitsReboot",
         /// A trial has passed so far, and continues as a watch.
         Watched = "Watched",
@@ -177,6 +179,9 @@ pub struct Period {
     /// True if the change includes a boot. For a later result, true if the host had booted with the versions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub booted: bool,
+    /// True if the host still needed a boot to activate its versions at the end of the change.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub owes_boot: bool,
     /// Boot ID of the host at the last request of the controller. Another ID shows a boot since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BootId")]
@@ -184,10 +189,12 @@ pub struct Period {
     /// Result of the checks after the change.
     #[serde(default)]
     pub result: PeriodResult,
-    /// Seconds until the change showed its effect. For a rollback, that is the duration of the node checks
-    /// that passed. For any other change, that is the time until a check started to fail.
+    /// Seconds from the change until a check started to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub effect_seconds: Option<i64>,
+    pub seconds_until_failure: Option<i64>,
+    /// Duration of the node checks that passed after a rollback, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check_seconds: Option<i64>,
     /// Seconds from the start of the update attempt until the result. Unset unless an application was down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage_seconds: Option<i64>,
@@ -208,11 +215,13 @@ impl Period {
             change,
             versions: BTreeSet::new(),
             booted: false,
+            owes_boot: false,
             indivisible: false,
             workload: None,
             boot_id: None,
             result: PeriodResult::Pending,
-            effect_seconds: None,
+            seconds_until_failure: None,
+            check_seconds: None,
             outage_seconds: None,
             skipped: Vec::new(),
             failure: None,
@@ -220,10 +229,7 @@ impl Period {
     }
 
     pub fn packages(&self) -> impl Iterator<Item = &PackageId> {
-        self.versions.iter().filter_map(|version| match version {
-            Version::Package(package) if !package.is_k3s_update() => Some(package),
-            _ => None,
-        })
+        self.versions.iter().filter_map(Version::os_package)
     }
 
     /// Returns true if the host has booted during this period.
@@ -243,82 +249,6 @@ impl Period {
             && (self.transaction == later.transaction
                 || matches!(later.change, Change::Reinstall | Change::Repair))
     }
-}
-
-/// An update whose packages a node still has, according to its evidence.
-#[derive(Debug)]
-pub struct InstalledUpdate<'a> {
-    pub period: &'a Period,
-    /// The packages that no later rollback has removed.
-    pub packages: Vec<&'a PackageId>,
-    /// True if the host has booted with the update, and has passed its node checks in that boot.
-    pub has_good_boot: bool,
-    /// True if the controller has requested such a boot. Only then has the node been compared with its
-    /// state before the boot.
-    pub has_compared_boot: bool,
-    /// True if all probes have passed since the installation.
-    pub is_verified: bool,
-    /// The probes that have not run since the installation.
-    pub unchecked: Vec<Probe>,
-}
-
-impl InstalledUpdate<'_> {
-    /// Returns true if one of the `versions` is a package of the update, other than a kernel. A host can
-    /// keep a kernel installed without booting that kernel.
-    pub fn includes_any(&self, versions: &BTreeSet<Version>) -> bool {
-        versions.iter().any(|version| matches!(version, Version::Package(p) if !p.is_kernel() && self.packages.contains(&p)))
-    }
-
-    /// Returns true if no rollback has removed a part of the update.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.packages.len() == self.period.packages().count()
-    }
-}
-
-/// Returns the updates that remain after the `periods` of one node, newest first.
-pub fn installed_updates<'a>(
-    periods: impl DoubleEndedIterator<Item = &'a Period>,
-) -> Vec<InstalledUpdate<'a>> {
-    let mut updates = Vec::new();
-    let mut removed = BTreeSet::new();
-    let (mut has_passed, mut has_good_boot, mut is_verified) = (false, false, false);
-    let mut has_compared_boot = false;
-    let mut unchecked = Probe::ALL.to_vec();
-
-    for period in periods.rev() {
-        if period.result.has_passed() && period.change != Change::UnplannedBoot {
-            has_passed = true;
-            is_verified |= period.skipped.is_empty() && period.result != PeriodResult::Incomplete;
-            unchecked.retain(|probe| period.skipped.contains(probe));
-        }
-        has_good_boot |= has_passed && period.has_boot();
-        has_compared_boot |= period.booted
-            && period.result.has_passed()
-            && !matches!(period.change, Change::UnplannedBoot | Change::Check);
-
-        if period.change.rolls_back() {
-            removed.extend(period.packages());
-        } else if period.change.installs() && period.result != PeriodResult::ChangeRefused {
-            let packages: Vec<_> = period.packages().filter(|p| !removed.contains(p)).collect();
-            if !packages.is_empty() {
-                updates.push(InstalledUpdate {
-                    period,
-                    packages,
-                    has_good_boot,
-                    has_compared_boot,
-                    is_verified,
-                    unchecked: period
-                        .skipped
-                        .iter()
-                        .copied()
-                        .filter(|probe| unchecked.contains(probe))
-                        .collect(),
-                });
-            }
-        }
-    }
-
-    updates
 }
 
 /// Removes the periods of one node that precede both its last good boot and its last five updates. At the

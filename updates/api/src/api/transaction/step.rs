@@ -46,7 +46,7 @@ choice! {
         /// for the applications on the node, for at most `timeouts.workloads`.
         Recovering = "Recovering",
         /// The update agent records the update in the history and checks for updates, for at most
-        /// 5 minutes. If further steps remain, another transaction can take over the drained node.
+        /// 5 minutes. With a [`FollowUp`], another transaction can take over the drained node.
         Finalizing = "Finalizing",
     }
 }
@@ -85,6 +85,17 @@ choice! {
     }
 }
 
+choice! {
+    /// The work that can take over a drained node.
+    FollowUp, "follow-up", "Work that can take over the drained node after a `Finalizing` step. If that work cannot start, the remaining steps run." {
+        /// The next trial of a search.
+        #[default]
+        Trial = "Trial",
+        /// The installation of earlier updates whose rollback has not helped.
+        Reinstall = "Reinstall",
+    }
+}
+
 /// A step of a transaction, with its data. See [`Phase`] for the meaning of each step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "phase", rename_all_fields = "camelCase")]
@@ -108,10 +119,17 @@ pub enum Step {
     Verifying,
     Confirming,
     Recovering,
-    Finalizing,
+    Finalizing {
+        /// `None` in the last step of a transaction.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        follow_up: Option<FollowUp>,
+    },
 }
 
 impl Step {
+    /// The last step of every transaction.
+    pub const END: Self = Self::Finalizing { follow_up: None };
+
     pub fn phase(&self) -> Phase {
         match self {
             Self::Checking => Phase::Checking,
@@ -125,7 +143,7 @@ impl Step {
             Self::Verifying => Phase::Verifying,
             Self::Confirming => Phase::Confirming,
             Self::Recovering => Phase::Recovering,
-            Self::Finalizing => Phase::Finalizing,
+            Self::Finalizing { .. } => Phase::Finalizing,
         }
     }
 
@@ -160,6 +178,7 @@ impl JsonSchema for Step {
             "properties": {
                 "phase": Phase::json_schema(generator),
                 "mode": DrainMode::json_schema(generator),
+                "followUp": FollowUp::json_schema(generator),
                 "updates": {
                     "type": "array",
                     "description": "IDs of the updates that a `RollingBack` step undoes, newest first.",

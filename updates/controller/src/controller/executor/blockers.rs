@@ -77,7 +77,7 @@ impl BlockerChecks {
 /// Returns the number of consecutive drains of a node that were blocked.
 fn failed_drains(spec: &NodeUpdateSpec) -> u32 {
     match &spec.retry {
-        Some(retry) if retry.failure.reason.blocks_only_drains() => retry.failure_count,
+        Some(retry) if retry.failure.reason.blocks_only_drains() => retry.standing_failures(),
         _ => 0,
     }
 }
@@ -157,7 +157,7 @@ fn with_result(before: &NodeUpdateSpec, found: Result<Vec<PodBlocker>, String>) 
         && has_failed_drain(before)
         && let Some(retry) = &mut after.retry
     {
-        retry.failure_count = 0;
+        retry.cause_gone = true;
     }
     after
 }

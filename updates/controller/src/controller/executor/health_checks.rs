@@ -125,7 +125,7 @@ async fn observe_node(
     };
     // An experiment, and a node that has failed a check, need all probes before the uncordon.
     let is_first_attempt = transaction.work != Work::Trial
-        && matches!(transaction.periods.as_slice(), [period] if period.effect_seconds.is_none());
+        && matches!(transaction.periods.as_slice(), [period] if period.seconds_until_failure.is_none());
     gate.prefer_uncordon(scope == Scope::Node && is_first_attempt && transaction.failure.is_none());
 
     let (baseline, result) = match &transaction.baseline {

@@ -12,7 +12,7 @@ pub(super) async fn enter(client: &Client, node: &str, transaction: &mut UpdateT
 
     let may_have_rebooted = transaction.rebooted() || transaction.has_rollback();
     // The checks need the pods of all `DaemonSets`, which delay the replacement of a failed pod.
-    let needs_cleanup = matches!(transaction.step, Step::Verifying | Step::Finalizing);
+    let needs_cleanup = matches!(transaction.step, Step::Verifying | Step::Finalizing { .. });
     if may_have_rebooted && needs_cleanup {
         remove_leftovers(client, node, transaction).await;
     }

@@ -626,7 +626,7 @@ async fn node_labels_are_restored_after_an_update() {
     cluster.updates.insert("h1".into(), Arc::new(update));
     cluster.manager = None;
     let mut finalizing = cluster.updates["h1"].spec.transaction.clone().unwrap();
-    finalizing.step = Step::Finalizing;
+    finalizing.step = Step::END;
     let finalize = PlanAction::SetTransaction(Box::new(finalizing));
     let finished = decisions([("h1".to_owned(), finalize)]);
     let result = new_executor(&api)
@@ -677,6 +677,9 @@ fn fail_download(reason: Reason) -> PlanAction {
         at: Time(now()),
     };
     let retry = UpdateBackoff {
+        cause_gone: false,
+        host_suspected: false,
+        only_reboot: false,
         due_digest: None,
         failure: failure.clone(),
         not_before: Time(now() + SignedDuration::from_hours(4)),
@@ -705,7 +708,7 @@ async fn act(
 #[tokio::test]
 async fn a_second_trial_takes_over_the_record_of_the_drain() {
     let first = UpdateTransaction {
-        next: vec![Step::Recovering, Step::Finalizing],
+        next: vec![Step::Recovering, Step::END],
         ..transaction("Finalizing")
     };
     let (api, mut cluster) = cluster(&[("h1", Some(first.clone()))], &json!({}));

@@ -44,7 +44,7 @@ impl<'a> CanaryWaits<'a> {
                 waits.add_older_builds(node, &canaries, rules);
 
                 // A reboot before the installation would have to be repeated.
-                let pending = software::lacking(node);
+                let pending = node.software().lacking();
                 let end = pending
                     .iter()
                     .filter_map(|version| waits.end(version))
@@ -124,10 +124,8 @@ impl<'a> CanaryWaits<'a> {
                 let has_run = matches!(&older, Version::Package(package) if rules.is_proven(package))
                     || canaries
                         .iter()
-                        .flat_map(|canary| canary.evidence())
-                        .any(|period| {
-                            software::activates(period) && period.versions.contains(&older)
-                        });
+                        .flat_map(|canary| canary.software().passed())
+                        .any(|period| period.versions.contains(&older));
                 if !has_run || end.duration_since(rules.now) <= SHORT_WAIT {
                     self.until.entry(older).or_insert(end);
                 }
@@ -149,10 +147,9 @@ impl<'a> CanaryWaits<'a> {
             self.end(&Version::Package(build.name.clone())).is_some()
                 && canaries
                     .iter()
-                    .flat_map(|canary| canary.evidence())
+                    .flat_map(|canary| canary.software().passed())
                     .any(|period| {
-                        software::activates(period)
-                            && period.since.0 >= since
+                        period.since.0 >= since
                             && period.packages().any(|older| {
                                 older.is_same_package(&build.name)
                                     && *older != build.name
@@ -214,7 +211,9 @@ pub(crate) fn canary_versions(
     }
 
     // The drain of a trial only protects the applications.
-    let mut versions = software::of_transaction(node, t)
+    let mut versions = node
+        .software()
+        .activated_by(t)
         .into_iter()
         .filter(|period| {
             period.failure.is_none() && (t.work != Work::Trial || software::needs_drain(period))
@@ -235,13 +234,9 @@ pub(crate) fn retain_untried(
         .other_nodes(node)
         .filter(|other| other.ready || other.transaction().is_some())
     {
-        for earlier in other
-            .evidence()
-            .iter()
-            .filter(|earlier| software::activates(earlier))
-        {
+        for earlier in other.software().passed() {
             if !earlier.versions.is_disjoint(versions)
-                && software::newest_with(other, &earlier.versions).is_some()
+                && other.software().newest_with(&earlier.versions).is_some()
             {
                 let has_kernel = earlier
                     .versions

@@ -48,7 +48,7 @@ impl<'a> LostCanaries<'a> {
             .filter(|node| {
                 (!may_try || node.server && !has_spare_server)
                     && super::canary_wait::may_wait(node, rules)
-                    && !software::lacking(node).is_disjoint(&versions)
+                    && !node.software().lacking().is_disjoint(&versions)
             })
             .map(NodeInput::name)
             .collect();
@@ -62,7 +62,7 @@ fn loss(
     input: &PlanInput<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Option<(Timestamp, BTreeSet<Version>)> {
-    let (since, update) = software::before_outage(node, rules.spec)?;
+    let (since, update) = node.software().before_outage(rules.spec)?;
     if !software::needs_drain(update.period)
         || hold_reasons(input.spec, &node.node, rules.now).contains(&Hold::NodeSuspended)
     {

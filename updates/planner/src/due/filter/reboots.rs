@@ -40,7 +40,8 @@ fn activates(node: &NodeInput<'_>, case: &Case) -> bool {
         return true;
     }
 
-    versions::awaiting_reboot(node)
+    node.software()
+        .unbooted()
         .into_iter()
         .cloned()
         .chain(
@@ -60,7 +61,7 @@ fn is_banned(node: &NodeInput<'_>, bans: &BannedPackages<'_>) -> bool {
         return false;
     };
 
-    let deferred = versions::awaiting_reboot(node);
+    let deferred = node.software().unbooted();
     let was_deferred = deferred.contains(&Version::of_kernel(kernel));
     was_deferred
         && deferred
@@ -88,10 +89,7 @@ fn is_undone(node: &NodeInput<'_>, case: &Case) -> bool {
 
 /// Returns true if a canary cannot drain or reboot, or if its reboot was deferred again.
 pub(crate) fn is_stalled(node: &NodeInput<'_>) -> bool {
-    let installation = node
-        .evidence()
-        .iter()
-        .rfind(|period| period.change.installs());
+    let installation = node.software().last_installation();
     let (Some(status), Some(installation)) = (node.status(), installation) else {
         return false;
     };

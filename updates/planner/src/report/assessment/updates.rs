@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::RecoveryWait;
-use updates_api::api::{PeriodResult, Reason, Rollbacks, Version, WatchSubject, describe_versions};
+use updates_api::api::{
+    Layer, PeriodResult, Reason, Rollbacks, Version, WatchSubject, describe_versions,
+};
 use updates_api::time_format::TIME_FORMAT;
 
 use super::{Assessor, PackageBuilds};
 use crate::due::undo;
-use crate::input::software::{self, Activation};
+
 use crate::node_status::Cause;
 use crate::plan::{NextStep, PlanAction};
 
@@ -83,7 +85,7 @@ impl Assessor<'_> {
             });
         }
 
-        let update = self.describe_update(software::of_node(self.node).first()?);
+        let update = self.describe_update(self.node.software().active().first()?);
         if let Some(since) = &watch.degraded_since {
             return Some(Cause {
                 remedy: Some(format!(
@@ -174,7 +176,7 @@ impl Assessor<'_> {
         }
     }
 
-    fn describe_update(&self, update: &Activation<'_>) -> String {
+    fn describe_update(&self, update: &Layer<'_>) -> String {
         let versions: BTreeSet<_> = update.versions.iter().copied().cloned().collect();
         let time = self
             .rules
@@ -185,7 +187,7 @@ impl Assessor<'_> {
 
     /// Returns the advice for a node that has gone down soon after an update.
     pub(super) fn outage_remedy(&self) -> Option<String> {
-        let (_, update) = software::before_outage(self.node, self.rules.spec)?;
+        let (_, update) = self.node.software().before_outage(self.rules.spec)?;
         Some(format!(
             "Check the host, which got {}. If that update is the cause, run `smartup updates rollback --offline` on the host. \
              To continue without the node, run `smartup updates suspend {}`.",
@@ -200,7 +202,7 @@ impl Assessor<'_> {
             .failing
             .iter()
             .filter_map(|name| self.input.node(name))
-            .filter_map(|node| software::of_node(node).into_iter().next())
+            .filter_map(|node| node.software().active().into_iter().next())
             .max_by_key(|update| &update.period.since)?;
 
         let name = &update.period.node;

@@ -4,7 +4,6 @@ use updates_api::UpdateStage;
 use updates_api::api::{Phase, Reason, RebootNeed, Version};
 
 use super::*;
-use crate::input::versions::awaiting_reboot;
 
 const NEW_BOOT: &str = "00000000-0000-0000-0000-000000000002";
 
@@ -796,7 +795,10 @@ fn power_cut_before_a_trial_boot_stops_no_version() {
 
         cluster.pass(&hosts);
         assert_eq!(cluster.suspects().is_empty(), !is_suspect);
-        assert_eq!(awaiting_reboot(&hosts[0].input()).is_empty(), is_suspect);
+        assert_eq!(
+            hosts[0].input().software().unbooted().is_empty(),
+            is_suspect
+        );
     }
 }
 

@@ -232,6 +232,9 @@ impl NodeTransition<'_> {
             },
             not_before: Time(self.now + LABEL_RETRY_DELAY),
             failure_count: 1,
+            cause_gone: false,
+            host_suspected: false,
+            only_reboot: false,
             due_digest: None,
         }
     }
