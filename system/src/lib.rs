@@ -47,7 +47,7 @@ pub use fs::checksum::{encode_hex, sha256_hex};
 pub use fs::file_state::FileState;
 pub use fs::file_system::{Access, FileSystem, Interceptor};
 pub use fs::files::if_found;
-pub use fs::host_root::resolve_in;
+
 pub use fs::mount_escapes::unescape_mount_field;
 pub use fs::mounts::Mount;
 pub use history::audit_log::{audit_changes, log_run};

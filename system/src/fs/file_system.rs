@@ -1,6 +1,7 @@
 //! The files of a host, below a root directory.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::io::Read as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use std::{fmt, io};
 
 use rustix::process::{getegid, geteuid};
 
-use crate::resolve_in;
+use super::host_root::HostRoot;
+use crate::platform::OpenMode;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
@@ -27,7 +29,7 @@ pub type Interceptor = Arc<dyn Fn(Access, &Path) -> io::Result<()> + Send + Sync
 #[derive(Clone)]
 pub struct FileSystem {
     /// The root directory of the host, or `None` for the root directory of this process.
-    root: Option<Arc<Path>>,
+    root: Option<Arc<HostRoot>>,
     /// The real user ID and group ID that the host sees as root.
     superuser: (u32, u32),
     is_durable: bool,
@@ -58,7 +60,7 @@ impl FileSystem {
         };
 
         Self {
-            root: root.map(Arc::from),
+            root: root.map(HostRoot::new).map(Arc::new),
             superuser,
             is_durable: true,
             is_read_only: false,
@@ -87,7 +89,7 @@ impl FileSystem {
     }
 
     pub fn root(&self) -> &Path {
-        self.root.as_deref().unwrap_or(Path::new("/"))
+        self.root.as_ref().map_or(Path::new("/"), |root| &root.path)
     }
 
     /// Returns the real path of a file, for a library that reads the file.
@@ -119,9 +121,18 @@ impl FileSystem {
         }
     }
 
+    /// Starts a read access. Returns `None` if the caller must resolve the path.
+    fn open_directly(&self, path: &Path, mode: OpenMode) -> io::Result<Option<File>> {
+        self.intercept(Access::Read, path)?;
+        self.root
+            .as_ref()
+            .and_then(|root| root.open(path, mode))
+            .transpose()
+    }
+
     fn real_path(&self, path: &Path) -> PathBuf {
         match &self.root {
-            Some(root) => resolve_in(root, path),
+            Some(root) => root.resolve(path),
             None => path.to_owned(),
         }
     }
@@ -168,11 +179,15 @@ impl FileSystem {
     }
 
     pub fn read(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-        fs::read(self.path_for_read(path)?)
+        let mut content = Vec::new();
+        self.open(path)?.read_to_end(&mut content)?;
+        Ok(content)
     }
 
     pub fn read_to_string(&self, path: impl AsRef<Path>) -> io::Result<String> {
-        fs::read_to_string(self.path_for_read(path)?)
+        let mut text = String::new();
+        self.open(path)?.read_to_string(&mut text)?;
+        Ok(text)
     }
 
     /// Writes a file in place. The write is neither atomic nor durable.
@@ -181,7 +196,9 @@ impl FileSystem {
     }
 
     pub fn open(&self, path: impl AsRef<Path>) -> io::Result<File> {
-        File::open(self.path_for_read(path)?)
+        let path = path.as_ref();
+        self.open_directly(path, OpenMode::Read)?
+            .map_or_else(|| File::open(self.real_path(path)), Ok)
     }
 
     /// Opens a file that the caller creates or changes.
@@ -191,12 +208,18 @@ impl FileSystem {
 
     /// Returns the metadata of a file. Use [`Self::owner`] to read the owner from the result.
     pub fn metadata(&self, path: impl AsRef<Path>) -> io::Result<Metadata> {
-        fs::metadata(self.path_for_read(path)?)
+        match self.open_directly(path.as_ref(), OpenMode::Path)? {
+            Some(file) => file.metadata(),
+            None => fs::metadata(self.real_path(path.as_ref())),
+        }
     }
 
     /// Returns the metadata of a file, without following a link in the last component.
     pub fn symlink_metadata(&self, path: impl AsRef<Path>) -> io::Result<Metadata> {
-        fs::symlink_metadata(self.entry_for(Access::Read, path)?)
+        match self.open_directly(path.as_ref(), OpenMode::Path)? {
+            Some(file) => file.metadata(),
+            None => fs::symlink_metadata(self.real_entry(path.as_ref())),
+        }
     }
 
     pub fn read_link(&self, path: impl AsRef<Path>) -> io::Result<PathBuf> {
@@ -211,7 +234,7 @@ impl FileSystem {
         };
 
         fs::metadata(&real)?;
-        let inside = real.strip_prefix(root).map_err(io::Error::other)?;
+        let inside = real.strip_prefix(&root.path).map_err(io::Error::other)?;
         Ok(Path::new("/").join(inside))
     }
 

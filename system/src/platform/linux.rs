@@ -3,11 +3,15 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
+use std::path::Path;
 
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use rustix::time::{ClockId, clock_gettime};
+
+use super::OpenMode;
 
 /// Disables core dumps, and prevents other processes of the same user from reading the memory of
 /// this process.
@@ -38,4 +42,14 @@ pub fn open_netfilter_socket() -> io::Result<File> {
 pub fn enter_network_namespace(namespace: &File) -> io::Result<()> {
     let kind = Some(LinkNameSpaceType::Network);
     Ok(move_into_link_name_space(namespace.as_fd(), kind)?)
+}
+
+/// Opens `path` as if `root` were the root directory. Fails if the path contains a symbolic link.
+pub(crate) fn open_without_links(root: &File, path: &Path, mode: OpenMode) -> io::Result<File> {
+    let flags = match mode {
+        OpenMode::Path => OFlags::PATH,
+        OpenMode::Read => OFlags::RDONLY,
+    };
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+    Ok(openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)?.into())
 }

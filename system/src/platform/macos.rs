@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io;
+use std::path::Path;
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::packet::{PacketFilter, PacketSocket};
-use super::unsupported;
+use super::{OpenMode, unsupported};
 
 /// Disables core dumps of this process and its child processes.
 pub fn protect_memory() -> io::Result<()> {
@@ -43,4 +44,9 @@ pub(crate) fn open_packet_socket(
     _filter: &PacketFilter,
 ) -> io::Result<Box<dyn PacketSocket>> {
     Err(unsupported("opening a packet socket"))
+}
+
+/// Always fails, because openat2(2) requires Linux.
+pub(crate) fn open_without_links(_root: &File, _path: &Path, _mode: OpenMode) -> io::Result<File> {
+    Err(unsupported("opening a file below another root"))
 }

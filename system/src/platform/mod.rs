@@ -18,11 +18,20 @@ pub use packet::{BpfInstruction, PacketFilter, PacketSocket, PacketWork, Receive
 pub(crate) use packet_linux::open_packet_socket;
 #[cfg(not(target_os = "linux"))]
 pub(crate) use system::open_packet_socket;
+pub(crate) use system::open_without_links;
 pub use system::{
     enter_network_namespace, open_netfilter_socket, protect_memory, total_memory, uptime,
 };
 
 use crate::{Error, Result};
+
+/// The purpose for which a file is opened.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum OpenMode {
+    /// Only the metadata is read (`O_PATH` in open(2)).
+    Path,
+    Read,
+}
 
 /// True if this binary is built for Linux, and can therefore run on a cluster host.
 pub const IS_LINUX: bool = cfg!(target_os = "linux");
