@@ -13,6 +13,10 @@ use std::path::{Path, PathBuf};
 
 use integration_simulation::updates::{Outcome, Promise, Script};
 
+/// With the allocator of glibc, allocation takes a sixth of the CPU time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn path(directory: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/updates")
