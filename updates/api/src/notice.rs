@@ -218,8 +218,14 @@ impl Notice {
         Some(format!("smartup upgrade --to {target}"))
     }
 
-    /// Returns true if the support has already ended, so that a node receives no more fixes.
+    /// Returns true if a distribution provides no more fixes. The end of support for Kubernetes is only a
+    /// note, because the hosts still get their fixes.
     pub fn needs_action(&self) -> bool {
+        self.kind == NoticeKind::DistributionSupportEnded
+    }
+
+    /// Returns true if the support has already ended.
+    pub fn has_ended(&self) -> bool {
         matches!(
             self.kind,
             NoticeKind::DistributionSupportEnded | NoticeKind::KubernetesSupportEnded

@@ -29,7 +29,7 @@ impl Report {
     /// Returns true if a node is known to lack a security fix, or no longer receives fixes.
     pub fn lacks_fixes(&self) -> bool {
         self.nodes.iter().any(|node| !node.missing.is_empty())
-            || self.notices.iter().any(Notice::needs_action)
+            || self.notices.iter().any(Notice::has_ended)
     }
 
     /// Returns true if a recent check of each node has succeeded, and each history was readable.
