@@ -294,13 +294,13 @@ impl ShownPlan {
             now,
         );
 
-        let waiting = waiting.into_iter().map(|(node, wait)| WaitingNode {
+        let waiting = waiting.into_iter().map(|wait| WaitingNode {
             // The end of a delay is not the time of the update, which also needs a window.
-            until: (sources.status.node(&node))
+            until: (sources.status.node(&wait.node))
                 .and_then(|n| Some(n.next_update.as_ref()?.0))
                 .max(wait.until),
             reason: wait.reason.to_string(),
-            node,
+            node: wait.node,
         });
 
         let windows = sources.nodes.iter().map(|node| {

@@ -23,7 +23,6 @@ mod stored_spec;
 pub mod time_format;
 pub mod upgrade_plan;
 mod values;
-mod wait_reason;
 
 pub use api::disrupted::{
     Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait, ResourceHealth,
@@ -66,4 +65,3 @@ pub use values::pattern_types::{
     ObjectName, PlanNamespace, PodSelector, ServiceName, TransactionId, WebUrl,
 };
 pub use values::wildcard::matches_wildcard;
-pub use wait_reason::WaitReason;

@@ -1,9 +1,11 @@
 //! Cluster-wide state for one pass of the planner, and the free update slots.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use updates_api::api::{Reason, UpdateManagerSpec};
+use updates_api::{WindowGate, window_gate};
 
 use crate::diagnosis::Diagnosis;
 use crate::due::filter::UpdateFilter;
@@ -21,6 +23,8 @@ pub(super) struct PlanContext<'a, 'i> {
     pub(super) slots: BTreeMap<&'a str, u32>,
     pub(super) outages: Outages<'a>,
     pub(super) now: Timestamp,
+    /// The results of [`Self::next_opening`], by group and time. Most nodes wait for the same times.
+    openings: RefCell<BTreeMap<(usize, Timestamp), Option<Timestamp>>>,
 }
 
 impl<'a, 'i> PlanContext<'a, 'i> {
@@ -46,7 +50,27 @@ impl<'a, 'i> PlanContext<'a, 'i> {
             slots,
             outages: Outages::new(input, rules.now),
             now: rules.now,
+            openings: RefCell::default(),
         }
+    }
+
+    /// Returns the first time from `at` in a window of `node`, or `None` if no window opens again.
+    pub(super) fn next_opening(&self, node: &NodeInput<'_>, at: Timestamp) -> Option<Timestamp> {
+        let group = self.spec.groups.position_of(node.node.labels);
+        *self
+            .openings
+            .borrow_mut()
+            .entry((group, at))
+            .or_insert_with(|| {
+                match window_gate(
+                    self.rules.node_scope(node).group.windows,
+                    &self.spec.blackouts,
+                    at,
+                ) {
+                    WindowGate::Closed(opens) => opens,
+                    WindowGate::Open(_) | WindowGate::Always => Some(at),
+                }
+            })
     }
 
     pub(super) fn free_slots(&self) -> FreeSlots {

@@ -15,13 +15,14 @@ mod plan;
 mod report;
 mod start;
 mod steps;
+mod wait;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use updates_api::WaitReason;
-use updates_api::api::{DiagnosisStatus, Reason, UpdateManagerSpec};
+
+use updates_api::api::{DiagnosisStatus, Reason, RolloutStatuses, UpdateManagerSpec};
 
 pub use self::api_patch::spec_patch;
 use self::context::PlanContext;
@@ -31,15 +32,39 @@ pub use self::input::{
     AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput, REQUEST_TTL,
 };
 pub use self::plan::{NextStep, PlanAction, UpdatePlan, WatchStep};
-pub use self::report::assessment::assess_nodes;
+
+use self::node_status::NodeAssessment;
 pub use self::report::overdue::track_exposures;
 pub use self::report::{overview, simulation};
 pub use self::start::estimate::estimate_duration;
+use self::start::goal::Goal;
 use self::start::scheduler;
+use self::start::survey::Survey;
+pub use self::wait::{End, Wait};
 
 /// Returns the next step for every node. The planner keeps no state. Call this function again after
 /// applying the plan to get the following steps.
 pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a> {
+    run_pass(input, now, |_, plan| plan)
+}
+
+/// Returns the result of [`plan_updates`], and the assessment of each node in the order of the input.
+pub fn plan_and_assess<'a>(
+    input: &PlanInput<'a>,
+    now: Timestamp,
+) -> (UpdatePlan<'a>, Vec<NodeAssessment>) {
+    run_pass(input, now, |goals, plan| {
+        let assessments = report::assessment::assess_nodes(goals, &plan);
+        (plan, assessments)
+    })
+}
+
+/// Runs one pass of the planner. `report` receives the goal of each node, and the plan.
+fn run_pass<'a, T>(
+    input: &PlanInput<'a>,
+    now: Timestamp,
+    report: impl for<'g> FnOnce(&'g [Goal<'g>], UpdatePlan<'a>) -> T,
+) -> T {
     let default = UpdateManagerSpec::default();
     let spec = input.spec.unwrap_or(&default);
 
@@ -56,8 +81,14 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     let results = store_evidence_first(&ctx, &mut in_progress);
 
     // Which other nodes may start?
-    let mut queue = scheduler::schedule_updates(&ctx, &in_progress, &mut slots);
-    queue.rollout_statuses.diagnosis = results;
+    let survey = Survey::new(&ctx, &in_progress);
+    let mut goals: Vec<_> = (input.nodes.iter().zip(&survey.work))
+        .map(|(node, work)| Goal::new(node, work, in_progress.get(node.name()), &survey, &ctx))
+        .collect();
+    let queue = scheduler::schedule_updates(&goals, &ctx, &mut slots);
+    for (goal, turn) in goals.iter_mut().zip(queue.turns) {
+        goal.turn = turn;
+    }
 
     // What do the nodes show that serve again?
     let watches = input
@@ -66,23 +97,27 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         .filter_map(|node| Some((node.name(), watch::next_step(node, &ctx)?)))
         .collect();
 
-    // What is the user told? `assess_nodes` continues from this plan.
-    UpdatePlan {
-        holds: report::cluster_holds(&ctx, &queue.nodes),
+    let names = || input.nodes.iter().map(NodeInput::name);
+    let awaiting_drain = (0..)
+        .zip(names())
+        .filter(|(at, _)| queue.awaiting_drain.contains(at));
+    let awaiting_drain = awaiting_drain.map(|(_, name)| name).collect();
+    let plan = UpdatePlan {
         outages: ctx.outages.describe(),
-        is_calm: report::is_calm(&ctx, &queue.nodes),
-        nodes: input
-            .nodes
-            .iter()
-            .map(NodeInput::name)
-            .zip(queue.nodes)
-            .collect(),
+        is_calm: report::is_calm(&ctx, &queue.steps),
+        nodes: names().zip(queue.steps).collect(),
         unlock: steps::orphaned_slots(&ctx),
-        rollout_statuses: queue.rollout_statuses,
+        rollout_statuses: RolloutStatuses {
+            diagnosis: results,
+            ..survey.rollout_statuses.clone()
+        },
         watches,
-        avoided: start::steering::avoided_nodes(&ctx, &queue.awaiting_drain),
-        awaiting_drain: queue.awaiting_drain,
-    }
+        avoided: start::steering::avoided_nodes(&ctx, &awaiting_drain),
+        awaiting_drain,
+    };
+
+    // What is the user told?
+    report(&goals, plan)
 }
 
 /// Returns the results to store, including those of the transactions that end in `steps`. Postpones the
@@ -116,10 +151,7 @@ fn store_evidence_first(
         && (ctx.input.spec.is_some() || !results.suspects.is_empty())
     {
         for name in ending {
-            steps.insert(
-                name,
-                NextStep::Wait(WaitReason::for_reason(Reason::Updating)),
-            );
+            steps.insert(name, NextStep::Wait(Wait::until(Reason::Updating, ctx.now)));
         }
     }
 

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use updates_api::CronJobName;
 use updates_api::MoveRequest;
 use updates_api::api::Watch;
 use updates_api::api::{
-    DownloadRequest, Period, Reason, RolloutStatuses, UpdateBackoff, UpdateFailure,
-    UpdateTransaction,
+    DownloadRequest, Period, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
 };
-use updates_api::{CronJobName, WaitReason};
+
+use crate::wait::Wait;
 
 /// Result of one pass of the planner: the next action of each node, or the reason why the node
 /// waits.
@@ -27,9 +28,6 @@ pub struct UpdatePlan<'a> {
     /// True if no node is in maintenance, or has just gone down. Only then do the pods show what would
     /// block a later drain.
     pub is_calm: bool,
-    /// Reason and message for each waiting node that the state of the cluster would also hold up in an
-    /// open window. Empty while an update is in progress, because its reboot is no fault.
-    pub holds: BTreeMap<&'a str, (Reason, String)>,
     /// Queued nodes that will be drained for their update, and that new pods should avoid until
     /// then. Empty if no rollout is in progress, or if `drain.preferNoScheduleTaint` is false.
     pub awaiting_drain: BTreeSet<&'a str>,
@@ -59,9 +57,20 @@ pub enum NextStep {
     /// The controller runs this action for the node now.
     Act(PlanAction),
     /// The controller takes no action for the node, and the node waits for the contained reason.
-    Wait(WaitReason),
+    Wait(Wait),
+    /// Every update that the node lacks is banned or excluded, so the node has nothing to do.
+    Banned,
     /// The node is up to date and needs no action.
     UpToDate,
+}
+
+impl NextStep {
+    pub fn wait(&self) -> Option<&Wait> {
+        match self {
+            Self::Wait(wait) => Some(wait),
+            Self::Act(_) | Self::Banned | Self::UpToDate => None,
+        }
+    }
 }
 
 /// An action that the controller runs for a node. Every action is idempotent, and runs only if a

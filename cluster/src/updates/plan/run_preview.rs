@@ -2,10 +2,10 @@
 
 use host::format_table;
 use system::Result;
+use updates_api::PackageId;
 use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUpdate, Reason};
-use updates_api::{PackageId, WaitReason};
 use updates_planner::REQUEST_TTL;
-use updates_planner::simulation::{PlannedUpdate, UpdateForecast, simulate_updates};
+use updates_planner::simulation::{PassedOver, PlannedUpdate, UpdateForecast, simulate_updates};
 
 use super::blockers::find_blockers;
 use super::{PlanSources, disruption_cells, disruptions};
@@ -75,7 +75,7 @@ fn forecast_request(
     });
     forecast
         .waiting
-        .retain(|(node, _)| requested.contains(node));
+        .retain(|waiting| requested.contains(&waiting.node));
     forecast
 }
 
@@ -129,11 +129,14 @@ fn format_forecast(forecast: &UpdateForecast, nodes: &[String]) -> String {
             .planned
             .iter()
             .find(|planned| planned.node == *node);
-        let wait = forecast.waiting.iter().find(|(name, _)| name == node);
+        let wait = forecast
+            .waiting
+            .iter()
+            .find(|waiting| waiting.node == *node);
 
         let ([drain, reboot], updates) = match (planned, wait) {
             (Some(planned), _) => (disruption_cells(planned), describe_updates(planned)),
-            (None, Some((_, WaitReason { reason, .. })))
+            (None, Some(PassedOver { reason, .. }))
                 if !matches!(
                     reason,
                     Reason::Queued | Reason::Updating | Reason::WaitingForCanary

@@ -182,7 +182,7 @@ impl Model {
             return (201, request.body.clone());
         }
 
-        if self.hosts.values().all(|host| host.phase.is_none()) {
+        if self.hosts.keys().all(|id| self.phase(*id).is_none()) {
             self.last_sample = state.now;
         }
         let path = self

@@ -138,7 +138,7 @@ impl Model {
             let mut good = self.builds.iter().filter(|build| !build.is_bad());
             host.is_cordoned || !host.harmed_by.is_empty() || !good.all(|build| host.has(build))
         });
-        for name in Vec::from_iter(lagging.map(|(id, _)| NAMES[*id])) {
+        for name in lagging.map(|(id, _)| NAMES[*id]).collect::<Vec<_>>() {
             let text = format!("{name} does not serve with every good version");
             self.disappoint(now, "incomplete", text);
         }
@@ -173,7 +173,7 @@ impl Model {
 
     fn disappoint(&mut self, now: Timestamp, condition: &'static str, text: String) {
         self.judge(now, |judge, _| {
-            judge.violate(Promise::Script, condition, text)
+            judge.violate(Promise::Script, condition, text);
         });
     }
 }

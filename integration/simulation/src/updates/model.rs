@@ -194,7 +194,7 @@ impl Model {
 
     fn judge_action(&mut self, now: Timestamp, id: HostId, action: Action, started: Timestamp) {
         self.judge(now, |judge, scene| {
-            judge.on_action(scene, id, action, started)
+            judge.on_action(scene, id, action, started);
         });
     }
 
@@ -207,7 +207,7 @@ impl Model {
 
         self.track_arrivals(state.now);
         self.judge(state.now, |judge, scene| {
-            judge.on_status(scene, status.as_ref())
+            judge.on_status(scene, status.as_ref());
         });
     }
 

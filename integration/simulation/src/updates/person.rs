@@ -16,6 +16,13 @@ use super::script::Command;
 use super::truth::Effect;
 use crate::{HostId, NAMES, State};
 
+/// The commands of `smartup updates` that a person does not run. The first three give up a fix or a node, and
+/// the next two are needless with the default settings. The others only read.
+const SKIPPED_VERBS: [&str; 10] = [
+    "ban", "rollback", "suspend", "approve", "resume", "status", "report", "history", "bans",
+    "plan",
+];
+
 impl Model {
     /// Returns the output of `smartup updates status`, or `None` if the command fails.
     pub(super) fn read_status(&self, state: &State) -> Option<Status> {
@@ -68,7 +75,7 @@ impl Model {
     fn parse_command(&self, text: &str) -> Option<Command> {
         let host = |name: &str| self.hosts.keys().copied().find(|id| NAMES[*id] == name);
 
-        match Vec::from_iter(text.split(' ')).as_slice() {
+        match text.split(' ').collect::<Vec<_>>().as_slice() {
             ["smartup", "updates", "resume", name] => host(name).map(Command::Resume),
             ["smartup", "updates", "run", name] => host(name).map(Command::UpdateNow),
             ["smartup", "updates", "check"] => Some(Command::Check),
@@ -81,14 +88,9 @@ impl Model {
                 (!is_risky).then(|| Command::Release((*version).to_owned()))
             }
 
-            // These give up a fix or a node. A rollback also bans its versions.
-            ["smartup", "updates", "ban" | "rollback" | "suspend", ..]
-            | ["smartup", "remove" | "reboot", ..]
-            // The default settings need no approval, and suspend nothing.
-            | ["smartup", "updates", "approve" | "resume", ..]
-            // These only read.
-            | ["smartup", "updates", "status" | "report" | "history" | "bans" | "plan", ..]
-            | ["smartup", "doctor" | "upgrade", ..]
+            ["smartup", "updates", verb, ..] if SKIPPED_VERBS.contains(verb) => None,
+            // These give up a node, or only read.
+            ["smartup", "remove" | "reboot" | "doctor" | "upgrade", ..]
             | ["kubectl", "get" | "-n", ..] => None,
             ["smartup" | "kubectl", ..] => panic!("no model handles the printed command `{text}`"),
             _ => None,
@@ -144,7 +146,7 @@ impl Model {
         for build in &mut self.builds {
             build.is_cured = build.breaks(Effect::Boot) || build.breaks(Effect::Api);
         }
-        for id in Vec::from_iter(self.hosts.keys().copied()) {
+        for id in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.restore_power(state, id);
         }
         self.apply_effects(state);
@@ -218,10 +220,10 @@ pub(super) fn unban(state: &mut State, only: Option<&str>) {
     patch_manager(state, json!({ "metadata": { "annotations": annotations } }));
 }
 
-fn patch_node(state: &mut State, id: HostId, patch: &Value) {
+fn patch_node(state: &mut State, id: HostId, change: &Value) {
     let path = format!("/api/v1/nodes/{}", NAMES[id]);
     let objects = &mut state.cluster_mut().objects;
-    objects.change(&path, |node| apply_merge_patch(node, patch));
+    objects.change(&path, |node| apply_merge_patch(node, change));
 }
 
 fn patch_manager(state: &mut State, body: Value) {

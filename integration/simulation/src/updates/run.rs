@@ -94,7 +94,7 @@ impl Script {
 
     fn run_cluster(&self, upstream: SharedStatus, fault: Option<&(Effect, Position)>) -> Outcome {
         let hosts = self.first_hosts.iter().copied().chain(self.joining_hosts());
-        let world = new_cluster(&Vec::from_iter(hosts));
+        let world = new_cluster(&hosts.collect::<Vec<_>>());
         world.state().has_fine_clock = true;
 
         world.run_without_clock(async || {
@@ -303,7 +303,7 @@ impl Run {
         let (mut model, state) = self.shared.lock();
         let status = model.read_status(&state);
         model.judge(state.now, |judge, scene| {
-            judge.check_recovery(scene, status.as_ref())
+            judge.check_recovery(scene, status.as_ref());
         });
     }
 
@@ -603,7 +603,7 @@ impl Run {
         if is_restless {
             let text = "the cluster does not come to rest, so the run ends early".into();
             model.judge(state.now, |judge, _| {
-                judge.violate(Promise::Recovers, "no rest", text)
+                judge.violate(Promise::Recovers, "no rest", text);
             });
         }
 

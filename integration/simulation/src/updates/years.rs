@@ -105,7 +105,7 @@ impl Year {
 impl Advisory {
     fn parse(line: &'static str) -> Self {
         let [_, _, date, _, source, kind, reboot, fixed, symptom] =
-            Vec::from_iter(line.split(',')).try_into().unwrap();
+            line.split(',').collect::<Vec<_>>().try_into().unwrap();
 
         // The simulation stores no data, and a needless restart of a service harms no pod.
         let fault = match symptom {
@@ -134,6 +134,6 @@ impl Advisory {
             self.needs_reboot.then_some("reboot"),
             fault,
         ];
-        Vec::from_iter(words.into_iter().flatten()).join(" ")
+        words.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
 }

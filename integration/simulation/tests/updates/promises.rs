@@ -2,12 +2,13 @@
 //! so that no improvement of smartup changes the result.
 
 use integration_simulation::updates::Script;
+use integration_simulation::updates::Violation;
 
 /// Checks that the violations of a script include each of the `expected` kinds.
 #[track_caller]
 fn assert_breaks(expected: &[&str], script: &str) {
     let outcome = script.parse::<Script>().unwrap().run();
-    let kinds = Vec::from_iter(outcome.violations.iter().map(|found| found.kind()));
+    let kinds: Vec<_> = outcome.violations.iter().map(Violation::kind).collect();
     for kind in expected {
         assert!(
             kinds.contains(&(*kind).to_owned()),

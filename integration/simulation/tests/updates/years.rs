@@ -66,7 +66,11 @@ fn print_arrivals(year: &Year, outcome: &Outcome) {
 }
 
 fn print_totals(outcome: &Outcome) {
-    let mut delays = Vec::from_iter(outcome.arrivals.iter().filter_map(|arrival| arrival.delay));
+    let mut delays: Vec<_> = outcome
+        .arrivals
+        .iter()
+        .filter_map(|arrival| arrival.delay)
+        .collect();
     delays.sort();
     let (fixes, missing) = (
         outcome.arrivals.len(),
@@ -147,10 +151,10 @@ mod edge_cases {
             &outcome.footprints[WARM_UP - 1],
             &outcome.footprints[WARM_UP],
         );
-        let growing = Vec::from_iter(
-            last.keys()
-                .filter(|name| last.get(*name) > first.get(*name)),
-        );
+        let growing: Vec<_> = last
+            .keys()
+            .filter(|name| last.get(*name) > first.get(*name))
+            .collect();
         assert_eq!(growing, LIMITED, "{first:#?} {last:#?}");
     }
 }

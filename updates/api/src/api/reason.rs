@@ -142,6 +142,8 @@ words! {
         ClusterUnhealthy,
         /// A pod, a hook, a lock or another operation has deferred the update.
         Deferred,
+        /// The health checks cannot run, so no update can be verified.
+        Unverifiable,
         /// A pod cannot be evicted without harm to its workload.
         PodDisruptionBudget,
         /// The node cannot be drained.
@@ -223,6 +225,7 @@ impl Reason {
             Self::ClusterUnhealthy => then_run("Repair the cause, which `smartup doctor` may show"),
             Self::RebootBlocked | Self::HostProblem => then_run("Repair the host"),
             Self::Deferred
+            | Self::Unverifiable
             | Self::PodDisruptionBudget
             | Self::DrainFailed
             | Self::DownloadFailed

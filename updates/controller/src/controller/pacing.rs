@@ -115,11 +115,11 @@ fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
             // No watch reports the health of etcd, or the end of a cluster operation.
             let is_held = node.is_server
                 && matches!(wait.reason, Reason::ClusterUnhealthy | Reason::Deferred)
-                && (wait.until.is_none() || node.phase.is_some());
+                && (wait.end_time().is_none() || node.phase.is_some());
             // The health checks are repeated during the delay of an upgrade Plan.
             (is_held || node.phase == Some(Phase::Recovering)).then_some(POLL_INTERVAL)
         }
-        NextStep::Act(_) | NextStep::UpToDate => None,
+        NextStep::Act(_) | NextStep::Banned | NextStep::UpToDate => None,
     }
 }
 
@@ -130,13 +130,13 @@ fn remaining_wait(next: &NextStep, pass: &PassSummary) -> Option<Duration> {
     let NextStep::Wait(wait) = next else {
         return None;
     };
-    let until = wait.until.filter(|until| *until > pass.decided_at)?;
+    let until = wait.end_time().filter(|until| *until > pass.decided_at)?;
     Some(Duration::try_from(until.duration_since(pass.finished_at)).unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
-    use updates_api::WaitReason;
+    use updates_planner::{End, Wait};
 
     use super::*;
 
@@ -156,10 +156,11 @@ mod tests {
     }
 
     fn wait(reason: Reason, until: Option<i64>) -> NextStep {
-        NextStep::Wait(WaitReason {
-            reason,
-            until: until.map(at),
-        })
+        let mut wait = Wait::until(reason, at(until.unwrap_or(0)));
+        if until.is_none() {
+            wait.end = End::After("h2".into());
+        }
+        NextStep::Wait(wait)
     }
 
     fn pace(steps: &[NextStep], phase: Option<Phase>, pass: &PassSummary) -> Pace {

@@ -15,9 +15,9 @@ use kube::{Client, ResourceExt as _};
 use serde_json::json;
 use tokio::time::Instant;
 use updates_api::api::{Phase, Reason};
-use updates_api::{ObjectName, WaitReason, names};
+use updates_api::{ObjectName, names};
 use updates_planner::node_status::Cause;
-use updates_planner::{NextStep, PlanAction};
+use updates_planner::{NextStep, PlanAction, Wait};
 
 use super::observed::ObservedCluster;
 
@@ -131,10 +131,13 @@ impl KuredBlocker {
                 .and_then(|update| update.spec.transaction.as_ref());
 
             if matches!(next, NextStep::Act(PlanAction::ObservePods))
-                && transaction.is_some_and(|t| t.phase() == Phase::Checking && !t.has_rollback())
+                && let Some(t) = transaction
+                && t.phase() == Phase::Checking
+                && !t.has_rollback()
             {
                 tracing::warn!(node = name, "the update waits until kured is blocked");
-                *next = NextStep::Wait(WaitReason::for_reason(Reason::Deferred));
+                let deadline = t.deadline.as_ref().unwrap_or(&t.since);
+                *next = NextStep::Wait(Wait::until(Reason::Deferred, deadline.0));
             }
         }
     }

@@ -7,10 +7,10 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use updates_api::api::{
-    ALL_NODES_LISTED, BUDGETS_RESPECTED, DiagnosisStatus, NODES_AVAILABLE, NOTIFICATIONS_DELIVERED,
-    NodeStatus, NodeUpdate, NodeUpdateSpec, Overview, RolloutStatuses, SPEC_VALID, State, Suspect,
-    UPDATES_ALLOWED, UpdateManagerSpec, UpdateManagerStatus, Version, WithheldKernels,
-    make_condition,
+    ALL_NODES_LISTED, BUDGETS_RESPECTED, DiagnosisStatus, Drain, NODES_AVAILABLE,
+    NOTIFICATIONS_DELIVERED, NodeStatus, NodeUpdate, NodeUpdateSpec, Overview, RolloutStatuses,
+    SPEC_VALID, State, Suspect, UPDATES_ALLOWED, UpdateManagerSpec, UpdateManagerStatus, Version,
+    WithheldKernels, make_condition,
 };
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
 use updates_api::{Notice, names};
@@ -151,7 +151,7 @@ pub(super) fn plan_writes(
             || decided
                 .assessments
                 .get(*name)
-                .is_some_and(|node| node.drain == node_status::PendingDrain::No)
+                .is_some_and(|node| node.drain == Drain::No)
         {
             spec.drain_blocker = None;
         }

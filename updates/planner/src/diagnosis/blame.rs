@@ -44,7 +44,33 @@ pub(crate) enum Ruling {
     /// A trial follows this long after the failure, on a node on which the versions have not failed.
     TrialElsewhere(SignedDuration),
     /// An administrator must ban or release the versions.
-    AskPerson,
+    Stop(StopReason),
+}
+
+/// The reason why the diagnosis gives up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StopReason {
+    /// No node can run the next trial, or could undo that trial.
+    NoSafeNode,
+    /// The versions are still installed, so nothing has been compared.
+    NotRolledBack,
+    /// A package of an earlier update can be the cause, and cannot be rolled back.
+    IrreversibleCandidate,
+    /// Another node with the same late failure has not recovered.
+    RollbackDidNotHelp,
+    /// More than one attempt has left a node `Broken`.
+    NodesBroken,
+    WorkloadFailsAnyway,
+    Inconclusive,
+    /// The trials have passed, but the node has had the same late failure again.
+    NotReproduced,
+    /// A pod with its own volume is moved for only one failing trial.
+    ExclusiveVolume,
+    SlowFault,
+    GuardRollbacks,
+    TooManyFailures,
+    /// The version is at fault, but is no package. An example is a kernel that smartup has not installed.
+    NothingToBan,
 }
 
 /// Suspect versions that have the same latest failure.
@@ -89,7 +115,7 @@ impl Case {
             Ruling::Trial(delay) | Ruling::TrialElsewhere(delay) => {
                 self.failure.cause.at.0.checked_add(delay).ok()
             }
-            Ruling::Ban | Ruling::AskPerson => None,
+            Ruling::Ban | Ruling::Stop(_) => None,
         }
     }
 }
@@ -276,7 +302,7 @@ impl Failures {
         let is_undecided =
             case.is_open() && case.ruling != Ruling::Ban && failure.aftermath != Aftermath::Pending;
         if is_undecided && case.is_slow() && trials.count() >= MAX_SLOW_TRIALS {
-            case.ruling = Ruling::AskPerson;
+            case.ruling = Ruling::Stop(StopReason::SlowFault);
         }
         Some(case)
     }
@@ -336,53 +362,11 @@ fn ruling(
     if is_confirmed && candidates.iter().any(|version| version.to_item().is_some()) {
         return Ruling::Ban;
     }
-    // A kernel that smartup has not installed has no package to ban.
-    if is_confirmed || related.len() >= MAX_FAILURES {
-        return Ruling::AskPerson;
+    if is_confirmed {
+        return Ruling::Stop(StopReason::NothingToBan);
     }
-
-    if last.needed_guard()
-        && alike().filter(|other| other.needed_guard()).count() >= MAX_GUARD_ROLLBACKS
-    {
-        return Ruling::AskPerson;
-    }
-
-    let period = &last.period;
-    let must_stop = match last.aftermath {
-        // Other nodes roll back only while that helps.
-        Aftermath::Pending => {
-            last.rollback.is_none()
-                && period.change == Change::LateFailure
-                && related.iter().any(|other| {
-                    other.period.change.is_late()
-                        && matches!(
-                            other.aftermath,
-                            Aftermath::NodeBroken | Aftermath::NotRolledBack
-                        )
-                })
-        }
-        // The trials have released the versions before, so they cannot repeat this failure.
-        Aftermath::RollbackHelped if period.change == Change::LateFailure => {
-            alike()
-                .filter(|other| {
-                    other.period.change == Change::LateFailure && other.period.node == period.node
-                })
-                .count()
-                > 1
-        }
-        // A pod with its own volume is moved for only one failing trial.
-        Aftermath::RollbackHelped | Aftermath::Inconclusive => {
-            !period.change.is_late()
-                && period.result.has_failed()
-                && period
-                    .workload
-                    .as_ref()
-                    .is_some_and(|workload| workload.has_exclusive_volume)
-        }
-        _ => false,
-    };
-    if must_stop {
-        return Ruling::AskPerson;
+    if let Some(reason) = stop_reason(last, related) {
+        return Ruling::Stop(reason);
     }
 
     match (last.aftermath, alike().count()) {
@@ -400,13 +384,56 @@ fn ruling(
         }
 
         (Aftermath::NodeBroken, 1) => Ruling::TrialElsewhere(REPAIR_TIME),
-        (
-            Aftermath::NodeBroken
-            | Aftermath::WorkloadBroken
-            | Aftermath::Inconclusive
-            | Aftermath::NotRolledBack,
-            _,
-        ) => Ruling::AskPerson,
+        (Aftermath::NodeBroken, _) => Ruling::Stop(StopReason::NodesBroken),
+        (Aftermath::WorkloadBroken, _) => Ruling::Stop(StopReason::WorkloadFailsAnyway),
+        (Aftermath::Inconclusive, _) => Ruling::Stop(StopReason::Inconclusive),
+        (Aftermath::NotRolledBack, _) => Ruling::Stop(StopReason::NotRolledBack),
+    }
+}
+
+/// Returns the reason why a further trial after the `last` of the `related` failures would do more harm than good.
+fn stop_reason(last: &Failure, related: &[&Failure]) -> Option<StopReason> {
+    let alike = || {
+        related
+            .iter()
+            .filter(|other| other.aftermath == last.aftermath)
+    };
+    if related.len() >= MAX_FAILURES {
+        return Some(StopReason::TooManyFailures);
+    }
+    if last.needed_guard()
+        && alike().filter(|other| other.needed_guard()).count() >= MAX_GUARD_ROLLBACKS
+    {
+        return Some(StopReason::GuardRollbacks);
+    }
+
+    let period = &last.period;
+    match last.aftermath {
+        // Other nodes roll back only while that helps.
+        Aftermath::Pending if last.rollback.is_none() && period.change == Change::LateFailure => {
+            let has_not_helped = related.iter().any(|other| {
+                other.period.change.is_late()
+                    && matches!(
+                        other.aftermath,
+                        Aftermath::NodeBroken | Aftermath::NotRolledBack
+                    )
+            });
+            has_not_helped.then_some(StopReason::RollbackDidNotHelp)
+        }
+        Aftermath::RollbackHelped if period.change == Change::LateFailure => {
+            let on_node = alike().filter(|other| {
+                other.period.change == Change::LateFailure && other.period.node == period.node
+            });
+            (on_node.count() > 1).then_some(StopReason::NotReproduced)
+        }
+        Aftermath::RollbackHelped | Aftermath::Inconclusive => {
+            let workload = period.workload.as_ref();
+            let has_moved_volume = !period.change.is_late()
+                && period.result.has_failed()
+                && workload.is_some_and(|workload| workload.has_exclusive_volume);
+            has_moved_volume.then_some(StopReason::ExclusiveVolume)
+        }
+        _ => None,
     }
 }
 

@@ -9,7 +9,7 @@ use updates_api::api::{
 };
 use updates_api::{PackageId, PatchName};
 
-use super::blame::{Case, Ruling};
+use super::blame::{Case, Ruling, StopReason};
 use super::evidence;
 use super::reading::Aftermath;
 use crate::input::outage::{can_spare_server, needs_remaining_servers};
@@ -20,8 +20,8 @@ use crate::node_status::hold_reasons;
 #[derive(Debug)]
 pub(crate) struct Experiment {
     pub(crate) case: Case,
-    /// The only node that may install the versions. `None` if an administrator must decide.
-    pub(crate) node: Option<String>,
+    /// The only node that may install the versions, or the reason why an administrator must decide.
+    pub(crate) trial_node: Result<String, StopReason>,
     /// The other nodes that have installed a version that failed after a boot, and have not booted with it.
     pub(crate) exposed_nodes: Vec<String>,
     /// The subject and the end of a watch on `node` that is part of the experiment.
@@ -29,6 +29,11 @@ pub(crate) struct Experiment {
 }
 
 impl Experiment {
+    /// Returns the node of the next trial, or `None` if an administrator must decide.
+    pub(crate) fn node(&self) -> Option<&str> {
+        self.trial_node.as_deref().ok()
+    }
+
     /// Returns `None` if the case no longer matters. `outstanding` has the versions that any node lacks.
     pub(super) fn of(
         mut case: Case,
@@ -59,7 +64,7 @@ impl Experiment {
         irreversible.retain(|version| !is_banned(version));
         if !irreversible.is_empty() {
             case.versions.extend(irreversible);
-            case.ruling = Ruling::AskPerson;
+            case.ruling = Ruling::Stop(StopReason::IrreversibleCandidate);
         }
 
         let is_irreversible = |node: &NodeInput<'_>| {
@@ -70,7 +75,7 @@ impl Experiment {
                     .is_empty()
         };
         if case.awaits_rollback() && own.is_none_or(is_irreversible) {
-            case.ruling = Ruling::AskPerson;
+            case.ruling = Ruling::Stop(StopReason::NotRolledBack);
         }
 
         let exposed_nodes: Vec<_> = input
@@ -107,17 +112,23 @@ impl Experiment {
         }
 
         let node = match (case.ruling, running) {
-            (Ruling::AskPerson | Ruling::Ban, _) => None,
-            (_, Some(node)) => Some(node.name()),
-            (Ruling::Trial(_), None) => same_or_other_node(&case, is_on_hosts, input, now),
-            (Ruling::TrialElsewhere(_), None) => other_node(&case, input, now),
+            (Ruling::Stop(reason), _) => Err(reason),
+            (Ruling::Ban, _) => Err(StopReason::NothingToBan),
+            (_, Some(node)) => Ok(node.name()),
+            (Ruling::Trial(_), None) => {
+                same_or_other_node(&case, is_on_hosts, input, now).ok_or(StopReason::NoSafeNode)
+            }
+            (Ruling::TrialElsewhere(_), None) => {
+                other_node(&case, input, now).ok_or(StopReason::NoSafeNode)
+            }
         };
         Some(Self {
             watch: node
+                .ok()
                 .and_then(|name| input.node(name)?.watch())
                 .filter(|watch| watch.subject != WatchSubject::Update && watch.failure.is_none())
                 .map(|watch| (watch.subject, watch.until.0)),
-            node: node.map(str::to_owned),
+            trial_node: node.map(str::to_owned),
             exposed_nodes,
             case,
         })
@@ -164,7 +175,7 @@ impl Case {
         let is_unexplained = match self.failure.aftermath {
             Aftermath::NodeBroken | Aftermath::Inconclusive => true,
             // The first failure of a workload stops nothing.
-            Aftermath::WorkloadBroken => self.ruling == Ruling::AskPerson,
+            Aftermath::WorkloadBroken => matches!(self.ruling, Ruling::Stop(_)),
             _ => false,
         };
         let Some(rollback) = &self.failure.rollback else {
@@ -183,7 +194,7 @@ impl Case {
         .filter(|update| {
             !update.has_good_boot && update.period.transaction != self.failure.period.transaction
         })
-        .flat_map(|update| Vec::from_iter(update.packages()))
+        .flat_map(|update| update.packages().collect::<Vec<_>>())
         .filter(|package| !package.is_kernel())
         .map(|package| Version::Package(package.clone()))
         .collect()

@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{Ban, Period, PeriodResult, Symptom, UpdateManagerSpec, Version, Work};
 
-pub(crate) use self::blame::{COMMON_CAUSE_WINDOW, Case, REPAIR_TIME, Ruling};
+pub(crate) use self::blame::{COMMON_CAUSE_WINDOW, Case, REPAIR_TIME, Ruling, StopReason};
 pub(crate) use self::experiment::Experiment;
 pub(crate) use self::reading::{Aftermath, time_to_fail};
 use crate::input::{NodeInput, PlanInput};

@@ -25,6 +25,7 @@ pub(crate) fn is_blocker(reason: &Reason) -> bool {
         || matches!(
             reason,
             Reason::Deferred
+                | Reason::Unverifiable
                 | Reason::PackageManagerLocked
                 | Reason::RebootBlocked
                 | Reason::ClusterUnhealthy

@@ -8,7 +8,7 @@ use updates_api::api::{
     AvailableUpdate, Disruption, Drain, NodeUpdateStatus, PlannedReboot, Reason, Tristate,
     UpdateBackoff, UpdateTransaction, Work,
 };
-use updates_api::{PackageId, PatchName, TransactionId, WaitReason};
+use updates_api::{PackageId, PatchName, TransactionId};
 
 use crate::due::backoff;
 use crate::due::filter::{NodeScope, UpdateFilter};
@@ -17,16 +17,12 @@ use crate::due::selection;
 use crate::input::NodeInput;
 use crate::input::{listed_updates, package_sets, versions};
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Eligibility {
-    /// A package or live patch is due on the node.
-    Due,
-    /// A reboot is due on the node, but no package or live patch is due.
-    Reboot,
-    /// No update is due, and the node waits for the given reason.
-    NotYet(WaitReason),
-    /// No update is available for the operator to install.
-    Current,
+/// The update of a node that is closest to its start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Pending {
+    /// True if the update installs nothing, and only reboots the host.
+    pub(crate) is_reboot: bool,
+    pub(crate) permission: Permission,
 }
 
 /// Returns true if the host reports a pending reboot, and the pilot and the reboot policy of its
@@ -131,95 +127,39 @@ fn are_packages_stuck(node: &NodeInput<'_>) -> bool {
     were_updates_skipped(node) || keeps_failing
 }
 
-/// Checks whether an update is due on a node.
-pub(crate) fn eligibility_of(
-    node: &NodeInput<'_>,
+/// Returns `None` if the node lacks nothing that the operator installs.
+pub(crate) fn pending(
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
-) -> Eligibility {
-    // The wait reason is the most relevant refusal. Among updates that are still within their
-    // delay, the update that becomes due first is the most relevant.
-    let mut top_refusal: Option<Permission> = None;
-    let mut due = |permission: Permission| {
-        if permission == Permission::Yes {
-            return true;
-        }
-        top_refusal = Some(top_refusal.map_or(permission, |before| before.min(permission)));
-        false
-    };
-
+) -> Option<Pending> {
     let decisions = selection::decide(listed_updates(status.packages.as_ref()), scope, rules);
     if let Some(choices) = scope.choices {
         choices.get_or_init(|| decisions.iter().map(|decision| decision.choice).collect());
     }
-    if decisions.iter().any(|decision| due(decision.permission))
-        || listed_updates(status.patches.as_ref())
-            .iter()
-            .any(|item| due(rules.patch_permission(item, scope)))
-    {
-        return Eligibility::Due;
-    }
 
-    if scope.fix.holds_others {
-        top_refusal.get_or_insert(Permission::AfterRequestedFix);
-    } else if needs_reboot(status, scope) {
-        let boot = status.boot_id.as_ref();
-        let refusal = boot.map_or(Some(Permission::NotApproved), |boot| {
-            rules.reboot_refusal(boot, scope)
-        });
-        return match refusal {
-            None => Eligibility::Reboot,
-            Some(Permission::Suspect) => {
-                Eligibility::NotYet(WaitReason::for_reason(Reason::Suspect))
-            }
-            Some(Permission::Banned) => Eligibility::NotYet(WaitReason::for_reason(Reason::Banned)),
-            Some(Permission::DrainPostponed(until)) => wait_for_drain(node, until),
-            Some(Permission::Soaking(until)) => wait_for_groups(scope, Some(until)),
-            Some(Permission::WaitingForUpstream | Permission::CanaryIsDown) => {
-                wait_for_groups(scope, None)
-            }
-            Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
-        };
-    } else if wants_reboot(status, scope) {
-        return Eligibility::NotYet(WaitReason::for_reason(Reason::RebootBlocked));
-    }
+    // Among the updates within their delay, the one that becomes due first is the most relevant.
+    let patches = listed_updates(status.patches.as_ref()).iter();
+    let installation = (decisions.iter().map(|decision| decision.permission))
+        .chain(patches.map(|patch| rules.patch_permission(patch, scope)))
+        .min();
 
-    let reason = match top_refusal {
-        Some(Permission::TooNew(due)) => {
-            return Eligibility::NotYet(WaitReason::until(Reason::WaitingForStageDelay, Some(due)));
+    let (is_reboot, permission) = match (installation, &status.boot_id) {
+        (Some(Permission::Yes), _) => (false, Permission::Yes),
+        _ if scope.fix.holds_others => {
+            (false, installation.unwrap_or(Permission::AfterRequestedFix))
         }
-        Some(Permission::DrainPostponed(until)) => return wait_for_drain(node, until),
-        Some(Permission::Soaking(until)) => return wait_for_groups(scope, Some(until)),
-        Some(Permission::WaitingForUpstream) => return wait_for_groups(scope, None),
-        Some(Permission::Suspect) => Reason::Suspect,
-        Some(Permission::CanaryMustReboot | Permission::CanaryIsDown) => Reason::WaitingForCanary,
-        Some(Permission::NotApproved) => Reason::NotApproved,
-        Some(Permission::AfterRequestedFix) => Reason::Queued,
-        Some(Permission::Banned) => Reason::Banned,
-        Some(Permission::HostManaged) => return Eligibility::Current,
-        Some(Permission::Yes) | None => match (&status.packages, &status.patches) {
-            (Some(l), _) if l.error.is_some() => Reason::CheckFailed,
-            (_, Some(l)) if l.error.is_some() => Reason::CheckFailed,
-            (Some(l), _) if l.checked_at.is_none() => Reason::NotReported,
-            (None, None) => Reason::CheckFailed,
-            _ => return Eligibility::Current,
-        },
+        _ if !wants_reboot(status, scope) => (false, installation?),
+        _ if !needs_reboot(status, scope) => (true, Permission::RebootBlocked),
+        (_, None) => (true, Permission::NotApproved),
+        (_, Some(boot)) => (
+            true,
+            rules.reboot_refusal(boot, scope).unwrap_or(Permission::Yes),
+        ),
     };
-    Eligibility::NotYet(WaitReason::for_reason(reason))
-}
-
-fn wait_for_drain(node: &NodeInput<'_>, until: Option<Timestamp>) -> Eligibility {
-    Eligibility::NotYet(WaitReason::until(node.drain_hold_reason(), until))
-}
-
-/// Returns the eligibility of a node that waits for earlier node groups or upstream clusters.
-/// `until` is the end of the wait, if known.
-fn wait_for_groups(scope: NodeScope<'_>, until: Option<Timestamp>) -> Eligibility {
-    Eligibility::NotYet(if scope.group.is_upstream_unhealthy() {
-        WaitReason::for_reason(Reason::ClusterUnhealthy)
-    } else {
-        WaitReason::until(Reason::WaitingForCanary, until)
+    (permission != Permission::HostManaged).then_some(Pending {
+        is_reboot,
+        permission,
     })
 }
 
@@ -286,7 +226,7 @@ fn next_packages(
 }
 
 /// Returns the listed builds of a node, each with its choice. Reuses the result of
-/// [`eligibility_of`].
+/// [`pending`].
 pub(crate) fn choices<'r>(
     status: &'r NodeUpdateStatus,
     scope: NodeScope<'r>,
@@ -432,7 +372,10 @@ fn recheck_patch(
 /// item is still permitted.
 fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(Reason, String)> {
     let (reason, explanation) = match permission {
-        Permission::Yes | Permission::AfterRequestedFix | Permission::DrainPostponed(_) => {
+        Permission::Yes
+        | Permission::AfterRequestedFix
+        | Permission::RebootBlocked
+        | Permission::DrainPostponed(_) => {
             return None;
         }
         Permission::Suspect => (Reason::Suspect, "failed on another node".into()),

@@ -360,6 +360,17 @@ impl<'a> UpdateFilter<'a> {
         self.canary_holds.get(version).copied()
     }
 
+    /// Returns true if other nodes wait for the reboot of `node`.
+    pub(crate) fn must_prove_by_reboot(&self, node: &NodeInput<'_>) -> bool {
+        let is_awaited = |version| self.canary_hold(version) == Some(Permission::CanaryMustReboot);
+        node.software().unbooted().into_iter().any(is_awaited)
+    }
+
+    /// Returns the name of a canary that has gone down during its watch.
+    pub(crate) fn lost_canary(&self) -> Option<&'a str> {
+        self.lost_canaries.first
+    }
+
     /// Returns true if a version is suspect after a failure on any node.
     pub(crate) fn is_suspect(&self, version: &Version) -> bool {
         self.canary_hold(version) == Some(Permission::Suspect)

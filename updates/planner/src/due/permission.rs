@@ -20,6 +20,8 @@ pub(crate) enum Permission {
     /// The update failed on a node, and is neither released nor banned yet.
     Suspect,
     NotApproved,
+    /// The host needs a reboot, but might not boot again.
+    RebootBlocked,
     /// A canary has installed the update, but has not rebooted yet.
     CanaryMustReboot,
     /// The only nodes with the update have gone down during their watch.
@@ -42,4 +44,11 @@ pub(crate) enum Permission {
     HostManaged,
     /// The node first installs a fix that an administrator has requested.
     AfterRequestedFix,
+}
+
+impl Permission {
+    /// Returns false if the operator never installs the update.
+    pub(crate) fn is_wanted(self) -> bool {
+        !matches!(self, Self::Banned | Self::HostManaged)
+    }
 }

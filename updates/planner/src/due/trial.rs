@@ -67,7 +67,7 @@ pub(crate) fn cases_of<'d>(node: &NodeInput<'_>, diagnosis: &'d Diagnosis) -> Ve
     diagnosis
         .experiments
         .iter()
-        .filter(|experiment| experiment.node.as_deref() == Some(node.name()))
+        .filter(|experiment| experiment.node() == Some(node.name()))
         .map(|experiment| &experiment.case)
         .collect()
 }

@@ -70,7 +70,7 @@ pub(crate) fn due(
 
     let is_unfit = is_unfit(node, failure, &diagnosis.evidence);
     let needs_person = diagnosis.experiments.iter().any(|experiment| {
-        experiment.case.ruling == Ruling::AskPerson
+        matches!(experiment.case.ruling, Ruling::Stop(_))
             && !experiment.case.versions.is_disjoint(&failure.versions)
     });
 

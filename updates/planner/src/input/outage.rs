@@ -128,6 +128,15 @@ impl<'a> Outages<'a> {
         Self { all, halt, now }
     }
 
+    /// Returns the name of an unavailable node, if possible of one that still counts.
+    pub(crate) fn first_node(&self) -> Option<&'a str> {
+        let first = self
+            .all
+            .iter()
+            .min_by_key(|outage| outage.is_set_aside(self.now));
+        first.map(|outage| outage.node)
+    }
+
     /// Returns the next time at which a node is set aside, or `None` if no such time is known.
     pub(crate) fn next_change(&self) -> Option<Timestamp> {
         self.all

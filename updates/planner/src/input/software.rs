@@ -7,8 +7,9 @@ use std::collections::{BTreeSet, HashSet};
 use jiff::Timestamp;
 use updates_api::api::{
     Change, Disruption, Drain, Layer, Period, RecordState, Rollbacks, Tristate, UpdateManagerSpec,
-    UpdateTransaction, Version, Work, installed_updates, layers,
+    UpdateTransaction, Version, Work, describe_versions, installed_updates, layers,
 };
+use updates_api::time_format::TIME_FORMAT;
 use updates_api::{PackageId, TransactionId};
 
 use super::{NodeInput, PlanInput, versions};
@@ -28,6 +29,13 @@ fn activates(period: &Period) -> bool {
 /// Returns true if the versions of `period` take effect only with a drain.
 pub(crate) fn needs_drain(period: &Period) -> bool {
     Disruption::of_installed(period.packages(), period.booted).drain() == Drain::Yes
+}
+
+/// Describes an update, as in `openssl=3.5.4 on 2027-01-10 01:02 UTC`.
+pub(crate) fn describe(update: &Layer<'_>, spec: &UpdateManagerSpec) -> String {
+    let versions = update.versions.iter().copied().cloned().collect();
+    let time = spec.format_time(update.period.since.0, TIME_FORMAT);
+    format!("{} on {time}", describe_versions(&versions))
 }
 
 fn is_software(version: &Version) -> bool {

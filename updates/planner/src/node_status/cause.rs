@@ -6,34 +6,28 @@ use updates_api::api::Reason;
 /// The maximum length of a message, in characters. A node can report text of any length.
 const MAX_MESSAGE_CHARS: usize = 600;
 
-/// When a node will have a security fix. The variants are ordered from the best to the worst.
+/// The status of a security fix that a node lacks. The variants are ordered from the best to the worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Outlook {
-    /// The installation is in progress, or starts as soon as it is the node's turn.
-    Now,
-    /// The installation starts at this time, or in the maintenance window that opens at this time.
-    At(Timestamp),
-    /// Earlier node groups or upstream clusters install the fix first, at an unknown time.
-    Later,
+pub enum FixStatus {
+    /// Every wait of the fix ends without a person.
+    Scheduled,
     /// The host's own updater installs the fix.
     HostManaged,
     Banned,
-    /// The fix is not installed until a cause is removed.
+    /// The fix is suspect, or waits for something outside smartup.
     HeldUp,
 }
 
-/// Whether the updates that a node lacks will drain it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PendingDrain {
-    /// No update is pending that the operator may install with a drain.
-    No,
-    /// A security fix can turn out to need a reboot after its installation.
-    IfNeeded,
-    /// An update or a reboot is known to need a drain.
-    Yes,
+/// The earliest start of an installation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Start {
+    /// The installation is in progress, or starts as soon as it is the node's turn.
+    Now,
+    /// The last timed wait ends at this time, within a maintenance window.
+    At(Timestamp),
 }
 
-/// Something that holds up updates. Equal causes of several nodes become one finding.
+/// Something that the user should know. Equal causes of several nodes become one finding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cause {
     pub reason: Option<Reason>,
@@ -43,7 +37,8 @@ pub struct Cause {
     pub remedy: Option<String>,
     /// Start of the cause. `None` if the cause counts from its first observation.
     pub since: Option<Timestamp>,
-    /// Time after which the cause needs an administrator. `None` if the cause ends by itself.
+    /// Time after which the cause needs an administrator. `None` for a note. The end of a
+    /// [`crate::Wait`] sets this field for its cause.
     pub grace_period: Option<SignedDuration>,
     /// True if the finding names no nodes.
     pub is_of_cluster: bool,

@@ -9,9 +9,9 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use sha2::{Digest as _, Sha256};
 use updates_api::api::{
-    AGENTS_REPORTING, HostRules, Installer, ItemsStatus, K3sRequest, NodeStatus, NodeSummary,
-    NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State, UpdateManagerSpec,
-    make_condition,
+    AGENTS_REPORTING, Drain, HostRules, Installer, ItemsStatus, K3sRequest, NodeStatus,
+    NodeSummary, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State,
+    UpdateManagerSpec, make_condition,
 };
 use updates_api::names::{POLICY_LABEL, SUSPEND_LABEL};
 use updates_api::suspension::label_end;
@@ -19,7 +19,7 @@ use updates_api::{
     AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
 };
 
-pub use cause::{Cause, Outlook, PendingDrain};
+pub use cause::{Cause, FixStatus, Start};
 
 /// Returns true if the last report of an update agent is older than [`AGENT_REPORT_TIMEOUT`].
 pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {
@@ -317,20 +317,18 @@ pub struct NodeAssessment {
     pub has_unclassified: bool,
     /// The health checks that could not verify the last update, with their errors.
     pub skipped_checks: Option<String>,
-    /// Outlook of each missing security fix, by source package.
-    pub fixes: BTreeMap<String, Outlook>,
+    /// Status of each missing security fix, by source package.
+    pub fixes: BTreeMap<String, FixStatus>,
+    /// Earliest start of a scheduled fix. `None` if each of them first waits for another node.
+    pub fix_start: Option<Start>,
     /// The `fixes` that are past their delay.
     pub due_fixes: BTreeSet<String>,
-    /// Time from which the next update runs. `None` if that is now, or if the time is unknown.
+    /// Earliest start of the next update. `None` if that is now, or if the time is unknown.
     pub next_update: Option<Timestamp>,
     /// The controller looks for blockers unless this is `No`.
-    pub drain: PendingDrain,
-    /// True if one of the `causes` can make the fixes of any node miss their time.
-    pub can_delay: bool,
+    pub drain: Drain,
     /// Time of the last successful check for updates.
     pub checked_at: Option<Timestamp>,
-    /// Publication time and source package of the newest missing fix.
-    pub newest_fix: Option<(Timestamp, String)>,
     /// Start of the update in progress. `None` for an idle or a `Broken` node.
     pub updating_since: Option<Timestamp>,
     /// Time until which a `Broken` host can still undo its update by itself. `None` after that time.

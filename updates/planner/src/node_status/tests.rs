@@ -5,9 +5,7 @@ use updates_api::api::RolloutStatuses;
 
 use super::*;
 use crate::report::simulation::SimulatedNode;
-use crate::{
-    AlertState, EtcdState, NodeInput, OperationState, PlanInput, assess_nodes, plan_updates,
-};
+use crate::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_and_assess};
 
 const NOW: &str = "2026-11-21T12:00:00Z";
 
@@ -97,7 +95,7 @@ fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus
         operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
     };
-    let assessed = assess_nodes(&input, &plan_updates(&input, now()), now());
+    let (_, assessed) = plan_and_assess(&input, now());
     let entries = input
         .nodes
         .iter()

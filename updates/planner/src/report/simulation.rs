@@ -15,15 +15,15 @@ use updates_api::api::{
     Reason, RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
     UpdateTransaction,
 };
-use updates_api::{DrainObservation, FixReport, NodeCordon, PackageId, UpdateSlot, WaitReason};
+use updates_api::{DrainObservation, FixReport, NodeCordon, PackageId, UpdateSlot};
 use updates_api::{MoveObservation, Sample, SampleResult};
 
-pub use self::forecast::{PlannedUpdate, SimulatedNode, UpdateForecast};
+pub use self::forecast::{PassedOver, PlannedUpdate, SimulatedNode, UpdateForecast};
 use crate::node_status;
 use crate::report::assessment::report_fixes;
 use crate::{
     AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
-    PlanAction, PlanInput, UpdatePlan, estimate_duration, plan_updates,
+    PlanAction, PlanInput, UpdatePlan, Wait, estimate_duration, plan_updates, run_pass,
 };
 
 impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
@@ -122,7 +122,7 @@ pub fn simulate_updates(
     let (first, more) = simulation.run_until(horizon);
     let waiting = first
         .into_iter()
-        .filter(|(name, _)| !simulation.planned.iter().any(|p| p.node == *name))
+        .filter(|waiting| !simulation.planned.iter().any(|p| p.node == waiting.node))
         .collect();
     UpdateForecast {
         planned: simulation.planned,
@@ -167,26 +167,30 @@ pub fn current_fixes(
         operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
     };
-    let mut plan = plan_updates(&input, now);
 
     let reasons: BTreeMap<_, _> = stored
         .nodes
         .iter()
         .map(|node| (node.id.as_str(), &node.rpm_packages))
         .collect();
-    for (name, next) in &mut plan.nodes {
-        if let Some(items) = reasons.get(name)
-            && let Some(reason @ (Reason::ClusterUnhealthy | Reason::Deferred)) = &items.reason
-        {
-            let until = items.until.as_ref().map(|until| until.0);
-            *next = NextStep::Wait(WaitReason::until(reason.clone(), until));
+    let reports = run_pass(&input, now, |goals, mut plan| {
+        for (name, next) in &mut plan.nodes {
+            if let Some(items) = reasons.get(name)
+                && let Some(reason @ (Reason::ClusterUnhealthy | Reason::Deferred)) = &items.reason
+            {
+                *next = NextStep::Wait(match &items.until {
+                    Some(until) => Wait::until(reason.clone(), until.0),
+                    None => Wait::outside(reason.clone(), reason.meaning(), SignedDuration::ZERO),
+                });
+            }
         }
-    }
+        report_fixes(goals, &plan)
+    });
 
     nodes
         .iter()
         .map(|node| node.name.clone())
-        .zip(report_fixes(&input, &plan, now))
+        .zip(reports)
         .collect()
 }
 
@@ -195,7 +199,7 @@ pub fn current_fixes(
 struct SimulatedDecision {
     acts: Vec<(usize, PlanAction)>,
     watches: BTreeMap<String, WatchStep>,
-    waiting: Vec<(String, WaitReason)>,
+    waiting: Vec<PassedOver>,
     unlock: Vec<u32>,
     rollout_statuses: RolloutStatuses,
 }
@@ -205,11 +209,19 @@ impl SimulatedDecision {
         let mut acts = Vec::new();
         let mut waiting = Vec::new();
         for (at, (name, next)) in decision.nodes.into_iter().enumerate() {
+            let passed_over = |reason, until| PassedOver {
+                node: name.to_owned(),
+                reason,
+                until,
+            };
             match next {
                 // A forecast assumes that the health checks pass.
                 NextStep::Act(PlanAction::CheckHealth) | NextStep::UpToDate => {}
                 NextStep::Act(action) => acts.push((at, action)),
-                NextStep::Wait(wait) => waiting.push((name.to_owned(), wait)),
+                NextStep::Wait(wait) => {
+                    waiting.push(passed_over(wait.reason.clone(), wait.end_time()));
+                }
+                NextStep::Banned => waiting.push(passed_over(Reason::Banned, None)),
             }
         }
         Self {
@@ -236,7 +248,7 @@ impl SimulatedDecision {
 impl Simulation<'_> {
     /// Runs the updates until `horizon`. Returns the initial wait reasons of the nodes, and whether
     /// the simulation ended at [`MAX_PLANNED_UPDATES`].
-    fn run_until(&mut self, horizon: Timestamp) -> (Vec<(String, WaitReason)>, bool) {
+    fn run_until(&mut self, horizon: Timestamp) -> (Vec<PassedOver>, bool) {
         let mut first = None;
         let mut more = false;
         for _ in 0..MAX_ROUNDS {
@@ -470,7 +482,7 @@ impl Simulation<'_> {
             return self.now.checked_add(STEP_INTERVAL).ok();
         }
 
-        let waits = decided.waiting.iter().filter_map(|(_, wait)| wait.until);
+        let waits = decided.waiting.iter().filter_map(|waiting| waiting.until);
         let openings = self
             .spec
             .all_windows()
@@ -730,7 +742,7 @@ mod tests {
                 p.reboot
             )
         };
-        let waiting = |(name, wait): &(String, WaitReason)| format!("{name} {}", wait.reason);
+        let waiting = |found: &PassedOver| format!("{} {}", found.node, found.reason);
         (
             found.planned.iter().map(planned).collect(),
             found.waiting.iter().map(waiting).collect(),

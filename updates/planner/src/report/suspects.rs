@@ -4,7 +4,7 @@ use updates_api::api::WatchSubject;
 use updates_api::api::{DiagnosisStatus, Suspect, Version, describe_versions};
 use updates_api::time_format::in_utc;
 
-use crate::diagnosis::{Aftermath, Case, Diagnosis, Experiment};
+use crate::diagnosis::{Aftermath, Case, Diagnosis, Experiment, StopReason};
 
 const MAX_LISTED_NODES: usize = 3;
 
@@ -14,14 +14,15 @@ pub(crate) fn diagnosis_status(diagnosis: &Diagnosis) -> DiagnosisStatus {
 
     for Experiment {
         case,
-        node,
+        trial_node,
         exposed_nodes,
         watch,
     } in diagnosis.experiments.iter().rev()
     {
+        let node = trial_node.clone().ok();
         let search = suspects.iter_mut().find(|later| {
             node.is_some()
-                && later.trial_node == *node
+                && later.trial_node == node
                 && !later.versions.is_disjoint(&case.failure.versions)
         });
         match search {
@@ -31,18 +32,18 @@ pub(crate) fn diagnosis_status(diagnosis: &Diagnosis) -> DiagnosisStatus {
 
                 versions: case.versions.clone(),
                 failure: case.failure.cause.clone(),
-                trial_node: node.clone(),
-                next_step: match (node, watch) {
-                    (Some(node), Some((WatchSubject::Trial, until))) => format!(
+                trial_node: node,
+                next_step: match (trial_node, watch) {
+                    (Ok(node), Some((WatchSubject::Trial, until))) => format!(
                         "The trial on node {node} continues until {}",
                         in_utc(*until)
                     ),
-                    (Some(node), Some((_, until))) => format!(
+                    (Ok(node), Some((_, until))) => format!(
                         "A trial follows if node {node} works without the update until {}",
                         in_utc(*until)
                     ),
-                    (Some(node), None) => describe_trial(case, node),
-                    (None, _) => describe_decision(case, exposed_nodes),
+                    (Ok(node), None) => describe_trial(case, node),
+                    (Err(reason), _) => describe_decision(*reason, case, exposed_nodes),
                 },
             }),
         }
@@ -85,26 +86,32 @@ fn describe_trial(case: &Case, node: &str) -> String {
     }
 }
 
-fn describe_decision(case: &Case, exposed_nodes: &[String]) -> String {
-    let obstacle = match case.failure.aftermath {
-        Aftermath::NodeBroken
-            if case.failure.rollback.is_some()
-                || case.failure.period.change == updates_api::api::Change::Relapse =>
-        {
-            "No node can safely run a trial"
+fn describe_stop(reason: StopReason) -> &'static str {
+    match reason {
+        StopReason::NoSafeNode => "No node can safely run a trial",
+        StopReason::NotRolledBack => "No automatic rollback has tested the cause",
+        StopReason::IrreversibleCandidate => {
+            "An earlier update can be the cause, and cannot be rolled back"
         }
-        Aftermath::NotRolledBack | Aftermath::NodeBroken | Aftermath::Pending => {
-            "No automatic rollback has tested the cause"
+        StopReason::RollbackDidNotHelp => "Another node has not recovered from the same failure",
+        StopReason::NodesBroken => "More than one attempt has left a node broken",
+        StopReason::WorkloadFailsAnyway => {
+            "Applications have failed twice with and without the update"
         }
-        Aftermath::WorkloadBroken => "Applications have failed twice with and without the update",
-        Aftermath::Inconclusive => "The trials were inconclusive",
-        Aftermath::RollbackHelped
-            if case.time_to_fail.is_some() || case.failure.period.workload.is_some() =>
-        {
-            "The rollback helped, but the trials have not found the bad package"
+        StopReason::Inconclusive => "The trials were inconclusive",
+        StopReason::NotReproduced => "The node has failed again, although the trials had passed",
+        StopReason::ExclusiveVolume => "A further trial would move a pod with its own volume again",
+        StopReason::SlowFault => "The fault takes too long to appear for a further trial",
+        StopReason::GuardRollbacks => "A host has had to roll back by itself twice",
+        StopReason::TooManyFailures => "Too many trials have failed",
+        StopReason::NothingToBan => {
+            "The version is at fault, but is no package that smartup can ban"
         }
-        _ => "No node can safely run a trial",
-    };
+    }
+}
+
+fn describe_decision(reason: StopReason, case: &Case, exposed_nodes: &[String]) -> String {
+    let obstacle = describe_stop(reason);
     let period = &case.failure.period;
     let obstacle = if case.failure.rollback.is_none()
         && period.result.failed_after_uncordon()

@@ -3,19 +3,23 @@
 //! A download holds no update slot. Alerts, etcd quorum, `rollout.fitWindow` and `maxUnavailable`
 //! do not block a download, because a download does not disrupt the node.
 
+use std::collections::BTreeSet;
+
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
     DownloadProgress, DownloadRequest, NodeUpdateStatus, Outcome, Reason, UpdateFailure,
 };
-use updates_api::{K3sUpdate, WaitReason, WindowGate};
+use updates_api::{K3sUpdate, WindowGate};
 
 use crate::context::PlanContext;
 use crate::due::backoff;
 use crate::due::eligibility;
+use crate::due::group_rules::later;
 use crate::input::NodeInput;
 use crate::plan::{NextStep, PlanAction};
 use crate::steps;
+use crate::wait::Wait;
 
 /// Time after the request at which a finished package download expires and is repeated, because the
 /// host may have cleaned its cache.
@@ -48,23 +52,18 @@ pub(crate) fn withdraw_request(node: &NodeInput<'_>) -> Option<NextStep> {
 /// The limit on concurrent package downloads and the number of running downloads, during one pass
 /// of the planner.
 pub(crate) struct DownloadBudget {
-    /// Number of unfinished downloads, including the downloads that this pass has requested. A
-    /// withdrawn request counts until the next pass, because the write can fail.
-    running: usize,
+    /// The nodes with an unfinished download, including those that this pass has requested. A withdrawn
+    /// request counts until the next pass, because the write can fail.
+    running: BTreeSet<String>,
     limit: usize,
 }
 
 impl DownloadBudget {
     pub(crate) fn new(ctx: &PlanContext<'_, '_>) -> Self {
-        let limit = usize::try_from(ctx.spec.rollout.download.max_concurrent).unwrap_or(usize::MAX);
+        let running = ctx.input.nodes.iter().filter(|node| is_downloading(node));
         Self {
-            running: ctx
-                .input
-                .nodes
-                .iter()
-                .filter(|node| is_downloading(node))
-                .count(),
-            limit,
+            running: running.map(|node| node.name().to_owned()).collect(),
+            limit: usize::try_from(ctx.spec.rollout.download.max_concurrent).unwrap_or(usize::MAX),
         }
     }
 
@@ -79,8 +78,8 @@ impl DownloadBudget {
     ) -> Option<NextStep> {
         let current = request_of(node).filter(|request| is_current(request, node, status, ctx));
         let Some(request) = current else {
-            if awaits_other_server(node, status, ctx) {
-                let wait = NextStep::Wait(WaitReason::for_reason(Reason::Queued));
+            if let Some(server) = awaited_server(node, status, ctx) {
+                let wait = NextStep::Wait(Wait::after(Reason::Queued, server));
                 return Some(withdraw_request(node).unwrap_or(wait));
             }
             return Some(self.request_download(node, status, ctx));
@@ -91,10 +90,9 @@ impl DownloadBudget {
         let (reason, message) = match outcome_of(node) {
             Outcome::Running => {
                 let timeout = ctx.spec.timeouts.download.get();
-                let deadline = request.since.0.checked_add(timeout).ok();
-                if deadline.is_none_or(|deadline| ctx.now < deadline) {
-                    let wait = WaitReason::until(Reason::Queued, deadline);
-                    return Some(NextStep::Wait(wait));
+                let deadline = later(request.since.0, timeout);
+                if ctx.now < deadline {
+                    return Some(NextStep::Wait(Wait::until(Reason::Queued, deadline)));
                 }
                 (Reason::DownloadFailed, "the download timed out")
             }
@@ -109,7 +107,7 @@ impl DownloadBudget {
             Outcome::Done => return None,
         };
 
-        if awaits_other_server(node, status, ctx) {
+        if awaited_server(node, status, ctx).is_some() {
             return withdraw_request(node);
         }
         // A requested update starts anyway, so that its result appears in the node's history.
@@ -126,17 +124,21 @@ impl DownloadBudget {
         ctx: &PlanContext<'_, '_>,
     ) -> NextStep {
         let replaces_running = is_downloading(node);
-        let others = self.running.saturating_sub(usize::from(replaces_running));
+        let others = self
+            .running
+            .len()
+            .saturating_sub(usize::from(replaces_running));
         if others >= self.limit {
             // An obsolete download has no timeout, so it could block the other nodes forever.
             return if replaces_running {
                 NextStep::Act(PlanAction::SetDownload(None))
             } else {
-                NextStep::Wait(WaitReason::for_reason(Reason::Queued))
+                let other = self.running.first().map_or(node.name(), String::as_str);
+                NextStep::Wait(Wait::after(Reason::Queued, other))
             };
         }
 
-        self.running = others + 1;
+        self.running.insert(node.name().to_owned());
         let scope = ctx.rules.node_scope(node);
         let packages: Vec<_> = eligibility::due_packages(status, scope, ctx.rules)
             .cloned()
@@ -149,22 +151,25 @@ impl DownloadBudget {
     }
 }
 
-/// Returns true if a k3s release is due on a server while another server is updating. The download
+/// Returns another server that is updating, if a k3s release is due on a server. The download
 /// of a release checks the version of every etcd member, and fails if a member is down. The server
 /// therefore downloads after the other update, and a failure during that update does not count.
-fn awaits_other_server(
+fn awaited_server<'a>(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
-    ctx: &PlanContext<'_, '_>,
-) -> bool {
-    node.server
+    ctx: &PlanContext<'a, '_>,
+) -> Option<&'a str> {
+    let has_release = node.server
         && eligibility::due_packages(status, ctx.rules.node_scope(node), ctx.rules)
-            .any(|package| matches!(K3sUpdate::of_package(package), Some(K3sUpdate::Release(_))))
-        && ctx
-            .input
-            .nodes
-            .iter()
-            .any(|other| other.server && other.transaction().is_some())
+            .any(|package| matches!(K3sUpdate::of_package(package), Some(K3sUpdate::Release(_))));
+    if !has_release {
+        return None;
+    }
+
+    let mut servers = ctx.input.nodes.iter().filter(|other| other.server);
+    servers
+        .find(|other| other.transaction().is_some())
+        .map(NodeInput::name)
 }
 
 fn request_of<'a>(node: &NodeInput<'a>) -> Option<&'a DownloadRequest> {

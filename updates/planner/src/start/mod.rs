@@ -1,8 +1,11 @@
-//! Decides which nodes may start their due work, and why the other nodes wait.
+//! Decides which nodes may start their due work, and why the other nodes wait. [`gates`] lists every wait.
 
+mod canary_order;
 mod download;
 pub(crate) mod estimate;
-mod gate;
+pub(crate) mod gates;
+pub(crate) mod goal;
 mod group_observation;
 pub(crate) mod scheduler;
 pub(crate) mod steering;
+pub(crate) mod survey;

@@ -1,10 +1,10 @@
 //! Moves a transaction to its next step, or aborts the transaction.
 
+use updates_api::NodeCordon;
 use updates_api::api::{
     Change, DrainMode, FollowUp, Period, PeriodResult, Phase, Reason, Step, UpdateFailure,
     UpdateTransaction, Work,
 };
-use updates_api::{NodeCordon, WaitReason};
 
 use super::route::Route;
 use super::timing::start_clock;
@@ -46,7 +46,7 @@ impl ActiveUpdate<'_, '_> {
             return if self.is_past_deadline() {
                 self.abort_update(reason, &message)
             } else {
-                NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
+                self.wait_for_deadline(reason)
             };
         }
 

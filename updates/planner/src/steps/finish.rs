@@ -149,7 +149,8 @@ impl ActiveUpdate<'_, '_> {
         let [period] = t.periods.as_mut_slice() else {
             return None;
         };
-        if !(is_installed && is_required)
+        if !is_installed
+            || !is_required
             || period.booted
             || !period.change.installs()
             || !period.result.has_passed()

@@ -26,15 +26,14 @@ use updates_api::api::{
     AgentProgress, Change, NodeUpdateStatus, Outcome, Period, PlannedReboot, Reason, Step,
     TrialBootState, Tristate, UpdateFailure, UpdateTransaction, Work,
 };
-use updates_api::{
-    BootId, CronJobName, DrainObservation, FailedChecks, NodeCordon, SlotLease, WaitReason,
-};
+use updates_api::{BootId, CronJobName, DrainObservation, FailedChecks, NodeCordon, SlotLease};
 
 pub(crate) use self::route::TransactionBuilder;
 pub(crate) use self::timing::start_clock;
 use crate::context::{FreeSlots, PlanContext};
 use crate::input::{JobState, NodeInput};
 use crate::plan::{NextStep, PlanAction};
+use crate::wait::{OPERATION_GRACE_PERIOD, Wait};
 
 /// Time in which a service or a pod must return from a restart. systemd gives a service 90 s.
 const RESTART_TIME: SignedDuration = SignedDuration::from_mins(2);
@@ -81,9 +80,10 @@ pub(crate) fn next_steps<'a>(
 
         if node.server
             && matches!(&next, NextStep::Act(PlanAction::SetTransaction(to)) if to.phase().disrupts())
-            && *server.get_or_insert(node.name()) != node.name()
+            && let first = *server.get_or_insert(node.name())
+            && first != node.name()
         {
-            next = NextStep::Wait(WaitReason::for_reason(Reason::ClusterUnhealthy));
+            next = NextStep::Wait(Wait::after(Reason::ClusterUnhealthy, first));
         }
         steps.insert(node.name(), next);
     }
@@ -187,7 +187,19 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         } else {
             Reason::Updating
         };
-        NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
+        self.wait_for_deadline(reason)
+    }
+
+    /// Only the checks of a `Broken` node and the Job of an upgrade Plan have no timeout.
+    fn wait_for_deadline(&self, reason: Reason) -> NextStep {
+        NextStep::Wait(match self.phase_deadline() {
+            Some(deadline) => Wait::until(reason, deadline),
+            None => Wait::outside(
+                reason,
+                "the current step has no timeout",
+                OPERATION_GRACE_PERIOD,
+            ),
+        })
     }
 
     /// Returns the step that publishes `message` as `waitingFor` without restarting the phase.
@@ -317,7 +329,7 @@ fn store(t: UpdateTransaction) -> NextStep {
 
 /// Returns a step that leaves the updating node unchanged until the given time.
 fn wait_until(until: Timestamp) -> NextStep {
-    NextStep::Wait(WaitReason::until(Reason::Updating, Some(until)))
+    NextStep::Wait(Wait::until(Reason::Updating, until))
 }
 
 /// Truncates a failure message to 1024 characters, the maximum length in a `NodeUpdate`.

@@ -220,7 +220,7 @@ impl ActiveUpdate<'_, '_> {
         let Some(mut baseline) = t.baseline.take().or_else(|| self.node.baseline.cloned()) else {
             return match self.pending_checks() {
                 Some(checks) if self.is_past_deadline() => self.abort_update(
-                    Reason::Deferred,
+                    Reason::Unverifiable,
                     &format!("cannot record what works before the update: {checks}"),
                 ),
                 _ => self.continue_checks(),

@@ -283,6 +283,7 @@ fn describe_plan(decision: UpdatePlan<'_>) -> String {
     let next = |next: &NextStep| match next {
         NextStep::Act(action) => describe_action(action),
         NextStep::Wait(wait) => wait.reason.to_string(),
+        NextStep::Banned => "Banned".into(),
         NextStep::UpToDate => "rests".into(),
     };
     let mut lines: Vec<_> = decision

@@ -73,7 +73,7 @@ fn forecast(spec: Value, nodes: Vec<SimulatedNode>) -> String {
     let waiting = found
         .waiting
         .iter()
-        .map(|(name, wait)| format!("{name}: {}", wait.reason));
+        .map(|waiting| format!("{}: {}", waiting.node, waiting.reason));
     planned.chain(waiting).collect::<Vec<_>>().join("\n")
 }
 

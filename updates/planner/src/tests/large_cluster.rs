@@ -183,6 +183,7 @@ impl Cluster {
                     parts.push(format!("{} {summary}", node.name));
                 }
                 NextStep::Wait(wait) => *waits.entry(wait.reason.to_string()).or_default() += 1,
+                NextStep::Banned => *waits.entry("Banned".into()).or_default() += 1,
                 NextStep::UpToDate => *waits.entry("UpToDate".into()).or_default() += 1,
             }
         }

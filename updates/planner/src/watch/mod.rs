@@ -180,7 +180,7 @@ impl Watched<'_> {
         if watch.subject != WatchSubject::Update {
             let versions = self.versions();
             return !ctx.diagnosis.experiments.iter().any(|experiment| {
-                experiment.node.is_some()
+                experiment.node().is_some()
                     && experiment.case.is_open()
                     && !experiment.case.versions.is_disjoint(&versions)
             });

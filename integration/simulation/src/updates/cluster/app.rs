@@ -379,9 +379,13 @@ impl App {
             Some(count) => ("maxUnavailable", count, self.replicas),
             None => ("minAvailable", required, existing),
         };
+        // Strimzi makes the Kafka resource the owner of its PDB (`PodDisruptionBudgetUtils`).
+        let kafka = json!({ "apiVersion": "kafka.strimzi.io/v1", "kind": "Kafka", "name": self.name, "uid": "kafka" });
+        let owners = self.has(Behavior::DrainCleaner).then_some([kafka]);
         let object = json!({
             "apiVersion": "policy/v1",
             "kind": "PodDisruptionBudget",
+            "metadata": { "ownerReferences": owners },
             "spec": { "selector": { "matchLabels": self.labels() }, field: limit },
             "status": {
                 "currentHealthy": healthy,

@@ -56,7 +56,10 @@ impl Workloads {
         self.nodes.remove(&host);
         self.resize_daemon_sets(state);
 
-        let removed = Vec::from_iter(self.pods.extract_if(.., |pod| pod.host() == Some(host)));
+        let removed: Vec<_> = self
+            .pods
+            .extract_if(.., |pod| pod.host() == Some(host))
+            .collect();
         for pod in &removed {
             state.cluster_mut().objects.remove(&pod.path);
         }

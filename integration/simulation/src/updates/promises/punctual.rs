@@ -56,7 +56,7 @@ impl Judge {
         let passed = self
             .dates
             .extract_if(.., |stated| stated.date + HOUR <= scene.now);
-        for StatedDate { date, missing } in Vec::from_iter(passed) {
+        for StatedDate { date, missing } in passed.collect::<Vec<_>>() {
             let has_advanced = missing.iter().any(|(name, id, before)| {
                 !scene.hosts.contains_key(id) || versions(scene, name, *id) != *before
             });
@@ -82,11 +82,11 @@ impl Judge {
                     format!("{} rolls back", NAMES[id]),
                 );
             }
-            Action::Reboot if !is_requested => {
-                if self.reboot_windows.insert(id, opening) == Some(opening) {
-                    let text = format!("{} reboots twice in one window", NAMES[id]);
-                    self.violate(Promise::Punctual, "second reboot", text);
-                }
+            Action::Reboot
+                if !is_requested && self.reboot_windows.insert(id, opening) == Some(opening) =>
+            {
+                let text = format!("{} reboots twice in one window", NAMES[id]);
+                self.violate(Promise::Punctual, "second reboot", text);
             }
             _ => {}
         }
@@ -102,7 +102,10 @@ impl Judge {
             .outages
             .keys()
             .map(|app| &scene.workloads.apps[*app]);
-        for app in Vec::from_iter(down.filter(|app| app.is_stateless_service())) {
+        for app in down
+            .filter(|app| app.is_stateless_service())
+            .collect::<Vec<_>>()
+        {
             let text = format!("{} serves no request", app.name);
             self.violate(Promise::Punctual, "outage", text);
         }

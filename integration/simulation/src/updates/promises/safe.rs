@@ -42,7 +42,11 @@ impl Judge {
 
                 let pods = scene.workloads.pods.iter().enumerate();
                 let local = pods.filter(|(_, pod)| pod.host() == Some(id));
-                self.check_budgets(scene, id, &Vec::from_iter(local.map(|(index, _)| index)));
+                self.check_budgets(
+                    scene,
+                    id,
+                    &local.map(|(index, _)| index).collect::<Vec<_>>(),
+                );
             }
             Action::Installation | Action::Rollback => {}
         }

@@ -260,6 +260,6 @@ fn shrinking_keeps_only_the_cause() {
 
     assert_eq!(
         shrink(seed, fails),
-        "cluster servers=1\napp db kind=statefulset pinned=s1\npublish security sudo\nrun 10d\nrecover\n"
+        "cluster servers=1 agents=0\napp db kind=statefulset pinned=s1\npublish security sudo\nrun 10d\nrecover\n"
     );
 }

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use system::Result;
 use updates_api::PodBlocker;
-use updates_api::api::{DrainBlocker, NodeUpdateSpec, Reason, UpdateManagerSpec};
+use updates_api::api::{Drain, DrainBlocker, NodeUpdateSpec, Reason, UpdateManagerSpec};
 use updates_health::drain_check;
 use updates_health::recovery::EarlierDrains;
-use updates_planner::node_status::PendingDrain;
+
 use updates_runtime::ClusterClients;
 
 use super::api_writes::{self, DecidedNode};
@@ -43,7 +43,7 @@ impl BlockerChecks {
             let Some(spec) = cluster.updates.get(name).map(|update| &update.spec) else {
                 continue;
             };
-            if assessment.drain == PendingDrain::No || spec.transaction.is_some() {
+            if assessment.drain == Drain::No || spec.transaction.is_some() {
                 continue;
             }
 

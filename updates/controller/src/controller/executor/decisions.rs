@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use updates_api::api::{Phase, RolloutStatuses, UpdateTransaction, Watch};
 use updates_planner::{
-    NextStep, PlanAction, PlanInput, UpdatePlan, WatchStep, assess_nodes, node_status, plan_updates,
+    NextStep, PlanAction, PlanInput, UpdatePlan, WatchStep, node_status, plan_and_assess,
 };
 
 use super::notifier::WebhookStatus;
@@ -42,9 +42,9 @@ impl NodeDecisions {
         webhook: WebhookStatus,
         now: Timestamp,
     ) -> Self {
-        let decision = plan_updates(input, now);
+        let (decision, assessments) = plan_and_assess(input, now);
         let names = input.nodes.iter().map(|node| node.node.name.to_owned());
-        let assessments = names.zip(assess_nodes(input, &decision, now)).collect();
+        let assessments = names.zip(assessments).collect();
 
         let UpdatePlan {
             nodes,
@@ -55,7 +55,6 @@ impl NodeDecisions {
             awaiting_drain,
             avoided,
             watches,
-            holds: _,
         } = decision;
         rollout_statuses.exposures = updates_planner::track_exposures(input, now);
 

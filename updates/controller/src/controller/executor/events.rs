@@ -94,11 +94,12 @@ pub(super) fn update_failed(
     } = failure;
 
     let has_changed = after.host_modified() || after.rebooted();
-    let (event_reason, outcome) = if has_changed && *reason != Reason::Deferred {
-        ("UpdateFailed", "failed")
-    } else {
-        ("UpdateDeferred", "deferred")
-    };
+    let (event_reason, outcome) =
+        if has_changed && !matches!(reason, Reason::Deferred | Reason::Unverifiable) {
+            ("UpdateFailed", "failed")
+        } else {
+            ("UpdateDeferred", "deferred")
+        };
 
     let text = format!(
         "update {outcome} ({}): {reason}: {message}",

@@ -22,6 +22,8 @@ pub(super) struct LostCanaries<'a> {
     pub(super) versions: BTreeSet<Version>,
     /// The names of the nodes that lack one of the `versions`, and must not try it.
     pub(super) waiting: HashSet<&'a str>,
+    /// The name of one of the nodes that are down.
+    pub(super) first: Option<&'a str>,
 }
 
 impl<'a> LostCanaries<'a> {
@@ -52,7 +54,15 @@ impl<'a> LostCanaries<'a> {
             })
             .map(NodeInput::name)
             .collect();
-        Self { versions, waiting }
+        let first = input
+            .nodes
+            .iter()
+            .find(|node| loss(node, input, rules).is_some());
+        Self {
+            versions,
+            waiting,
+            first: first.map(NodeInput::name),
+        }
     }
 }
 

@@ -1,96 +1,62 @@
-//! Derives the [`PatchStatus`] of each node and fix from the planner's own permissions and steps.
+//! Derives the [`PatchStatus`] of each node and fix from the planner's own permissions and waits.
 
 mod causes;
-mod outlook;
+mod ends;
 mod updates;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, Reboots,
-    UpdateListing, UpdateManagerSpec, Work,
+    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, UpdateListing,
+    Work,
 };
 use updates_api::{FixReport, MissingFix, PackageId, PatchStatus};
 
-use self::outlook::Openings;
 use super::overdue;
-use crate::diagnosis::diagnose;
 use crate::due::eligibility::wants_reboot;
 use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::Permission;
-use crate::due::recall::Urgency;
-use crate::due::selection;
 use crate::input::{NodeInput, PlanInput};
-use crate::node_status::{
-    Cause, Hold, NodeAssessment, PendingDrain, hold_end, hold_reasons, is_agent_silent,
-};
+use crate::node_status::{Cause, NodeAssessment, hold_end, is_agent_silent};
 use crate::plan::{NextStep, PlanAction, UpdatePlan};
+use crate::start::gates;
+use crate::start::goal::Goal;
+use crate::wait::Wait;
 
-/// Assesses each node, in the order of the input. `plan` is the planner's result for `input`.
-pub fn assess_nodes(
-    input: &PlanInput<'_>,
-    plan: &UpdatePlan<'_>,
-    now: Timestamp,
-) -> Vec<NodeAssessment> {
-    map_nodes(input, plan, now, |node| node.assess())
+/// Assesses each node, in the order of the input.
+pub(crate) fn assess_nodes(goals: &[Goal<'_>], plan: &UpdatePlan<'_>) -> Vec<NodeAssessment> {
+    let overdue = goals
+        .first()
+        .and_then(|goal| overdue::find(goal.ctx.input, goal.ctx.rules));
+    let nodes: Vec<_> = (goals.iter().zip(&plan.nodes))
+        .map(|(goal, (name, next))| {
+            let overdue = overdue.as_ref().filter(|(_, nodes)| nodes.contains(name));
+            let assessor = Assessor::new(goal, next, plan, overdue.map(|(cause, _)| cause));
+            let packages = assessor.package_builds();
+            (assessor.assess(&packages), assessor, packages)
+        })
+        .collect();
+
+    let links = nodes
+        .iter()
+        .map(|(assessment, node, _)| (node.node.name(), node.link(&assessment.causes)))
+        .collect();
+    nodes
+        .into_iter()
+        .map(|(mut assessment, node, packages)| {
+            assessment
+                .causes
+                .extend(ends::endless_wait(&node.waits, &links));
+            node.add_fixes(&packages, &links, &mut assessment);
+            assessment
+        })
+        .collect()
 }
 
 /// Lists the missing fixes of each node, in the order of the input.
-pub(crate) fn report_fixes(
-    input: &PlanInput<'_>,
-    plan: &UpdatePlan<'_>,
-    now: Timestamp,
-) -> Vec<FixReport> {
-    map_nodes(input, plan, now, |node| node.fix_report())
-}
-
-fn map_nodes<T>(
-    input: &PlanInput<'_>,
-    plan: &UpdatePlan<'_>,
-    now: Timestamp,
-    convert: impl Fn(Assessor<'_>) -> T,
-) -> Vec<T> {
-    let default = UpdateManagerSpec::default();
-    let diagnosis = diagnose(input, &BTreeSet::new(), now);
-    let rules = UpdateFilter::new(input.spec.unwrap_or(&default), input, &diagnosis, now);
-    let needs_person = diagnosis
-        .experiments
-        .iter()
-        .any(|experiment| experiment.node.is_none());
-
-    let overdue = overdue::find(input, &rules);
-    let openings = Openings::default();
-    let is_rolling = input
-        .nodes
-        .iter()
-        .any(|node| node.transaction().is_some() && !node.is_broken());
-
-    let nodes = input.nodes.iter().zip(&plan.nodes);
-    nodes
-        .map(|(node, (_, next))| {
-            let hold = hold_reasons(input.spec, &node.node, now).into_iter().next();
-            convert(Assessor {
-                node,
-                next,
-                input,
-                rules: &rules,
-                plan,
-                openings: &openings,
-                overdue: overdue
-                    .as_ref()
-                    .filter(|(_, nodes)| nodes.contains(node.name()))
-                    .map(|(cause, _)| cause),
-                hold,
-                is_rolling,
-                scope: rules.node_scope(node),
-                suspension: hold.map(|hold| {
-                    PatchStatus::of(hold.reason(), hold_end(input.spec, &node.node, now))
-                }),
-                work: work_status(node, next, needs_person),
-                needs_person,
-            })
-        })
+pub(crate) fn report_fixes(goals: &[Goal<'_>], plan: &UpdatePlan<'_>) -> Vec<FixReport> {
+    (goals.iter().zip(&plan.nodes))
+        .map(|(goal, (_, next))| Assessor::new(goal, next, plan, None).fix_report())
         .collect()
 }
 
@@ -105,6 +71,7 @@ fn work_status(node: &NodeInput<'_>, next: &NextStep, needs_person: bool) -> Opt
         (
             None,
             NextStep::UpToDate
+            | NextStep::Banned
             | NextStep::Act(PlanAction::SetDownload(None) | PlanAction::RecordPeriod(_)),
         ) => return None,
         (Some(_), _) | (None, NextStep::Act(_)) => Reason::Updating,
@@ -112,9 +79,9 @@ fn work_status(node: &NodeInput<'_>, next: &NextStep, needs_person: bool) -> Opt
             return Some(suspect_status(needs_person));
         }
         (None, NextStep::Wait(wait)) => {
-            let status = PatchStatus::of(wait.reason.clone(), wait.until);
+            let status = PatchStatus::of(wait.reason.clone(), wait.end_time());
             let is_idle = matches!(status, PatchStatus::Unknown(_))
-                || matches!(wait.reason, Reason::WaitingForStageDelay | Reason::Banned);
+                || wait.reason == Reason::WaitingForStageDelay;
             return (!is_idle).then_some(status);
         }
     };
@@ -148,11 +115,11 @@ struct Assessor<'a> {
     input: &'a PlanInput<'a>,
     rules: &'a UpdateFilter<'a>,
     plan: &'a UpdatePlan<'a>,
-    openings: &'a Openings,
+    goal: &'a Goal<'a>,
+    /// The waits of all gates.
+    waits: Vec<Wait>,
     overdue: Option<&'a Cause>,
-    hold: Option<Hold>,
-    /// True while any node runs an update.
-    is_rolling: bool,
+
     scope: NodeScope<'a>,
     suspension: Option<PatchStatus>,
     work: Option<PatchStatus>,
@@ -160,11 +127,37 @@ struct Assessor<'a> {
     needs_person: bool,
 }
 
-impl Assessor<'_> {
-    fn assess(&self) -> NodeAssessment {
-        let builds = self.package_builds();
-        let patches = self.patches_status();
-        let packages = self.packages_status(&builds, patches == PatchStatus::UpToDate);
+impl<'a> Assessor<'a> {
+    fn new(
+        goal: &'a Goal<'a>,
+        next: &'a NextStep,
+        plan: &'a UpdatePlan<'a>,
+        overdue: Option<&'a Cause>,
+    ) -> Self {
+        let (node, ctx) = (goal.node, goal.ctx);
+        let needs_person = ctx.diagnosis.experiments.iter().any(|e| e.node().is_none());
+        let end = || hold_end(ctx.input.spec, &node.node, ctx.now);
+
+        Self {
+            node,
+            next,
+            input: ctx.input,
+            rules: ctx.rules,
+            plan,
+            goal,
+            waits: gates::waits(goal).collect(),
+            overdue,
+            scope: goal.scope,
+            suspension: goal.hold.map(|hold| PatchStatus::of(hold.reason(), end())),
+            work: work_status(node, next, needs_person),
+            needs_person,
+        }
+    }
+
+    /// Returns the assessment without the fixes, whose status depends on the other nodes.
+    fn assess(&self, builds: &[PackageBuilds<'_>]) -> NodeAssessment {
+        let live_status = self.patches_status();
+        let packages = self.packages_status(builds, live_status == PatchStatus::UpToDate);
         let available = self
             .listing()
             .into_iter()
@@ -179,12 +172,12 @@ impl Assessor<'_> {
             .status()
             .and_then(|report| report.patches.as_ref());
 
-        let mut assessment = NodeAssessment {
+        NodeAssessment {
             packages: match &self.suspension {
                 Some(suspension) if !self.node.is_broken() => suspension.clone(),
                 _ => packages,
             },
-            patches: self.suspension.clone().unwrap_or(patches),
+            patches: self.suspension.clone().unwrap_or(live_status),
             available: u32::try_from(available.count()).unwrap_or(u32::MAX),
             unchecked: self
                 .unchecked_packages()
@@ -199,94 +192,27 @@ impl Assessor<'_> {
                 .map(str::to_owned),
             fixes: BTreeMap::new(),
             due_fixes: BTreeSet::new(),
+            fix_start: None,
             next_update: None,
-            drain: self.pending_drain(&builds),
-            can_delay: false,
+            drain: self.goal.pending_drain(),
             checked_at: self
                 .listing()
                 .and_then(|listing| Some(listing.checked_at.as_ref()?.0)),
-            newest_fix: self
-                .node
-                .listed_packages()
-                .iter()
-                .filter(|build| build.security.is_some())
-                .max_by_key(|build| build.since.0)
-                .map(|build| (build.since.0, build.fix_source().to_owned())),
             updating_since: self
                 .node
                 .transaction()
                 .filter(|t| !t.is_broken())
                 .map(|t| t.started_at.0),
-            recovers_by: self.recovery_time(),
-            causes: Vec::new(),
-        };
-        assessment.can_delay = self.can_delay(&assessment);
-        self.add_outlook(&builds, &mut assessment);
-        assessment.causes = self.causes(&builds, &assessment);
-        assessment
-    }
-
-    fn pending_drain(&self, packages: &[PackageBuilds<'_>]) -> PendingDrain {
-        if !self.scope.is_managed || matches!(self.suspension, Some(PatchStatus::Blocked(_))) {
-            return PendingDrain::No;
+            recovers_by: gates::recovery_time(self.goal),
+            causes: self.causes(builds),
         }
-
-        let pending = || {
-            packages.iter().filter(|package| {
-                !matches!(
-                    package.any,
-                    Some(Permission::Banned | Permission::HostManaged)
-                )
-            })
-        };
-        let reboots = self.scope.reboot_hold != Some(Permission::Banned)
-            && self
-                .node
-                .status()
-                .is_some_and(|report| wants_reboot(report, self.scope));
-
-        if reboots
-            || pending()
-                .flat_map(|package| package.builds)
-                .any(|build| self.scope.drains_for(build))
-        {
-            PendingDrain::Yes
-        } else if self.scope.group.reboot != Reboots::Never
-            && pending().any(|package| package.fix.is_some())
-        {
-            PendingDrain::IfNeeded
-        } else {
-            PendingDrain::No
-        }
-    }
-
-    /// Returns true if a blocker, a workload that has not recovered, or a rollback can come first.
-    fn can_delay(&self, assessment: &NodeAssessment) -> bool {
-        let has_blocked_drain = self
-            .standing_failure(assessment)
-            .is_some_and(|standing| standing.failure.reason.blocks_only_drains());
-
-        has_blocked_drain
-            || self.node.spec().is_some_and(|spec| {
-                spec.drain_blocker.is_some()
-                    || spec
-                        .disrupted
-                        .waits()
-                        .any(|wait| wait.is_overdue(self.rules.now))
-            })
-            || self
-                .rules
-                .recalls(self.node)
-                .iter()
-                .any(|recall| recall.urgency != Urgency::Never)
     }
 
     fn fix_report(&self) -> FixReport {
-        let assessment = self.assess();
-        let available = self.package_builds().into_iter().filter_map(|package| {
-            let blocker = self
-                .drain_blocker(&assessment)
-                .filter(|blocker| blocker.lasting);
+        let packages = self.package_builds();
+        let assessment = self.assess(&packages);
+        let blocker = self.goal.drain_blocker().filter(|blocker| blocker.lasting);
+        let available = packages.into_iter().filter_map(|package| {
             if let Some(blocker) = blocker
                 && matches!(package.fix, Some(Permission::Yes | Permission::TooNew(_)))
                 && package
@@ -313,7 +239,7 @@ impl Assessor<'_> {
         });
 
         let listing = self.listing();
-        let blocked = listing
+        let held = listing
             .iter()
             .flat_map(|listing| &listing.blocked)
             .filter_map(|blocked| {
@@ -321,7 +247,7 @@ impl Assessor<'_> {
             });
 
         FixReport {
-            fixes: available.chain(blocked).collect(),
+            fixes: available.chain(held).collect(),
             status: assessment.packages,
             unchecked: assessment.unchecked,
             has_unclassified: assessment.has_unclassified,
@@ -334,8 +260,8 @@ impl Assessor<'_> {
         }
     }
 
-    fn listing(&self) -> Option<&UpdateListing<PackageId>> {
-        self.node.status()?.packages.as_ref()
+    fn listing(&self) -> Option<&'a UpdateListing<PackageId>> {
+        self.goal.listing()
     }
 
     fn recent_report(&self) -> Result<&NodeUpdateStatus, Reason> {
@@ -384,35 +310,27 @@ impl Assessor<'_> {
             })
     }
 
-    fn package_builds(&self) -> Vec<PackageBuilds<'_>> {
-        let Some(listing) = self.listing() else {
-            return Vec::new();
-        };
-        let mut decisions =
-            selection::decide(&listing.available, self.scope, self.rules).into_iter();
+    fn package_builds(&self) -> Vec<PackageBuilds<'a>> {
+        let mut permissions = self.goal.builds().map(|(_, permission)| permission);
+        let packages = self
+            .listing()
+            .into_iter()
+            .flat_map(UpdateListing::builds_by_package);
 
-        let packages = listing.builds_by_package().map(|builds| {
-            let mut any = None;
-            let mut fix = None;
-            for (build, decision) in builds.iter().zip(&mut decisions) {
-                // The planner checks the delay first, but a ban outlasts the delay.
-                let permission = match decision.permission {
-                    Permission::TooNew(_) if self.rules.is_banned(&build.name) => {
-                        Permission::Banned
+        packages
+            .map(|builds| {
+                let (mut any, mut fix) = (None, None);
+                for (build, permission) in builds.iter().zip(&mut permissions) {
+                    let best =
+                        |before: Option<Permission>| before.into_iter().chain([permission]).min();
+                    any = best(any);
+                    if build.security.is_some() {
+                        fix = best(fix);
                     }
-                    permission => permission,
-                };
-                let best =
-                    |before: Option<Permission>| before.into_iter().chain([permission]).min();
-                any = best(any);
-                if build.security.is_some() {
-                    fix = best(fix);
                 }
-            }
-
-            PackageBuilds { builds, any, fix }
-        });
-        packages.collect()
+                PackageBuilds { builds, any, fix }
+            })
+            .collect()
     }
 
     /// Returns the status of the next work, or else of the worst missing fix, or else of the next
@@ -537,26 +455,15 @@ impl Assessor<'_> {
     }
 
     fn permission_status(&self, permission: Permission) -> PatchStatus {
-        let (reason, until) = match permission {
-            Permission::Yes => return self.due_status(),
-            Permission::Suspect => return suspect_status(self.needs_person),
-            Permission::NotApproved => (Reason::NotApproved, None),
-            Permission::DrainPostponed(until) => (self.node.drain_hold_reason(), until),
-            Permission::Soaking(_) | Permission::WaitingForUpstream
-                if self.scope.group.is_upstream_unhealthy() =>
-            {
-                (Reason::ClusterUnhealthy, None)
-            }
-            Permission::Soaking(until) => (Reason::WaitingForCanary, Some(until)),
-            Permission::WaitingForUpstream
-            | Permission::CanaryMustReboot
-            | Permission::CanaryIsDown => (Reason::WaitingForCanary, None),
-            Permission::TooNew(until) => (Reason::WaitingForStageDelay, Some(until)),
-            Permission::Banned => (Reason::Banned, None),
-            Permission::AfterRequestedFix => (Reason::Queued, None),
-            Permission::HostManaged => (Reason::HostManaged, None),
-        };
-        PatchStatus::of(reason, until)
+        match permission {
+            Permission::Suspect => suspect_status(self.needs_person),
+            Permission::Banned => PatchStatus::of(Reason::Banned, None),
+            Permission::HostManaged => PatchStatus::of(Reason::HostManaged, None),
+            _ => match gates::versions::wait_for(permission, self.goal) {
+                Some(wait) => PatchStatus::of(wait.reason.clone(), wait.end_time()),
+                None => self.due_status(),
+            },
+        }
     }
 }
 

@@ -1,19 +1,15 @@
 //! Reports what the earlier updates of a node show, and how they are connected to failing workloads.
 
-use std::collections::BTreeSet;
-
 use jiff::{SignedDuration, Timestamp};
 use updates_api::RecoveryWait;
-use updates_api::api::{
-    Layer, PeriodResult, Reason, Rollbacks, Version, WatchSubject, describe_versions,
-};
-use updates_api::time_format::TIME_FORMAT;
+use updates_api::api::{PeriodResult, Reason, Version, WatchSubject, describe_versions};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::undo;
 
+use crate::input::software;
 use crate::node_status::Cause;
-use crate::plan::{NextStep, PlanAction};
+use crate::wait::GRACE_PERIOD;
 
 impl Assessor<'_> {
     /// Returns a failure after the last update, or the checks that do not pass during its watch.
@@ -57,7 +53,7 @@ impl Assessor<'_> {
                 )),
                 since: Some(period.since.0),
                 grace_period: Some(if starts_soon {
-                    super::causes::GRACE_PERIOD
+                    GRACE_PERIOD
                 } else {
                     SignedDuration::ZERO
                 }),
@@ -85,14 +81,14 @@ impl Assessor<'_> {
             });
         }
 
-        let update = self.describe_update(self.node.software().active().first()?);
+        let update = software::describe(self.node.software().active().first()?, self.rules.spec);
         if let Some(since) = &watch.degraded_since {
             return Some(Cause {
                 remedy: Some(format!(
                     "If the update is the cause, run `smartup updates rollback {name}`. Otherwise, repair what fails, or add it to `healthChecks.excluded`."
                 )),
                 since: Some(since.0),
-                grace_period: Some(super::causes::GRACE_PERIOD),
+                grace_period: Some(GRACE_PERIOD),
                 ..Cause::new(
                     Reason::Degraded,
                     &format!("the node got {update} ({checks})"),
@@ -116,84 +112,7 @@ impl Assessor<'_> {
         self.input
             .other_nodes(self.node)
             .filter_map(|other| other.watch()?.outage_at.as_ref())
-            .any(|other| other.0.duration_since(at).abs() > super::causes::GRACE_PERIOD)
-    }
-
-    /// Returns the future time by which the timer of a trial boot and the host guard have undone the
-    /// update of a host that is `Broken`.
-    pub(super) fn recovery_time(&self) -> Option<Timestamp> {
-        let (spec, t) = (self.node.spec()?, self.node.transaction()?);
-        let has_returned = matches!(self.next, NextStep::Act(PlanAction::SetTransaction(_)));
-        if self.node.ready && !self.node.may_reboot_by_itself() && !has_returned {
-            return None;
-        }
-
-        let limits = t.limits?;
-        let boot = SignedDuration::from_secs(limits.trial_boot_seconds.into());
-        let rollback = boot + SignedDuration::from_secs(limits.guard_seconds.into());
-        let has_fallback = self
-            .node
-            .status()?
-            .boot
-            .as_ref()
-            .is_none_or(|boot| boot.no_fallback.is_none());
-
-        // The host tries the previous kernel, the previous packages, and then those before its earlier updates.
-        let mut time = SignedDuration::ZERO;
-        if t.kernel.is_some() && has_fallback {
-            time += boot;
-        }
-        if self.node.rollback_policy(self.input.spec) == Rollbacks::Automatic
-            && t.last_rollback().is_none()
-        {
-            if t.packages
-                .iter()
-                .any(|package| !package.is_kernel() && !package.is_k3s_update())
-            {
-                time += rollback;
-            }
-            if !spec.earlier_candidates(t).is_empty() {
-                time += rollback;
-            }
-        }
-
-        let end = spec.broken_since.as_ref()?.0.checked_add(time).ok()?;
-        (self.rules.now < end).then_some(end)
-    }
-
-    /// Makes `cause` need an administrator, but only after the time by which the host `recovers`.
-    pub(super) fn await_recovery(&self, cause: Cause, recovers: Option<Timestamp>) -> Cause {
-        let Some(end) = recovers else {
-            return cause.needs_action(true);
-        };
-
-        let time = self.rules.spec.format_time(end, TIME_FORMAT);
-        Cause {
-            remedy: Some(format!(
-                "The host should undo the update by itself, and return by {time}."
-            )),
-            ..cause
-        }
-    }
-
-    fn describe_update(&self, update: &Layer<'_>) -> String {
-        let versions: BTreeSet<_> = update.versions.iter().copied().cloned().collect();
-        let time = self
-            .rules
-            .spec
-            .format_time(update.period.since.0, TIME_FORMAT);
-        format!("{} on {time}", describe_versions(&versions))
-    }
-
-    /// Returns the advice for a node that has gone down soon after an update.
-    pub(super) fn outage_remedy(&self) -> Option<String> {
-        let (_, update) = self.node.software().before_outage(self.rules.spec)?;
-        Some(format!(
-            "Check the host, which got {}. If that update is the cause, run `smartup updates rollback --offline` on the host. \
-             To continue without the node, run `smartup updates suspend {}`.",
-            self.describe_update(&update),
-            self.node.name()
-        ))
+            .any(|other| other.0.duration_since(at).abs() > GRACE_PERIOD)
     }
 
     /// Returns a sentence that names the last update of a node on which the workload of `wait` fails.
@@ -208,7 +127,7 @@ impl Assessor<'_> {
         let name = &update.period.node;
         Some(format!(
             "The workload fails on {name}, which got {}. If that update is the cause, run `smartup updates rollback {name}`. ",
-            self.describe_update(&update)
+            software::describe(&update, self.rules.spec)
         ))
     }
 

@@ -12,7 +12,7 @@ use updates_api::api::{
     Ban, DiagnosisStatus, Finding, Overview, Reason, UpdateManagerSpec, Version,
 };
 
-use crate::node_status::{Cause, NodeAssessment, Outlook, whole_seconds};
+use crate::node_status::{Cause, FixStatus, NodeAssessment, whole_seconds};
 
 /// The maximum number of findings, which bounds the size of the status and of a notification.
 const MAX_FINDINGS: usize = 20;
@@ -70,9 +70,15 @@ pub fn overview(input: &OverviewInput<'_>, now: Timestamp) -> Overview {
         .nodes
         .values()
         .flat_map(|node| node.fixes.values())
-        .any(|fix| *fix == Outlook::HeldUp)
+        .any(|fix| *fix == FixStatus::HeldUp)
         || all.iter().any(|(_, cause)| cause.grace_period.is_some())
-        || verdict::can_be_delayed(input)
+        || all.iter().any(|(_, cause)| {
+            cause
+                .reason
+                .as_ref()
+                .is_some_and(Reason::blocks_only_drains)
+        })
+        || !input.diagnosis.suspects.is_empty()
         || input.nodes.values().any(|node| node.recovers_by.is_some());
     let findings = all
         .into_iter()
@@ -203,7 +209,7 @@ fn bans<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
         let mut banned = node
             .fixes
             .iter()
-            .filter(|fix| *fix.1 == Outlook::Banned)
+            .filter(|fix| *fix.1 == FixStatus::Banned)
             .map(|(source, _)| source)
             .peekable();
         nodes.extend(banned.peek().map(|_| name.as_str()));

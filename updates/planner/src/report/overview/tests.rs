@@ -5,9 +5,7 @@ use updates_api::api::RolloutStatuses;
 
 use super::*;
 use crate::report::simulation::SimulatedNode;
-use crate::{
-    AlertState, EtcdState, NodeInput, OperationState, PlanInput, assess_nodes, plan_updates,
-};
+use crate::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_and_assess};
 
 /// A Wednesday.
 const NOW: &str = "2026-11-18T12:00:00Z";
@@ -96,7 +94,7 @@ fn pass(
         operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
     };
-    let assessments = assess_nodes(&input, &plan_updates(&input, now), now);
+    let (_, assessments) = plan_and_assess(&input, now);
     rollout_statuses.exposures = crate::track_exposures(&input, now);
     let names = nodes.iter().map(|node| node.name.clone());
 

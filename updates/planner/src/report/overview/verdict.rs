@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use config::pluralize;
 use updates_api::api::{Finding, UpdateManagerSpec};
 
-use super::{NodeAssessment, Outlook, OverviewInput};
+use super::OverviewInput;
+use crate::node_status::{FixStatus, NodeAssessment, Start};
 
 /// Returns the verdict. `first` is the most urgent finding. `is_pending` is true if a finding will
 /// need an administrator unless its cause ends soon.
@@ -28,33 +29,6 @@ pub(super) fn sentences(
         fixes(input),
         skipped_checks(input)
     )
-}
-
-/// Returns true if a finding can upset the schedule. The verdict then promises no time.
-pub(super) fn can_be_delayed(input: &OverviewInput<'_>) -> bool {
-    !input.diagnosis.suspects.is_empty() || input.nodes.values().any(|node| node.can_delay)
-}
-
-/// Returns true if a node may also lack the newest fix, because its last check is older, or predates
-/// a rollback.
-fn has_unaware_node(input: &OverviewInput<'_>) -> bool {
-    let newest = input
-        .nodes
-        .values()
-        .filter_map(|node| node.newest_fix.as_ref())
-        .max();
-    newest.is_some_and(|(since, source)| {
-        input.nodes.values().any(|node| {
-            if node.unchecked.is_some() {
-                return node.updating_since.is_some();
-            }
-            node.checked_at < Some(*since)
-                && node
-                    .newest_fix
-                    .as_ref()
-                    .is_none_or(|(_, own)| own != source)
-        })
-    })
 }
 
 /// Returns a sentence about what is not checked, after a space. Returns nothing if all checks have run.
@@ -102,7 +76,11 @@ fn all_missing(input: &OverviewInput<'_>) -> String {
         .nodes
         .values()
         .filter(|node| !node.fixes.is_empty())
-        .partition(|node| node.fixes.values().any(|fix| *fix == Outlook::HostManaged));
+        .partition(|node| {
+            node.fixes
+                .values()
+                .any(|fix| *fix == FixStatus::HostManaged)
+        });
 
     if patched.is_empty() || others.is_empty() {
         return missing(input, &[patched, others].concat(), "node");
@@ -117,19 +95,12 @@ fn all_missing(input: &OverviewInput<'_>) -> String {
 /// Returns the sentence about the fixes that `nodes` lack.
 fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> String {
     let mut worst = BTreeMap::new();
-    for (source, outlook) in nodes.iter().flat_map(|node| &node.fixes) {
-        let known = worst.entry(source).or_insert(*outlook);
-        *known = *outlook.max(known);
+    for (source, status) in nodes.iter().flat_map(|node| &node.fixes) {
+        let known = worst.entry(source).or_insert(*status);
+        *known = *status.max(known);
     }
-    let count = |outlook: Outlook| worst.values().filter(|fix| **fix == outlook).count();
-    let scheduled = |outlook: &Outlook| *outlook <= Outlook::Later;
-
-    let all = nodes.iter().flat_map(|node| node.fixes.values());
-    let times = || all.clone().copied().filter(scheduled);
-    let when = times()
-        .min()
-        .zip(times().max())
-        .map(|range| installation(range, input));
+    let count = |status: FixStatus| worst.values().filter(|fix| **fix == status).count();
+    let start = nodes.iter().filter_map(|node| node.fix_start).min();
 
     let withheld = match input.spec {
         Ok(spec) if spec.excluded_packages.is_empty() => "banned",
@@ -138,19 +109,14 @@ fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> 
         }
         _ => "banned or excluded",
     };
-    let be = |count: usize| if count == 1 { "is" } else { "are" };
-    let mut parts = Vec::new();
-    if let Some((needs_verb, when)) = when {
-        let count = worst.values().filter(|fix| scheduled(fix)).count();
-        let verb = if needs_verb { be(count) } else { "will" };
-        parts.push((count, format!("{verb} {when}")));
-    }
-    for (outlook, state) in [
-        (Outlook::HeldUp, "held up"),
-        (Outlook::Banned, withheld),
-        (Outlook::HostManaged, "left to the hosts' own updaters"),
+    let scheduled = count(FixStatus::Scheduled);
+    let mut parts = vec![(scheduled, installation(start, scheduled, input))];
+    for (status, state) in [
+        (FixStatus::HeldUp, "held up"),
+        (FixStatus::Banned, withheld),
+        (FixStatus::HostManaged, "left to the hosts' own updaters"),
     ] {
-        parts.push((count(outlook), format!("{} {state}", be(count(outlook)))));
+        parts.push((count(status), format!("{} {state}", be(count(status)))));
     }
     parts.retain(|(count, _)| *count > 0);
 
@@ -170,37 +136,24 @@ fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> 
     format!("{subject}: {}.", parts.join(", and "))
 }
 
-/// Describes the installations from the `first` to the `last`. The flag is true if the text follows
-/// `is` or `are`, and false if the text follows `will`.
-fn installation((first, last): (Outlook, Outlook), input: &OverviewInput<'_>) -> (bool, String) {
+/// Describes `count` scheduled fixes with the earliest `start` on any node. `smartup updates plan` predicts
+/// the rest of the rollout.
+fn installation(start: Option<Start>, count: usize, input: &OverviewInput<'_>) -> String {
     let default = UpdateManagerSpec::default();
     let spec = input.spec.unwrap_or(&default);
-    let time = |at| spec.format_time(at, "%A %Y-%m-%d at %H:%M %Z");
-    let last = if has_unaware_node(input) {
-        Outlook::Later
-    } else {
-        last
-    };
 
-    let text = match (first, last) {
-        (Outlook::Now, _) if can_be_delayed(input) => {
-            return (true, "due now but can be delayed".to_owned());
+    match start {
+        Some(Start::Now) => format!("{} being installed", be(count)),
+        Some(Start::At(at)) => {
+            format!(
+                "will be installed starting on {}",
+                spec.format_time(at, "%A %Y-%m-%d at %H:%M %Z")
+            )
         }
-        (Outlook::At(first), _) if can_be_delayed(input) => {
-            return (true, format!("due on {} but can be delayed", time(first)));
-        }
-        (Outlook::Now, Outlook::At(last)) => {
-            return (true, format!("being installed, the last on {}", time(last)));
-        }
-        (Outlook::Now, _) => return (true, "being installed".to_owned()),
-        (Outlook::At(first), Outlook::At(last)) if time(first) == time(last) => {
-            format!("on {}", time(first))
-        }
-        (Outlook::At(first), Outlook::At(last)) => {
-            format!("between {} and {}", time(first), time(last))
-        }
-        (Outlook::At(first), _) => format!("starting on {}", time(first)),
-        _ => "after earlier node groups or clusters".to_owned(),
-    };
-    (false, format!("be installed {text}"))
+        None => "will be installed after other nodes".to_owned(),
+    }
+}
+
+fn be(count: usize) -> &'static str {
+    if count == 1 { "is" } else { "are" }
 }

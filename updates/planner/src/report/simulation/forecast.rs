@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::Serialize;
 use updates_api::api::NodeUpdate;
-use updates_api::api::PlannedReboot;
-use updates_api::{BootId, NodeCordon, PackageId, PatchName, UpdateStage, WaitReason};
+use updates_api::api::{PlannedReboot, Reason};
+use updates_api::{BootId, NodeCordon, PackageId, PatchName, UpdateStage};
 
 /// Current state of a node, as input for the simulation.
 #[derive(Debug, Clone)]
@@ -48,12 +48,21 @@ pub struct PlannedUpdate {
     pub boot_id: Option<BootId>,
 }
 
+/// A node that does not start an update now.
+#[derive(Debug, Clone)]
+pub struct PassedOver {
+    pub node: String,
+    pub reason: Reason,
+    /// End of the current wait, if the clock ends that wait.
+    pub until: Option<Timestamp>,
+}
+
 #[derive(Debug)]
 pub struct UpdateForecast {
     /// Predicted updates, ordered by start time.
     pub planned: Vec<PlannedUpdate>,
-    /// Name and current wait reason of each waiting node that has no predicted update.
-    pub waiting: Vec<(String, WaitReason)>,
+    /// The nodes that lack an update, and have no predicted update.
+    pub waiting: Vec<PassedOver>,
     /// True if the forecast was truncated, and more updates would follow.
     pub more: bool,
 }

@@ -6,7 +6,7 @@ use updates_api::api::{NodeUpdateStatus, Reason, SecurityFix};
 use updates_api::{FoundUpdate, PatchStatus, SeenUpdates};
 
 use super::*;
-use crate::assess_nodes;
+use crate::plan_and_assess;
 
 fn day(days: i64) -> Timestamp {
     Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * (20_000 + days))
@@ -236,8 +236,8 @@ impl<'a> Cluster<'a> {
             operation: &OperationState::Idle,
             alerts: &AlertState::Quiet,
         };
-        let plan = plan_updates(&input, simulation.now);
-        let assessed = assess_nodes(&input, &plan, simulation.now);
+        let (_, assessed) = plan_and_assess(&input, simulation.now);
+
         assessed.into_iter().map(|node| node.packages).collect()
     }
 }

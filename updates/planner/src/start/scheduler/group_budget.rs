@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use updates_api::api::Reason;
-
 use crate::context::PlanContext;
 use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
@@ -75,23 +73,23 @@ impl<'i> GroupBudget<'i> {
         budget
     }
 
-    /// Returns the reason why a topology domain, a group limit or another wave prevents a node from
-    /// starting an update, or `None` if the node may start. `is_update` is false for upgrade Plans
+    /// Returns true if a topology domain, a group limit or another wave prevents a node from
+    /// starting an update. `is_update` is false for upgrade Plans
     /// and requests, which ignore the order of the waves.
-    pub(super) fn hold(
+    pub(super) fn holds(
         &self,
         node: &NodeInput<'i>,
         is_update: bool,
         ctx: &PlanContext<'_, 'i>,
-    ) -> Option<Reason> {
+    ) -> bool {
         if domains_of(node, ctx).any(|domain| self.domains.contains(&domain)) {
-            return Some(Reason::Queued);
+            return true;
         }
         let wave = ctx.rules.node_scope(node).group.wave;
         let index = ctx.spec.groups.position_of(node.node.labels);
         let is_full = self.free.get(index) == Some(&Some(0));
         let other_wave = is_update && (self.is_closed || self.is_other_wave(wave));
-        (is_full || other_wave).then_some(Reason::Queued)
+        is_full || other_wave
     }
 
     fn is_other_wave(&self, wave: usize) -> bool {

@@ -1,179 +1,152 @@
 //! The scheduler decides which nodes start an update, and why the other nodes wait.
 
 mod candidate;
-mod due_work;
 mod group_budget;
 mod start_budget;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet};
 
 use jiff::SignedDuration;
-use updates_api::WaitReason;
-use updates_api::api::{NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateFailure};
+use updates_api::api::{NodeUpdateStatus, Reason};
 
-use self::candidate::{NodeTask, UpdateCandidate, will_drain};
-use self::due_work::{
-    due_work, idle_trial, is_requested, pause_between_nodes, start_hold, watch_hold,
-};
+use self::candidate::UpdateCandidate;
 use self::group_budget::GroupBudget;
 use self::start_budget::StartBudget;
 use crate::context::{FreeSlots, PlanContext};
-use crate::due::eligibility::{self, Eligibility};
+use crate::due::eligibility;
 use crate::due::permission::Choice;
-use crate::due::undo;
 use crate::input::outage::is_set_aside;
 use crate::input::{NodeInput, versions};
 use crate::plan::{NextStep, PlanAction};
+use crate::start::canary_order::CanaryOrder;
 use crate::start::download::{self, DownloadBudget};
-use crate::start::gate::CanaryGate;
-use crate::start::{estimate, group_observation};
+use crate::start::gates;
+use crate::start::goal::Goal;
+use crate::wait::{Holds, Wait};
 use crate::watch;
 
 /// Time after an update attempt during which a rollout still counts as in progress. The time covers
 /// a download, or an alert that a reboot caused, so that the taints stay between two updates.
 const ROLLOUT_IDLE_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 
-/// Result of the scheduler. `nodes` contains the next step of each node, in the order of the input.
-pub(crate) struct ScheduleResult<'a> {
-    pub(crate) nodes: Vec<NextStep>,
-    pub(crate) rollout_statuses: RolloutStatuses,
-    pub(crate) awaiting_drain: BTreeSet<&'a str>,
+/// Result of the scheduler. Both lists follow the order of the input.
+pub(crate) struct ScheduleResult {
+    pub(crate) steps: Vec<NextStep>,
+    /// The wait of each node that no gate has refused.
+    pub(crate) turns: Vec<Option<Wait>>,
+    /// The positions of the queued nodes whose work requires a drain.
+    pub(crate) awaiting_drain: BTreeSet<usize>,
 }
 
 /// Decides which of the nodes without a transaction start an update, and why the others wait.
-/// `in_progress` contains the next step of all other nodes.
-pub(crate) fn schedule_updates<'a>(
-    ctx: &PlanContext<'a, '_>,
-    in_progress: &BTreeMap<&'a str, NextStep>,
+pub(crate) fn schedule_updates<'c>(
+    goals: &'c [Goal<'c>],
+    ctx: &'c PlanContext<'c, 'c>,
     slots: &mut FreeSlots,
-) -> ScheduleResult<'a> {
-    let nodes = ctx.input.nodes;
-    let eligibilities: Vec<_> = nodes
-        .iter()
-        .map(|node| {
-            if in_progress.contains_key(node.name()) {
-                return None;
+) -> ScheduleResult {
+    let mut steps = Vec::with_capacity(goals.len());
+    let (mut candidates, mut queued) = (Vec::new(), Vec::new());
+    for (at, goal) in goals.iter().enumerate() {
+        match candidate(at, goal) {
+            Ok(candidate) => {
+                steps.push(
+                    candidate
+                        .refusal
+                        .clone()
+                        .map_or(NextStep::UpToDate, NextStep::Wait),
+                );
+                candidates.push(candidate);
             }
-            node.status().map(|status| {
-                let scope = ctx.rules.node_scope(node);
-                eligibility::eligibility_of(node, status, scope, ctx.rules)
-            })
-        })
-        .collect();
-
-    let harmed = harmed_nodes(ctx, &eligibilities);
-    let rollout_statuses = group_observation::observe_groups(ctx, &harmed);
-    let held_wave = group_observation::first_held_wave(ctx, &rollout_statuses);
-    let fit_window = ctx.spec.rollout.fit_window;
-    let fleet = fit_window.then(|| estimate::of_fleet(nodes));
-
-    let experiments: Vec<_> = nodes
-        .iter()
-        .map(|node| {
-            (
-                idle_trial(node, ctx),
-                undo::due(node, ctx.diagnosis, ctx.input, ctx.rules),
-            )
-        })
-        .collect();
-    let pause = pause_between_nodes(ctx);
-
-    let mut next = Vec::with_capacity(nodes.len());
-    let mut candidates = Vec::new();
-    let mut queued = Vec::new();
-    for (at, ((node, eligibility), (trial, undo))) in nodes
-        .iter()
-        .zip(eligibilities)
-        .zip(&experiments)
-        .enumerate()
-    {
-        if let Some(done) = in_progress.get(node.name()) {
-            next.push(done.clone());
-            continue;
-        }
-
-        let (status, task) = match due_work(node, eligibility, trial.as_ref(), undo.as_ref(), ctx) {
-            Ok(work) => work,
-            Err(reason) => {
-                if reason.as_ref().map(|wait| &wait.reason) == Some(&Reason::ClusterUnhealthy) {
-                    queued.push((node, None));
+            Err(step) if goal.step.is_some() => steps.push(step),
+            Err(step) => {
+                if matches!(&step, NextStep::Wait(wait) if wait.reason == Reason::ClusterUnhealthy)
+                {
+                    queued.push(at);
                 }
-                let obstacle = reason.map_or(NextStep::UpToDate, NextStep::Wait);
-                next.push(download::withdraw_request(node).unwrap_or(obstacle));
-                continue;
+                steps.push(download::withdraw_request(goal.node).unwrap_or(step));
             }
-        };
-
-        let is_fix = task.is_none() && ctx.rules.node_scope(node).fix.is_released();
-        let requested =
-            is_fix || task.is_some_and(NodeTask::is_urgent) || is_requested(node, status, ctx.now);
-
-        // The stored group status that the rules use can be older than the failure.
-        let is_wave_held = task.is_none()
-            && held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
-        let wave_hold = is_wave_held.then(|| WaitReason::for_reason(Reason::ClusterUnhealthy));
-
-        candidates.push(UpdateCandidate {
-            at,
-            node,
-            status,
-            task,
-            requested,
-            is_fix,
-            hold: start_hold(node, task, requested, fleet, ctx)
-                .or(wave_hold)
-                .or_else(|| watch_hold(node, task, requested, ctx))
-                .or_else(|| match task {
-                    None | Some(NodeTask::Plan(_)) => pause.clone(),
-                    Some(NodeTask::Request(request)) if request.rollback.is_none() => pause.clone(),
-                    Some(_) => None,
-                }),
-            order_hold: None,
-            may_download: task.is_none()
-                && !is_wave_held
-                && download::may_download(node, status, requested, ctx),
-            download_step: None,
-        });
-        next.push(NextStep::Wait(WaitReason::for_reason(Reason::Queued)));
+        }
     }
 
-    let canaries = order_candidates(&mut candidates, held_wave, ctx);
+    let canaries = order_candidates(&mut candidates, ctx);
     candidates.sort_unstable_by_key(|c| (c.order_hold.is_some(), c.priority_key()));
+    queued.extend(
+        candidates
+            .iter()
+            .filter(|c| !c.awaits_window())
+            .map(|c| c.at),
+    );
 
     let mut downloads = DownloadBudget::new(ctx);
     for candidate in &mut candidates {
         candidate.download_step = if candidate.may_download {
-            downloads.next_step(candidate.node, candidate.status, candidate.requested, ctx)
+            downloads.next_step(
+                candidate.node,
+                candidate.status,
+                candidate.is_requested,
+                ctx,
+            )
         } else {
             download::withdraw_request(candidate.node)
         };
-        if let (Some(hold), Some(step)) = (&candidate.hold, next.get_mut(candidate.at)) {
-            let download_step = candidate.download_step.take();
-            *step = download_step.unwrap_or_else(|| NextStep::Wait(hold.clone()));
+        if candidate.refusal.is_some()
+            && let (Some(download), Some(step)) =
+                (candidate.download_step.take(), steps.get_mut(candidate.at))
+        {
+            *step = download;
         }
     }
-
-    let is_queued = |candidate: &&UpdateCandidate<'_, '_>| {
-        let hold = candidate.hold.as_ref().map(|hold| &hold.reason);
-        hold != Some(&Reason::WindowClosed)
-    };
-    let due = candidates.iter().filter(is_queued);
-    queued.extend(due.map(|candidate| (candidate.node, candidate.task)));
 
     // Nodes that still download remain candidates, so that the VIP holder waits for other servers.
-    candidates.retain(|candidate| candidate.hold.is_none());
-    let mut budget = StartBudget::new(ctx, in_progress, canaries);
+    candidates.retain(|candidate| candidate.refusal.is_none());
+    let wait_of = |step: &NextStep| step.wait().cloned();
+    let mut turns: Vec<_> = goals
+        .iter()
+        .map(|goal| goal.step.and_then(wait_of))
+        .collect();
+    let mut budget = StartBudget::new(ctx, goals, canaries);
     for (at, scheduled) in budget.schedule_starts(&candidates, ctx, slots) {
-        if let Some(slot) = next.get_mut(at) {
-            *slot = scheduled;
+        if let (Some(step), Some(turn)) = (steps.get_mut(at), turns.get_mut(at)) {
+            *turn = wait_of(&scheduled);
+            *step = scheduled;
         }
     }
 
-    let awaiting_drain = nodes_awaiting_drain(queued, &next, ctx);
     ScheduleResult {
-        nodes: next,
-        rollout_statuses,
-        awaiting_drain,
+        awaiting_drain: nodes_awaiting_drain(queued, goals, &steps, ctx),
+        steps,
+        turns,
+    }
+}
+
+/// Returns the candidate if its work may at least be downloaded, and otherwise the step of the node.
+#[expect(
+    clippy::result_large_err,
+    reason = "the step is no error, and is stored at once"
+)]
+fn candidate<'c>(at: usize, goal: &'c Goal<'c>) -> Result<UpdateCandidate<'c>, NextStep> {
+    if let Some(step) = goal.step {
+        return Err(step.clone());
+    }
+    if !goal.scope.is_managed {
+        return Err(NextStep::UpToDate);
+    }
+
+    match (gates::first_refusal(goal), goal.node.status()) {
+        (Some(wait), _) if wait.holds != Holds::Start => Err(NextStep::Wait(wait)),
+        (refusal, Some(status)) if goal.is_due() => Ok(UpdateCandidate {
+            at,
+            goal,
+            status,
+            refusal,
+            order_hold: None,
+            may_download: goal.task.is_none()
+                && !goal.is_wave_held()
+                && download::may_download(goal.node, status, goal.is_requested, goal.ctx),
+            download_step: None,
+        }),
+        _ if goal.pending.is_some() => Err(NextStep::Banned),
+        _ => Err(NextStep::UpToDate),
     }
 }
 
@@ -182,11 +155,12 @@ pub(crate) fn schedule_updates<'a>(
 /// `queued` includes the nodes that wait for the health of the cluster, because any reboot can
 /// cause such a wait. Otherwise, each update could rewrite the taints of all nodes. `queued` also
 /// includes the nodes that start now, which would otherwise attract pods that tolerate the cordon.
-fn nodes_awaiting_drain<'a>(
-    queued: Vec<(&NodeInput<'a>, Option<NodeTask<'_>>)>,
+fn nodes_awaiting_drain(
+    queued: Vec<usize>,
+    goals: &[Goal<'_>],
     next: &[NextStep],
     ctx: &PlanContext<'_, '_>,
-) -> BTreeSet<&'a str> {
+) -> BTreeSet<usize> {
     let is_start = |step: &NextStep| matches!(step, NextStep::Act(PlanAction::Start { .. }));
     let is_active = |node: &NodeInput<'_>| {
         let finished = node.status().and_then(NodeUpdateStatus::last_attempt_at);
@@ -202,31 +176,29 @@ fn nodes_awaiting_drain<'a>(
 
     queued
         .into_iter()
-        .filter(|(node, task)| will_drain(node, *task, ctx))
-        .map(|(node, _)| node.name())
+        .filter(|at| goals.get(*at).is_some_and(Goal::will_drain))
         .collect()
 }
 
-/// Sets the `order_hold` of each candidate, and returns the gate for the starts of this pass. Plans
+/// Sets the `order_hold` of each candidate, and returns the order for the starts of this pass. Plans
 /// and requests follow no stages, and `smartup updates run NODE` chooses the canary.
-fn order_candidates<'a: 'i, 'i>(
-    candidates: &mut [UpdateCandidate<'a, 'i>],
-    held_wave: Option<usize>,
-    ctx: &PlanContext<'a, 'i>,
-) -> CanaryGate<'i> {
-    let mut gate = CanaryGate::new(ctx);
-    if candidates.iter().all(|c| c.hold.is_some()) {
-        return gate;
+fn order_candidates<'c>(
+    candidates: &mut [UpdateCandidate<'c>],
+    ctx: &'c PlanContext<'c, 'c>,
+) -> CanaryOrder<'c> {
+    let mut order = CanaryOrder::new(ctx);
+    if candidates.iter().all(|c| c.refusal.is_some()) {
+        return order;
     }
 
     // A requested fix keeps the order, but only among the nodes that ignore their windows too.
-    let mut fix_gate = CanaryGate::new(ctx);
+    let mut fix_order = CanaryOrder::new(ctx);
 
     // The repository may replace an overdue build again before another node's window opens.
     let overdue: HashSet<_> = candidates
         .iter()
-        .filter(|c| c.task.is_none() && c.hold.is_none())
-        .flat_map(|c| eligibility::choices(c.status, ctx.rules.node_scope(c.node), ctx.rules))
+        .filter(|c| c.task.is_none() && c.refusal.is_none())
+        .flat_map(|c| eligibility::choices(c.status, c.scope, ctx.rules))
         .filter(|(_, choice)| *choice == Choice::Overdue)
         .filter_map(|(name, _)| versions::of_package(name))
         .collect();
@@ -238,76 +210,47 @@ fn order_candidates<'a: 'i, 'i>(
 
     let mut able = HashSet::new();
     for candidate in candidates.iter().filter(|c| c.task.is_none()) {
-        let node = candidate.node;
+        let node = candidate.goal.node;
         let is_blocked = node.server && has_broken_server
             || watch::pending_decision(node, ctx.now).is_some_and(|until| until > ctx.now)
             || ctx.cluster_hold(node).is_some()
-            || groups.hold(node, false, ctx).is_some()
-            || held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
+            || groups.holds(node, false, ctx)
+            || candidate.is_wave_held();
         // A node that is deferred in each of its windows must not block nodes with other windows.
         let missed_window =
-            candidate.hold.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
-        if !is_blocked && !missed_window && !candidate.retries_drain(ctx) {
+            candidate.refusal.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
+        if !is_blocked && !missed_window && !candidate.retries_drain() {
             able.insert(candidate.at);
-            let hold = candidate.hold.as_ref();
-            let is_closed = hold.is_some_and(|hold| hold.reason == Reason::WindowClosed);
-            let due = candidate.versions(ctx);
-            gate.enqueue(node, due.filter(|v| !is_closed || !overdue.contains(v)));
-            if candidate.is_fix {
-                fix_gate.enqueue(node, candidate.versions(ctx));
+            let is_closed = candidate.awaits_window();
+            let due = candidate.versions();
+            order.enqueue(node, due.filter(|v| !is_closed || !overdue.contains(v)));
+            if candidate.is_fix() {
+                fix_order.enqueue(node, candidate.versions());
             }
         }
     }
 
     for candidate in candidates
         .iter_mut()
-        .filter(|c| c.task.is_none() && (c.is_fix || !c.requested))
+        .filter(|c| c.task.is_none() && (c.is_fix() || !c.is_requested))
     {
-        let gate = if candidate.is_fix { &fix_gate } else { &gate };
-        candidate.order_hold = gate.order_hold(candidate.node, candidate.versions(ctx));
+        let order = if candidate.is_fix() {
+            &fix_order
+        } else {
+            &order
+        };
+        candidate.order_hold = order.order_hold(candidate.node, candidate.versions());
     }
 
     // A drain that is blocked again can use up the window, so that attempt comes last.
-    if candidates
+    let first = candidates
         .iter()
-        .filter(|c| able.contains(&c.at))
-        .any(|c| c.hold.is_none() && c.order_hold.is_none())
-    {
-        for candidate in candidates.iter_mut().filter(|c| c.retries_drain(ctx)) {
-            candidate.order_hold = Some(Reason::Queued);
+        .find(|c| able.contains(&c.at) && c.refusal.is_none() && c.order_hold.is_none());
+    if let Some(first) = first.map(|first| first.goal.node.name()) {
+        for candidate in candidates.iter_mut().filter(|c| c.retries_drain()) {
+            candidate.order_hold = Some(Wait::after(Reason::Queued, first));
         }
     }
 
-    gate
-}
-
-/// Returns true if the last update harmed a node that has not recovered. A node without a due
-/// update no longer counts, for example because the harmful packages are now banned.
-fn is_harmed(spec: &NodeUpdateSpec, is_due: bool) -> bool {
-    let is_harmful = |failure: &UpdateFailure| failure.reason.is_harmful();
-    spec.transaction
-        .as_ref()
-        .is_some_and(|t| t.is_broken() || t.failure.as_ref().is_some_and(is_harmful))
-        || is_due && spec.retry.as_ref().is_some_and(|r| is_harmful(&r.failure))
-}
-
-/// Returns one flag for each node, in the order of the input. A flag is true if the last update
-/// harmed the node, and the node has not recovered.
-fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]) -> Vec<bool> {
-    ctx.input
-        .nodes
-        .iter()
-        .zip(eligibilities)
-        .map(|(node, eligibility)| {
-            let is_due = match eligibility {
-                None | Some(Eligibility::Due | Eligibility::Reboot) => true,
-                // A node that cannot reboot or retry has not recovered from its update.
-                Some(Eligibility::NotYet(wait)) => {
-                    matches!(wait.reason, Reason::RebootBlocked | Reason::Suspect)
-                }
-                Some(Eligibility::Current) => false,
-            };
-            node.spec().is_some_and(|spec| is_harmed(spec, is_due))
-        })
-        .collect()
+    order
 }

@@ -1,17 +1,19 @@
 //! Chooses the candidates that start now, within the limits on concurrent updates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use updates_api::WaitReason;
 use updates_api::api::{Reason, Work};
 
-use super::candidate::{NodeTask, UpdateCandidate};
+use super::candidate::UpdateCandidate;
 use super::group_budget::GroupBudget;
 use crate::context::{FreeSlots, PlanContext};
 use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
 use crate::plan::{NextStep, PlanAction};
-use crate::start::gate::CanaryGate;
+use crate::start::canary_order::CanaryOrder;
+use crate::start::goal::{Goal, NodeTask};
+use crate::steps::start_clock;
+use crate::wait::Wait;
 
 /// Remaining capacity for starting updates on more nodes, in addition to the updates in progress.
 pub(super) struct StartBudget<'i> {
@@ -20,6 +22,8 @@ pub(super) struct StartBudget<'i> {
     /// True if no update can start because nodes that are `Broken` or not ready use up the rest of
     /// `maxUnavailable`.
     blocked_by_outage: bool,
+    /// A node that is in maintenance, or else one that is unavailable.
+    busy: Option<&'i str>,
     /// True if a server has an update in progress.
     server: bool,
     /// Number of rollbacks in progress. Nodes roll back a banned version one at a time.
@@ -31,19 +35,24 @@ pub(super) struct StartBudget<'i> {
     server_plan: bool,
     /// Remaining capacity of the node groups and topology domains.
     groups: GroupBudget<'i>,
-    canaries: CanaryGate<'i>,
+    canaries: CanaryOrder<'i>,
 }
 
 impl<'i> StartBudget<'i> {
-    pub(super) fn new<'a: 'i>(
-        ctx: &PlanContext<'a, 'i>,
-        in_progress: &BTreeMap<&'a str, NextStep>,
-        canaries: CanaryGate<'i>,
+    pub(super) fn new(
+        ctx: &PlanContext<'i, 'i>,
+        goals: &[Goal<'i>],
+        canaries: CanaryOrder<'i>,
     ) -> Self {
         let nodes = ctx.input.nodes;
+        let in_progress: BTreeSet<_> = goals
+            .iter()
+            .filter(|goal| goal.step.is_some())
+            .map(|goal| goal.node.name())
+            .collect();
         let counted = || nodes.iter().filter(|node| !is_set_aside(node, ctx.now));
         let busy = |node: &&NodeInput<'_>| {
-            in_progress.contains_key(node.name()) || ctx.slots.contains_key(node.name())
+            in_progress.contains(node.name()) || ctx.slots.contains_key(node.name())
         };
 
         let allowed = ctx.spec.max_unavailable.count_of(nodes.len());
@@ -55,6 +64,10 @@ impl<'i> StartBudget<'i> {
         Self {
             free: allowed.saturating_sub(unavailable),
             blocked_by_outage: updating.count() < allowed && unavailable >= allowed,
+            busy: counted()
+                .find(busy)
+                .map(NodeInput::name)
+                .or(ctx.outages.first_node()),
             server: counted().filter(busy).any(|node| node.server),
             rollbacks: counted()
                 .filter_map(NodeInput::transaction)
@@ -71,7 +84,7 @@ impl<'i> StartBudget<'i> {
 
     /// Returns true if the upgrade Plan of a candidate has reached its concurrency limit, or must
     /// wait for the servers.
-    fn is_plan_held(&self, candidate: &UpdateCandidate<'_, '_>) -> bool {
+    fn is_plan_held(&self, candidate: &UpdateCandidate<'_>) -> bool {
         candidate.plan().is_some_and(|plan| {
             let running = self.plans.iter().filter(|name| **name == plan.run.name);
             u32::try_from(running.count()).unwrap_or(u32::MAX) >= plan.concurrency
@@ -79,23 +92,18 @@ impl<'i> StartBudget<'i> {
         })
     }
 
-    /// Returns the reason why node groups or topology domains prevent a candidate from starting
-    /// now.
-    fn group_hold(
-        &self,
-        candidate: &UpdateCandidate<'_, 'i>,
-        ctx: &PlanContext<'_, 'i>,
-    ) -> Option<Reason> {
-        let is_update = candidate.task.is_none();
-        self.groups.hold(candidate.node, is_update, ctx)
+    /// Returns true if node groups or topology domains prevent a candidate from starting now.
+    fn is_group_held(&self, candidate: &UpdateCandidate<'i>) -> bool {
+        self.groups
+            .holds(candidate.node, candidate.task.is_none(), candidate.ctx)
     }
 
     /// Chooses the candidate nodes that start an update, and returns the input index and the next
     /// step of each candidate. `candidates` must be sorted by priority.
-    pub(super) fn schedule_starts<'a>(
+    pub(super) fn schedule_starts(
         &mut self,
-        candidates: &[UpdateCandidate<'a, 'i>],
-        ctx: &PlanContext<'a, 'i>,
+        candidates: &[UpdateCandidate<'i>],
+        ctx: &PlanContext<'i, 'i>,
         slots: &mut FreeSlots,
     ) -> Vec<(usize, NextStep)> {
         // If the server that holds the VIP is next in the queue, another server starts instead, so
@@ -103,7 +111,7 @@ impl<'i> StartBudget<'i> {
         let substitute = candidates
             .iter()
             .enumerate()
-            .filter(|(_, c)| c.node.server && !c.has_vip() && self.group_hold(c, ctx).is_none())
+            .filter(|(_, c)| c.node.server && !c.has_vip() && !self.is_group_held(c))
             .filter(|(_, c)| c.order_hold.is_none())
             .min_by_key(|(_, c)| c.awaits_download())
             .map(|(index, _)| index);
@@ -141,18 +149,18 @@ impl<'i> StartBudget<'i> {
                 || (is_recall && self.rollbacks > 0)
                 || (candidate.node.server && self.server)
                 || self.is_plan_held(candidate)
-                || self.group_hold(candidate, ctx).is_some()
+                || self.is_group_held(candidate)
             {
                 self.groups
                     .pass_over(candidate.node, candidate.task.is_none(), ctx);
                 continue;
             }
-            if self.canaries.has_canary(candidate.versions(ctx)) {
+            if self.canaries.has_canary(candidate.versions()) {
                 behind_canary.insert(index);
                 continue;
             }
 
-            self.canaries.start(candidate.versions(ctx));
+            self.canaries.start(candidate.versions());
             self.plans
                 .extend(candidate.plan().map(|plan| plan.run.name.as_str()));
             self.server |= candidate.node.server;
@@ -162,29 +170,38 @@ impl<'i> StartBudget<'i> {
             started.insert(index);
         }
 
+        // If no node is busy, the nodes wait for one that starts now, or that still downloads.
+        let first = started.first().and_then(|index| candidates.get(*index));
+        let downloading = candidates.iter().find(|c| c.awaits_download());
+        let name = |candidate: &UpdateCandidate<'i>| candidate.goal.node.name();
+        let ahead = first.map(name).or(self.busy).or(downloading.map(name));
+
         let mut next = Vec::with_capacity(candidates.len());
         for (index, candidate) in candidates.iter().enumerate() {
             let start = started.contains(&index).then(|| slots.acquire()).flatten();
             let next_step = if let Some(slot) = start {
                 NextStep::Act(PlanAction::Start {
                     slot,
-                    transaction: Box::new(candidate.transaction(ctx)),
+                    transaction: Box::new(start_clock(
+                        candidate.node,
+                        candidate.transaction(),
+                        ctx,
+                    )),
                 })
             } else if let Some(step) = &candidate.download_step {
                 step.clone()
-            } else if self.blocked_by_outage {
-                let until = ctx.outages.next_change();
-                NextStep::Wait(WaitReason::until(Reason::ClusterUnhealthy, until))
             } else {
-                let reason = match () {
-                    () if passed_over == Some(index) => Reason::Queued,
-                    () if behind_canary.contains(&index) => Reason::WaitingForCanary,
-                    () => self
-                        .group_hold(candidate, ctx)
-                        .or_else(|| candidate.order_hold.clone())
-                        .unwrap_or(Reason::Queued),
-                };
-                NextStep::Wait(WaitReason::for_reason(reason))
+                let after = |reason| Wait::after(reason, ahead.unwrap_or(name(candidate)));
+                NextStep::Wait(match (ctx.outages.next_change(), &candidate.order_hold) {
+                    (Some(at), _) if self.blocked_by_outage => {
+                        Wait::until(Reason::ClusterUnhealthy, at)
+                    }
+                    _ if self.blocked_by_outage => after(Reason::ClusterUnhealthy),
+                    _ if passed_over == Some(index) => after(Reason::Queued),
+                    _ if behind_canary.contains(&index) => after(Reason::WaitingForCanary),
+                    (_, Some(wait)) if !self.is_group_held(candidate) => wait.clone(),
+                    _ => after(Reason::Queued),
+                })
             };
 
             next.push((candidate.at, next_step));

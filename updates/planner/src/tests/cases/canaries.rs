@@ -104,6 +104,7 @@ impl Cluster {
             NextStep::Act(PlanAction::Start { .. }) => "starts".into(),
             NextStep::Act(action) => describe_action(action),
             NextStep::Wait(wait) => wait.reason.to_string(),
+            NextStep::Banned => "Banned".into(),
             NextStep::UpToDate => "rests".into(),
         });
         steps.collect::<Vec<_>>().join(", ")

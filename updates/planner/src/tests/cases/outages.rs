@@ -251,7 +251,7 @@ fn the_plan_names_the_unavailable_nodes_and_the_end_of_the_wait() {
             &hosts,
             |plan| {
                 let until = match &plan.nodes[0].1 {
-                    NextStep::Wait(wait) => wait.until,
+                    NextStep::Wait(wait) => wait.end_time(),
                     _ => None,
                 };
                 (plan.outages, until)

@@ -43,6 +43,7 @@ fn steps(mut spec: Value, hosts: &[Host]) -> Vec<String> {
             .join("+"),
         NextStep::Act(action) => describe_action(action),
         NextStep::Wait(wait) => wait.reason.to_string(),
+        NextStep::Banned => "Banned".into(),
         NextStep::UpToDate => "rests".into(),
     };
     let (alerts, operation) = (AlertState::Quiet, OperationState::Idle);

@@ -145,7 +145,7 @@ impl Host {
 
     /// Records that a check has failed at once, as the planner does with the first such result.
     pub(super) fn with_onset(mut self) -> Self {
-        self.transaction().periods[0].effect_seconds = Some(0);
+        self.transaction().periods[0].seconds_until_failure = Some(0);
         self
     }
 

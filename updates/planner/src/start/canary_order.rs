@@ -9,20 +9,21 @@ use crate::context::PlanContext;
 use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
 use crate::input::versions;
+use crate::wait::Wait;
 
 /// The order of the nodes for each version, during one pass of the planner.
-pub(crate) struct CanaryGate<'i> {
+pub(crate) struct CanaryOrder<'i> {
     proven: &'i BTreeSet<Version>,
-    /// Lowest rank among the nodes that are installing each version or are able to.
-    first: HashMap<Version, Rank>,
+    /// The node with the lowest rank among those that are installing each version or are able to.
+    first: HashMap<Version, (Rank, &'i str)>,
     started: HashSet<Version>,
     /// True if a node holds a slot without a transaction. The watch may not have delivered the
     /// transaction yet, so that node may have started any version.
     has_unknown_start: bool,
 }
 
-impl<'i> CanaryGate<'i> {
-    pub(crate) fn new(ctx: &PlanContext<'_, 'i>) -> Self {
+impl<'i> CanaryOrder<'i> {
+    pub(crate) fn new(ctx: &PlanContext<'i, 'i>) -> Self {
         let mut gate = Self {
             proven: &ctx.diagnosis.proven,
             first: HashMap::new(),
@@ -68,28 +69,29 @@ impl<'i> CanaryGate<'i> {
     /// Records that `node` is able to install `versions`, so that nodes of a higher rank wait.
     pub(crate) fn enqueue(
         &mut self,
-        node: &NodeInput<'_>,
+        node: &NodeInput<'i>,
         versions: impl Iterator<Item = Version>,
     ) {
-        let rank = Rank::of(node);
+        let own = (Rank::of(node), node.name());
         for version in versions {
-            let first = self.first.entry(version).or_insert(rank);
-            *first = rank.min(*first);
+            let first = self.first.entry(version).or_insert(own);
+            *first = own.min(*first);
         }
     }
 
-    /// Returns the reason why `node` must leave one of `versions` to a node of an earlier stage, or
+    /// Returns the wait of `node` if it must leave one of `versions` to a node of an earlier stage, or
     /// to an agent node as the canary.
     pub(crate) fn order_hold(
         &self,
         node: &NodeInput<'_>,
         mut versions: impl Iterator<Item = Version>,
-    ) -> Option<Reason> {
+    ) -> Option<Wait> {
         let rank = Rank::of(node);
         versions.find_map(|version| {
-            let first = *self.first.get(&version)?;
+            let (first, name) = *self.first.get(&version)?;
             let is_unproven = first < rank && !self.proven.contains(&version);
-            (first.stage < rank.stage || is_unproven).then_some(Reason::WaitingForCanary)
+            (first.stage < rank.stage || is_unproven)
+                .then(|| Wait::after(Reason::WaitingForCanary, name))
         })
     }
 
