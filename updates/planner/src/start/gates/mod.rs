@@ -30,7 +30,7 @@ enum Nodes {
 type Gate = (fn(&Goal<'_>) -> Option<Wait>, Nodes, Holds);
 
 /// Each comment has the cause, the end of the wait, and the time at which a person is called.
-const GATES: [Gate; 19] = [
+const GATES: [Gate; 21] = [
     // The cluster or the node is suspended, or a setting is invalid. Ends with a timed suspension. Otherwise
     // calls at once for a due security fix or an invalid setting, and after five weeks for any other update.
     (node::suspension, Nodes::All, Everything),
@@ -65,6 +65,11 @@ const GATES: [Gate; 19] = [
     // The window is closed, or with `rollout.fitWindow` too short. Ends with the next window. Calls at once if
     // none follows. A request, an urgent rollback and a repeated probe pass.
     (schedule::window, Nodes::Idle, Start),
+    // The update needs a drain, and the node has already rebooted in this window. Ends with the next window.
+    (schedule::earlier_reboot, Nodes::Idle, Start),
+    // The update needs a drain, and so does a version that becomes due with an hour of this window left. Ends
+    // at that time, so that one drain serves both. A request passes this gate and the one above.
+    (schedule::later_drain, Nodes::Idle, Start),
     // The update needs a drain, and a workload or a volume is recovering from the last drain. Ends at the
     // deadline of that recovery.
     (schedule::recovery, Nodes::Idle, Start),

@@ -1,13 +1,17 @@
 //! The gates that only delay a start.
 
-use jiff::SignedDuration;
-use updates_api::WindowGate;
-use updates_api::api::Reason;
+use jiff::{SignedDuration, Timestamp};
+use updates_api::api::{Reason, UpdateRun};
+use updates_api::{WindowGate, window_gate};
 
+use crate::due::permission::Permission;
 use crate::start::estimate;
 use crate::start::goal::{Goal, NodeTask};
 use crate::wait::Wait;
 use crate::watch;
+
+/// The part of a window that must be left after a wait for another version. A few nodes can update in that time.
+const MIN_TIME_LEFT: SignedDuration = SignedDuration::from_hours(1);
 
 pub(super) fn window(goal: &Goal<'_>) -> Option<Wait> {
     if !goal.has_work() || goal.is_requested {
@@ -35,6 +39,62 @@ pub(super) fn window(goal: &Goal<'_>) -> Option<Wait> {
             SignedDuration::ZERO,
         ),
     })
+}
+
+/// Only a successful update counts. After a failure, the good versions follow in the same window.
+pub(super) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
+    let (ctx, history) = (goal.ctx, &goal.node.status()?.history);
+    closing_for_drain(goal)?;
+
+    let gate_at = |run: &UpdateRun| {
+        window_gate(
+            goal.scope.group.windows,
+            &ctx.spec.blackouts,
+            run.started_at.0,
+        )
+    };
+    let closes = match gate_at(history.iter().find(|run| run.rebooted)?) {
+        WindowGate::Open(closes) if ctx.now < closes => closes,
+        _ => return None,
+    };
+
+    let mut runs = history
+        .iter()
+        .take_while(|run| gate_at(run) == WindowGate::Open(closes));
+    if runs.any(|run| run.failure.is_some() || run.rollback.is_some() || run.requested_at.is_some())
+    {
+        return None;
+    }
+    Some(Wait::until(
+        Reason::WindowClosed,
+        ctx.next_opening(goal.node, closes)?,
+    ))
+}
+
+pub(super) fn later_drain(goal: &Goal<'_>) -> Option<Wait> {
+    let closes = closing_for_drain(goal)?;
+
+    let draining = goal
+        .builds()
+        .filter(|(build, _)| goal.scope.drains_for(build));
+    let (end, reason) = draining
+        .filter_map(|(build, permission)| match permission {
+            Permission::Soaking(end) => Some((end, Reason::WaitingForCanary)),
+            Permission::TooNew(end) if build.security.is_some() => {
+                Some((end, Reason::WaitingForStageDelay))
+            }
+            _ => None,
+        })
+        .min_by_key(|(end, _)| *end)?;
+    (closes.duration_since(end) >= MIN_TIME_LEFT).then(|| Wait::until(reason, end))
+}
+
+/// Returns the end of the open window, if the node would drain for an update that nobody has requested.
+fn closing_for_drain(goal: &Goal<'_>) -> Option<Timestamp> {
+    let WindowGate::Open(closes) = goal.scope.group.gate else {
+        return None;
+    };
+    (goal.is_update_due() && !goal.is_requested && goal.will_drain()).then_some(closes)
 }
 
 pub(super) fn recovery(goal: &Goal<'_>) -> Option<Wait> {
