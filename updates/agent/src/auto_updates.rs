@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use system::{
-    Context as _, Host, HostLock, Journal, Machine, Result, UndoRecord, UndoneChange, if_found,
+    CacheMode, Context as _, FileCache, Host, HostLock, Journal, Machine, Result, UndoRecord,
+    UndoneChange,
 };
 use updates_api::api::{HostRules, Installer, PackageSelection};
 use updates_packages::{PackageManager, UpdaterPolicy};
@@ -53,25 +54,13 @@ struct HeldRecord {
 
 /// Returns the automatic update services that are installed on the host.
 fn present_services(machine: &Machine) -> Result<Vec<&'static str>> {
-    let mut present = Vec::new();
+    let mut units = Vec::new();
     for directory in UNIT_DIRECTORIES {
-        // One query rules out all services in a missing directory.
-        if !machine.fs.exists(directory)? {
-            continue;
-        }
-
-        for service in SERVICES {
-            let path = Path::new(directory).join(service);
-            let found = if_found(machine.fs.symlink_metadata(&path))
-                .context(format_args!("cannot read {}", path.display()))?;
-            present.extend(found.map(|_| service));
-        }
+        units.extend(machine.fs.entries(directory)?);
     }
 
-    Ok(SERVICES
-        .into_iter()
-        .filter(|name| present.contains(name))
-        .collect())
+    let is_present = |service: &&str| units.iter().any(|unit| unit.ends_with(service));
+    Ok(SERVICES.into_iter().filter(is_present).collect())
 }
 
 fn drop_in_directory(service: &str) -> PathBuf {
@@ -126,6 +115,7 @@ pub(crate) struct AutoUpdateHold<'a> {
     /// True if systemd has loaded all drop-ins that disable the automatic update services, so that
     /// no daemon reload is needed.
     reloaded: bool,
+    services: FileCache<Vec<&'static str>>,
 }
 
 impl<'a> AutoUpdateHold<'a> {
@@ -136,6 +126,7 @@ impl<'a> AutoUpdateHold<'a> {
         Self {
             host,
             reloaded: present_services(host).is_ok_and(|found| found.is_empty()),
+            services: FileCache::default(),
         }
     }
 
@@ -146,7 +137,10 @@ impl<'a> AutoUpdateHold<'a> {
     /// Fails if [`hold_services`] fails or if the systemd daemon reload fails.
     pub(crate) async fn hold_new(&mut self) -> Result<Vec<&'static str>> {
         let machine = self.host.reconnected();
-        let new = hold_services(&machine)?;
+        let services = self
+            .services
+            .get(&machine, CacheMode::Revalidate, present_services)?;
+        let new = hold_services(&machine, services)?;
         self.reloaded &= new.is_empty();
         if !self.reloaded {
             machine.systemd.daemon_reload().await?;
@@ -162,9 +156,9 @@ impl<'a> AutoUpdateHold<'a> {
 /// # Errors
 /// Returns `Refused` if another smartup process holds the host lock. Fails if a file cannot be
 /// written.
-fn hold_services(machine: &Machine) -> Result<Vec<&'static str>> {
+fn hold_services(machine: &Machine, services: Vec<&'static str>) -> Result<Vec<&'static str>> {
     let mut enabled = Vec::new();
-    for service in present_services(machine)? {
+    for service in services {
         if !is_held(machine, service)? {
             enabled.push(service);
         }
@@ -269,6 +263,11 @@ mod tests {
 
     use super::*;
 
+    fn hold_present(root: &Path) -> Result<Vec<&'static str>> {
+        let host = Machine::at(root);
+        hold_services(&host, present_services(&host)?)
+    }
+
     #[test]
     fn disables_installed_services_and_release_leaves_only_the_journal() {
         let root = tempfile::tempdir().unwrap();
@@ -292,8 +291,8 @@ mod tests {
         )
         .unwrap();
         let all = ["apt-daily-upgrade.service", "dnf-automatic.service"];
-        assert_eq!(hold_services(&Machine::at(root.path())).unwrap(), all);
-        assert!(hold_services(&Machine::at(root.path())).unwrap().is_empty());
+        assert_eq!(hold_present(root.path()).unwrap(), all);
+        assert!(hold_present(root.path()).unwrap().is_empty());
         let written = at("etc/systemd/system/apt-daily-upgrade.service.d/90-smartup.conf");
         assert_eq!(fs::read_to_string(&written).unwrap(), DROP_IN_TEXT);
         let journal = || {
@@ -312,7 +311,7 @@ mod tests {
         );
         assert!(!release_service(&Machine::at(root.path()), all[0]).unwrap());
         // Disabling the same services again adds no journal entries.
-        hold_services(&Machine::at(root.path())).unwrap();
+        hold_present(root.path()).unwrap();
         assert_eq!(journal().len(), 2);
     }
 
@@ -330,12 +329,12 @@ mod tests {
         let other =
             HostLock::acquire(&Machine::local(), &root.path().join("run/smartup.lock")).unwrap();
         assert_eq!(
-            hold_services(&Machine::at(root.path())).unwrap_err().kind,
+            hold_present(root.path()).unwrap_err().kind,
             system::ErrorKind::Refused
         );
         drop(other);
         assert_eq!(
-            hold_services(&Machine::at(root.path())).unwrap(),
+            hold_present(root.path()).unwrap(),
             ["dnf-automatic.service"]
         );
     }
