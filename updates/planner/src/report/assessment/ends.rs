@@ -69,9 +69,14 @@ impl Assessor<'_> {
             return Link::Stuck;
         }
 
+        // A trial can continue as a watch, on a node that lacks nothing.
+        let experiments = &self.goal.ctx.diagnosis.experiments;
+        let watches_trial = experiments
+            .iter()
+            .any(|e| e.node() == Some(node.name()) && e.watch.is_some());
         match (ends.find(|end| matches!(end, End::After(_))), self.next) {
             (Some(End::After(other)), _) => Link::After(other.clone()),
-            (_, NextStep::UpToDate | NextStep::Banned) => Link::Idle,
+            (_, NextStep::UpToDate | NextStep::Banned) if !watches_trial => Link::Idle,
             _ => Link::Advances,
         }
     }
