@@ -113,7 +113,7 @@ impl Injector {
         &mut self,
         host: HostId,
         layer: Layer,
-        operation: &str,
+        operation: &dyn fmt::Display,
         is_change: bool,
     ) -> io::Result<()> {
         if self.is_off {
@@ -125,7 +125,7 @@ impl Injector {
             return Err(io::Error::other("the run was interrupted"));
         }
 
-        let stable = without_varying_parts(operation);
+        let stable = without_varying_parts(&operation.to_string());
         let operation = stable.as_str();
 
         // A poll repeats an operation after a delay, without any progress on the host in between.
@@ -199,20 +199,20 @@ fn without_varying_parts(operation: &str) -> String {
 impl World {
     /// Announces a query that `host` is about to make. Fails if a fault is injected there.
     /// `operation` must be the same text in every run.
-    pub fn query(&self, host: HostId, layer: Layer, operation: impl AsRef<str>) -> io::Result<()> {
+    pub fn query(&self, host: HostId, layer: Layer, operation: impl fmt::Display) -> io::Result<()> {
         self.faults
             .lock()
             .unwrap()
-            .pass(host, layer, operation.as_ref(), false)
+            .pass(host, layer, &operation, false)
     }
 
     /// Announces a change that `host` is about to make. Fails if a fault is injected there.
     /// `operation` must be the same text in every run.
-    pub fn change(&self, host: HostId, layer: Layer, operation: impl AsRef<str>) -> io::Result<()> {
+    pub fn change(&self, host: HostId, layer: Layer, operation: impl fmt::Display) -> io::Result<()> {
         self.faults
             .lock()
             .unwrap()
-            .pass(host, layer, operation.as_ref(), true)
+            .pass(host, layer, &operation, true)
     }
 
     /// Fails all operations of `host` that start with `prefix` during the next run.

@@ -98,7 +98,9 @@ impl World {
                 write_fib_trie(&world.state(), host, path);
             }
             match access {
-                Access::Read => world.query(host, Layer::File, format!("read {}", path.display())),
+                Access::Read => {
+                    world.query(host, Layer::File, format_args!("read {}", path.display()))
+                }
                 Access::Change => {
                     world.change(host, Layer::File, format!("write {}", path.display()))
                 }

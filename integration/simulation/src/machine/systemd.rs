@@ -34,7 +34,10 @@ impl ServiceManager for Process {
     async fn unit_state(&self, name: &str) -> Result<UnitState> {
         let mut state = self.query(&format!("state {name}"))?;
         let loaded = state.load_unit(self.host, name);
-        let on_disk = UnitFile::read(&state.hosts[self.host].disk, name);
+        let is_stale = loaded.as_deref().is_some_and(|file| {
+            file.fragment.is_some()
+                && UnitFile::read(&state.hosts[self.host].disk, name).as_ref() != Some(file)
+        });
         let unit = state.unit(self.host, name);
 
         let (active, sub) = unit.phase.states();
@@ -56,7 +59,7 @@ impl ServiceManager for Process {
             sub: sub.into(),
             file,
             fragment: loaded.fragment.clone(),
-            stale: loaded.fragment.is_some() && on_disk.as_ref() != Some(&loaded),
+            stale: is_stale,
             drop_ins: loaded.drop_ins.clone(),
             restarts: unit.restarts,
             pid: if unit.phase.has_process() {

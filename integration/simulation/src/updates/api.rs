@@ -4,7 +4,12 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::{Request, Response};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use k3s_fake_api::{ApiRequest, Objects, Watch, status};
 use kube::client::Body;
 use serde_json::{Value, json};
@@ -15,6 +20,8 @@ use super::cluster::{Behavior, Eviction};
 use super::model::{Model, Shared};
 use super::upstream;
 use crate::{HostId, Layer, State};
+
+type ResponseBody = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
 
 #[derive(Clone)]
 struct Connection {
@@ -62,10 +69,9 @@ impl Connection {
         kube::Client::new(service, "default")
     }
 
-    async fn send(self, request: Request<Body>) -> io::Result<Response<Body>> {
+    async fn send(self, request: Request<Body>) -> io::Result<Response<ResponseBody>> {
         let request = ApiRequest::read(request).await;
-        let respond =
-            |code, body: Vec<u8>| Ok(Response::builder().status(code).body(body.into()).unwrap());
+        let respond = |code, body: Vec<u8>| response(code, stream::iter([Ok(body)]));
         self.route(&self.shared.world.state())?;
 
         let operation = format!("{} {}", request.method, request.path);
@@ -75,7 +81,14 @@ impl Connection {
             self.shared.world.change(self.host, Layer::Api, operation)?;
         }
         if request.query.contains("watch=true") {
-            return respond(200, self.next_events(&request).await?);
+            let events = stream::try_unfold(
+                (self, Watch::of(&request)),
+                |(connection, mut watch)| async {
+                    let events = connection.next_events(&mut watch).await?;
+                    Ok(Some((events, (connection, watch))))
+                },
+            );
+            return response(200, events);
         }
 
         let (mut model, mut state) = self.shared.lock();
@@ -106,15 +119,14 @@ impl Connection {
         }
     }
 
-    /// Waits until a watch has events. The client starts another watch after each response.
-    async fn next_events(&self, request: &ApiRequest) -> io::Result<Vec<u8>> {
-        let mut watch = Watch::of(request);
+    /// Waits until a watch has events.
+    async fn next_events(&self, watch: &mut Watch) -> io::Result<Vec<u8>> {
         loop {
             let changed = self.shared.changed.notified();
             let events = {
                 let state = self.shared.world.state();
                 self.route(&state)?;
-                state.cluster().objects.watch_events(&mut watch)
+                state.cluster().objects.watch_events(watch)
             };
 
             if !events.is_empty() {
@@ -123,6 +135,17 @@ impl Connection {
             changed.await;
         }
     }
+}
+
+fn response(
+    code: u16,
+    chunks: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static,
+) -> io::Result<Response<ResponseBody>> {
+    let body = StreamBody::new(chunks.map_ok(|chunk| Frame::data(chunk.into())).boxed());
+    Response::builder()
+        .status(code)
+        .body(body)
+        .map_err(io::Error::other)
 }
 
 /// Returns the response to a GET request for stored objects, without a copy of their values.
