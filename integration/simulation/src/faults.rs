@@ -199,7 +199,12 @@ fn without_varying_parts(operation: &str) -> String {
 impl World {
     /// Announces a query that `host` is about to make. Fails if a fault is injected there.
     /// `operation` must be the same text in every run.
-    pub fn query(&self, host: HostId, layer: Layer, operation: impl fmt::Display) -> io::Result<()> {
+    pub fn query(
+        &self,
+        host: HostId,
+        layer: Layer,
+        operation: impl fmt::Display,
+    ) -> io::Result<()> {
         self.faults
             .lock()
             .unwrap()
@@ -208,7 +213,12 @@ impl World {
 
     /// Announces a change that `host` is about to make. Fails if a fault is injected there.
     /// `operation` must be the same text in every run.
-    pub fn change(&self, host: HostId, layer: Layer, operation: impl fmt::Display) -> io::Result<()> {
+    pub fn change(
+        &self,
+        host: HostId,
+        layer: Layer,
+        operation: impl fmt::Display,
+    ) -> io::Result<()> {
         self.faults
             .lock()
             .unwrap()

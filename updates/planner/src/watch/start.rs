@@ -4,8 +4,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::WindowGate;
 use updates_api::api::{
-    Baseline, CanaryHold, Period, PeriodResult, RollbackOutcome, UpdateTransaction, Watch,
-    WatchSubject,
+    Baseline, CanaryHold, Period, PeriodResult, RollbackOutcome, SecurityDelays, UpdateTransaction,
+    Watch, WatchSubject, Work,
 };
 
 use crate::context::PlanContext;
@@ -197,11 +197,37 @@ fn canary_hold(
         return Some(hold);
     }
 
-    let until = hold_end(node, ctx.now.duration_since(t.started_at.0), ctx);
+    let duration = ctx.now.duration_since(t.started_at.0);
+    let until = if has_spent_fix_delay(node, t, ctx) {
+        short_hold_end(node, duration, ctx)
+    } else {
+        hold_end(node, duration, ctx)
+    };
     (!versions.is_empty() && until > ctx.now).then_some(CanaryHold {
         versions,
         until: Time(until),
     })
+}
+
+/// Returns true if the fixes of `t` have needed a reboot that no listing predicted. The canary has then not
+/// started a day early, so a wait for the next window would delay the fixes twice.
+fn has_spent_fix_delay(
+    canary: &NodeInput<'_>,
+    t: &UpdateTransaction,
+    ctx: &PlanContext<'_, '_>,
+) -> bool {
+    let scope = ctx.rules.node_scope(canary);
+    let fixes: Vec<_> = ctx
+        .input
+        .other_nodes(canary)
+        .flat_map(NodeInput::listed_packages)
+        .filter(|build| build.has_security_delay() && t.packages.contains(&build.name))
+        .collect();
+
+    ctx.spec.security_delays == SecurityDelays::default()
+        && t.work == Work::Install
+        && !fixes.is_empty()
+        && !fixes.iter().any(|build| scope.drains_for(build))
 }
 
 /// Returns the end of a wait that starts now. `duration` is the time that the canary's update has taken.
@@ -211,9 +237,17 @@ pub(super) fn hold_end(
     ctx: &PlanContext<'_, '_>,
 ) -> Timestamp {
     let group = ctx.rules.node_scope(canary).group;
-    if let Some(opens) = ctx.rules.awaited_window(group, ctx.now) {
-        return opens;
-    }
+    let opens = ctx.rules.awaited_window(group, ctx.now);
+    opens.unwrap_or_else(|| short_hold_end(canary, duration, ctx))
+}
+
+/// Returns the end of a wait that leaves the other nodes enough of the current window.
+fn short_hold_end(
+    canary: &NodeInput<'_>,
+    duration: SignedDuration,
+    ctx: &PlanContext<'_, '_>,
+) -> Timestamp {
+    let group = ctx.rules.node_scope(canary).group;
 
     let mut wait = SHORT_WAIT.min(ctx.spec.health_checks.watch_time.get());
     if let WindowGate::Open(closes) = group.gate {

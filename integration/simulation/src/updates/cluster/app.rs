@@ -128,7 +128,10 @@ impl App {
         let operator = names::NAMESPACE;
 
         [
-            system("coredns", "kube-system", Kind::Deployment, Software::Dns),
+            Self {
+                behaviors: [Behavior::Service].into(),
+                ..system("coredns", "kube-system", Kind::Deployment, Software::Dns)
+            },
             system(
                 names::AGENT_DAEMON_SET,
                 operator,
@@ -213,7 +216,7 @@ impl App {
     /// Returns true if the pods receive requests, and another node can run a second ready pod.
     pub fn is_stateless_service(&self) -> bool {
         self.kind == Kind::Deployment
-            && (self.has(Behavior::Service) || self.software == Software::Dns)
+            && self.has(Behavior::Service)
             && self.pinned.is_none()
             && !self.has_volume()
             && !self.has(Behavior::LeaderOnly)

@@ -93,15 +93,22 @@ impl Judge {
     }
 
     pub(super) fn check_service(&mut self, scene: &Scene<'_>) {
-        if !self.class.is_ordinary() || scene.hosts.len() == 1 {
+        if !self.class.is_ordinary() {
             return;
         }
 
-        let down = self
-            .harm
-            .outages
-            .keys()
-            .map(|app| &scene.workloads.apps[*app]);
+        let has_second_node = |since| {
+            scene
+                .hosts
+                .values()
+                .filter(|host| host.joined < since)
+                .count()
+                > 1
+        };
+        let outages = self.harm.outages.iter();
+        let down = outages
+            .filter(|(_, outage)| has_second_node(outage.since))
+            .map(|(app, _)| &scene.workloads.apps[*app]);
         for app in down
             .filter(|app| app.is_stateless_service())
             .collect::<Vec<_>>()

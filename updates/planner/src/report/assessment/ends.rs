@@ -103,10 +103,10 @@ impl Assessor<'_> {
                 continue;
             };
 
-            // The wait for earlier groups can outlast the delay.
+            // The wait for a canary or for earlier groups can outlast the delay.
             let is_delayed = matches!(permission, Permission::TooNew(_));
             let next = match permission {
-                Permission::TooNew(_) => self.scope.group.package_hold(&build.name),
+                Permission::TooNew(_) => Some(self.rules.dependency_permission(build, self.scope)),
                 // An installed kernel is no fix until its boot.
                 Permission::Yes if build.name.is_kernel() && self.needs_person => {
                     self.scope.reboot_hold
@@ -236,6 +236,10 @@ impl Assessor<'_> {
             None => (FixStatus::HeldUp, None),
             Some(Start::Now) if self.goal.survey.updating.is_some() => {
                 (FixStatus::Scheduled, start)
+            }
+            // A node that updates now can become a canary, for which this node would wait.
+            Some(Start::At(at)) if at == latest && self.goal.survey.updating.is_some() => {
+                (FixStatus::Scheduled, None)
             }
             Some(_) if follows => (FixStatus::Scheduled, None),
             Some(_) => (FixStatus::Scheduled, start),

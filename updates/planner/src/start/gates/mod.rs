@@ -1,10 +1,18 @@
 //! The gates through which the work of a node must pass. The first gate that refuses decides why the node
 //! waits. The verdict reads the waits of all gates, so that a closed window hides no alarm.
 //!
-//! A wait ends at a *time*, *after* another node, or through something *outside* smartup. Only the last kind
-//! calls a person. A node that waits after another node relies on the alarm of that node. A chain of such
-//! waits that leads nowhere calls a person after three hours. Whatever the gates say, a security fix that
-//! has missed two windows and a week calls a person.
+//! Each wait has one of three ends:
+//!
+//! - "Until" a time. The wait calls nobody.
+//! - "After" another node. The wait relies on the alarm of that node. A chain of such waits that leads nowhere
+//!   calls a person after three hours.
+//! - "Calls": only something outside smartup ends the wait, so a person is called after a grace period. That
+//!   period starts when the cause first holds up pending work, even if the window is closed.
+//!
+//! Whatever the gates say, a security fix calls a person when it has missed two windows and is a week late.
+//!
+//! The *canary* is the first node with a version. A *failure* is an attempt that went wrong, and a *deferral*
+//! is an attempt that stopped before it could do harm. A *request* is `smartup updates run`.
 
 mod attempts;
 mod cluster;
@@ -31,68 +39,76 @@ type Gate = (fn(&Goal<'_>) -> Option<Wait>, Nodes, Holds);
 
 /// Each comment has the cause, the end of the wait, and the time at which a person is called.
 const GATES: [Gate; 21] = [
-    // The cluster or the node is suspended, or a setting is invalid. Ends with a timed suspension. Otherwise
-    // calls at once for a due security fix or an invalid setting, and after five weeks for any other update.
+    // The cluster or the node is suspended, or a setting is invalid. Until the end of the suspension, if it
+    // has one. Otherwise calls: at once for a due security fix or an invalid setting, and five weeks after any
+    // other update has appeared.
     (node::suspension, Nodes::All, Everything),
-    // The node is `Broken`. Ends when the host should have undone the update by itself. Then calls at once.
+    // The node is `Broken`. Until the host should have undone the update by itself. Then calls at once.
     (node::repair, Nodes::All, Everything),
     // The node is not ready. Calls after 10 minutes, unless the node is suspended or another tool reboots it.
     (node::readiness, Nodes::All, Everything),
-    // The update agent has not reported, or has found nothing because its check fails. Calls at once after an
+    // The update agent has not reported, or knows of no update because its check fails. Calls at once after an
     // error or 25 hours of silence, and otherwise after 30 minutes.
     (node::report, Nodes::Idle, Everything),
     // No pending version is permitted yet. In the order of their precedence:
-    // - A suspect ends after the node with its trial. Calls at once if the diagnosis has stopped.
-    // - A missing approval calls at once. So does a host that must not reboot.
-    // - A canary that has yet to reboot, or that has gone down, ends after that canary.
-    // - A blocked drain ends with its backoff. A workload or a volume that has missed the deadline of its
-    //   recovery ends after the drained node, which calls within 30 minutes, or three hours for a volume.
-    // - A soak time ends at its time. So does the watch of a canary: in the next window if one opens within a
-    //   day, and otherwise within an hour.
-    // - An earlier group ends after its first node. An upstream cluster calls after five weeks.
-    // - A stage delay ends at its time. The default for a security fix is a day.
+    // - The version is a suspect. After the node with its trial. Calls at once if the diagnosis has stopped.
+    // - An approval is missing, or the host must not reboot. Calls at once.
+    // - The canary has yet to reboot, or has gone down. After the canary.
+    // - The last drain was blocked. Until the end of its backoff.
+    // - A workload or a volume has missed the deadline for its recovery from a drain. After the drained node,
+    //   which calls within 30 minutes, or three hours for a volume.
+    // - The canary was drained for the version, and is being watched. Until the next window if the watch starts
+    //   within a day of that window. Otherwise, or after an unpredicted reboot, for at most an hour.
+    // - An earlier group has the version. Until the end of its `soakTime`.
+    // - An earlier group lacks the version. After its first node. An upstream cluster calls after five weeks.
+    // - The version is too new. Until the end of `stageDelays`, or of `securityDelays`, whose default is a day.
     // A banned version is no wait, because the node has nothing to do until a newer version appears.
     (versions::permission, Nodes::Idle, Versions),
-    // Another tool drains or reboots the node. Ends when that maintenance expires, or calls after three hours.
+    // Another tool, such as kured, has claimed the node for a drain or a reboot. Until the claim expires. A
+    // claim without an expiry calls after three hours.
     (node::other_tool, Nodes::Idle, Everything),
-    // The last attempt has failed. Ends after a backoff that doubles, from 15 minutes for a deferral and from
-    // 4 hours for a failure. `smartup updates run` passes. See `repeated_failure` for the call.
+    // The last attempt has ended early. Until the end of a backoff that doubles with each attempt: from 4 hours
+    // for a failure, and from 15 minutes for a deferral or a failed download. A request passes.
+    // `repeated_failure` makes the call.
     (attempts::backoff, Nodes::Idle, Everything),
-    // The host needs a reboot, but has just had one. Ends 4 hours after that reboot, and doubles.
+    // The host has nothing to install, and still asks for a reboot after its last one. Until 4 hours after
+    // that reboot. The time doubles with each such reboot. A request passes.
     (attempts::reboot_delay, Nodes::Idle, Everything),
     // An earlier group or an upstream cluster is unhealthy or unreachable. Calls after a day.
     (cluster::earlier_group, Nodes::Idle, Everything),
-    // The window is closed, or with `rollout.fitWindow` too short. Ends with the next window. Calls at once if
+    // The window is closed, or with `rollout.fitWindow` too short. Until the next window. Calls at once if
     // none follows. A request, an urgent rollback and a repeated probe pass.
     (schedule::window, Nodes::Idle, Start),
-    // The update needs a drain, and the node has already rebooted in this window. Ends with the next window.
+    // A successful update has rebooted the node in this window. Until the next window. A request passes.
     (schedule::earlier_reboot, Nodes::Idle, Start),
-    // The update needs a drain, and so does a version that becomes due with an hour of this window left. Ends
-    // at that time, so that one drain serves both. A request passes this gate and the one above.
+    // Another version, which needs a drain, becomes due with at least an hour of this window left. Until that
+    // time, so that one reboot serves both. A request passes.
     (schedule::later_drain, Nodes::Idle, Start),
-    // The update needs a drain, and a workload or a volume is recovering from the last drain. Ends at the
+    // The update needs a drain, and a workload or a volume is recovering from the last drain. Until the
     // deadline of that recovery.
     (schedule::recovery, Nodes::Idle, Start),
     // More than one node is `Broken`, or several nodes are unavailable that are more than a quarter of all.
-    // Ends after those nodes. A rollback passes.
+    // After those nodes. A rollback passes.
     (cluster::outages, Nodes::Idle, Start),
-    // A blocking alert fires, or for a server, another operation runs or the quorum is at risk. Ends after a
-    // node that updates or is unavailable. Otherwise calls after 30 minutes, or three hours for an operation.
+    // A blocking alert fires. Or the node is a server, and the quorum is at risk or another cluster operation
+    // runs. After a node that updates or is unavailable, if there is one. Otherwise calls after 30 minutes, or
+    // after three hours for an operation.
     (cluster::health, Nodes::Idle, Start),
     // An earlier group has become unhealthy in this pass. Calls after a day.
     (cluster::failing_group, Nodes::Idle, Start),
-    // The watch of the node's last trial or rollback has no result yet. Ends with that watch.
+    // The watch of the node's last trial or rollback has no result yet. Until the end of that watch.
     (schedule::own_watch, Nodes::Idle, Start),
-    // `healthChecks.settleTime` has not passed since the last update of any node. Ends at that time.
+    // `healthChecks.settleTime` has not passed since the last update of any node. Until that time.
     (schedule::settle_time, Nodes::Idle, Start),
     // The node has passed all gates above, but the scheduler has not started it:
-    // - Its download ends at `timeouts.download`.
-    // - An earlier stage, the canary, another server, and the limits on parallel updates end after that node.
-    // - An unavailable node stops counting against `maxUnavailable` after an hour, or a day if it is `Broken`.
-    // For a node that runs an update, this is the wait of its step, which ends with the timeout of that step.
+    // - The node downloads its updates. Until `timeouts.download`.
+    // - An earlier stage, the canary or another server goes first, or enough nodes update. After that node.
+    // - A node is unavailable. Until it stops counting against `maxUnavailable`: an hour, or a day if `Broken`.
+    // For a node that runs an update, this is the wait of its step. Until the timeout of that step.
     (schedule::turn, Nodes::Working, Start),
-    // The attempts keep failing. Calls after the first problem of the host, 30 minutes after the health checks
-    // could not run, after two blocked drains or refused reboots, and after five other deferrals.
+    // The attempts keep ending early. Calls at once if the host's package manager or boot is damaged, 30 minutes
+    // after the health checks could not run, after two blocked drains or refused reboots, and after five failed
+    // downloads or other deferrals.
     (attempts::repeated_failure, Nodes::Working, Success),
     // A pod would block the pending drain. Calls at once if that is permanent, and otherwise after three hours.
     (attempts::blocker, Nodes::Working, Success),

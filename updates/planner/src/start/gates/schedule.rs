@@ -1,7 +1,7 @@
 //! The gates that only delay a start.
 
 use jiff::{SignedDuration, Timestamp};
-use updates_api::api::{Reason, UpdateRun};
+use updates_api::api::{Reason, Reboots, UpdateRun};
 use updates_api::{WindowGate, window_gate};
 
 use crate::due::permission::Permission;
@@ -44,7 +44,10 @@ pub(super) fn window(goal: &Goal<'_>) -> Option<Wait> {
 /// Only a successful update counts. After a failure, the good versions follow in the same window.
 pub(super) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
     let (ctx, history) = (goal.ctx, &goal.node.status()?.history);
-    closing_for_drain(goal)?;
+    closing_for_update(goal)?;
+    if follows_last_update(goal) {
+        return None;
+    }
 
     let gate_at = |run: &UpdateRun| {
         window_gate(
@@ -72,15 +75,13 @@ pub(super) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
 }
 
 pub(super) fn later_drain(goal: &Goal<'_>) -> Option<Wait> {
-    let closes = closing_for_drain(goal)?;
+    let closes = closing_for_update(goal)?;
 
-    let draining = goal
+    let (end, reason) = goal
         .builds()
-        .filter(|(build, _)| goal.scope.drains_for(build));
-    let (end, reason) = draining
         .filter_map(|(build, permission)| match permission {
             Permission::Soaking(end) => Some((end, Reason::WaitingForCanary)),
-            Permission::TooNew(end) if build.security.is_some() => {
+            Permission::TooNew(end) if build.security.is_some() && goal.scope.drains_for(build) => {
                 Some((end, Reason::WaitingForStageDelay))
             }
             _ => None,
@@ -89,12 +90,29 @@ pub(super) fn later_drain(goal: &Goal<'_>) -> Option<Wait> {
     (closes.duration_since(end) >= MIN_TIME_LEFT).then(|| Wait::until(reason, end))
 }
 
-/// Returns the end of the open window, if the node would drain for an update that nobody has requested.
-fn closing_for_drain(goal: &Goal<'_>) -> Option<Timestamp> {
+/// Returns the end of the open window, if an update is due that nobody has requested, and that can reboot the
+/// node. A host reports most reboots only after the installation.
+fn closing_for_update(goal: &Goal<'_>) -> Option<Timestamp> {
     let WindowGate::Open(closes) = goal.scope.group.gate else {
         return None;
     };
-    (goal.is_update_due() && !goal.is_requested && goal.will_drain()).then_some(closes)
+    let can_reboot = goal.scope.group.reboot != Reboots::Never;
+    (goal.is_update_due() && !goal.is_requested && can_reboot).then_some(closes)
+}
+
+/// Returns true if a due package has waited for the other packages, because no rollback could undo it. If
+/// that package also waited for a window without a reboot, it could wait for months.
+fn follows_last_update(goal: &Goal<'_>) -> bool {
+    let forecast = goal
+        .node
+        .status()
+        .and_then(|status| status.rollback_forecast.as_ref());
+    forecast.is_some_and(|forecast| {
+        let mut due = goal
+            .builds()
+            .filter(|(_, permission)| *permission == Permission::Yes);
+        due.any(|(build, _)| forecast.excludes(build.name.name()))
+    })
 }
 
 pub(super) fn recovery(goal: &Goal<'_>) -> Option<Wait> {
