@@ -117,10 +117,10 @@ mod edge_cases {
     use integration_simulation::updates::{Script, Year};
 
     const CLUSTER: &str = "cluster servers=1 agents=1\napp web replicas=2 pdb=1 service\n";
-    /// The first weeks of Debian's 2026 have a point release, and both bad kernels with their correction.
-    const BAD_WEEKS: i32 = 8;
+    /// The first weeks of Debian's 2026 have a point release and three kernels.
+    const FIRST_WEEKS: i32 = 8;
     /// The repetitions of those weeks after which every list has reached its limit.
-    const WARM_UP: usize = 2;
+    const WARM_UP: usize = 4;
     /// No run reaches the limits of the package cache and of the history, so unit tests check those limits.
     const LIMITED: [&str; 2] = ["/var/cache/apt/archives", "/var/log/smartup/updates"];
 
@@ -137,15 +137,18 @@ mod edge_cases {
     /// A ban lasts until a person lifts the ban, so the script lifts each obsolete ban.
     #[test]
     fn no_state_grows_without_a_limit() {
-        let weeks = Year::of("debian", 2026).unwrap().commands(BAD_WEEKS);
+        let weeks = Year::of("debian", 2026)
+            .unwrap()
+            .without_bad_updates()
+            .commands(FIRST_WEEKS);
         let round = format!(
-            "{weeks}drop-old-builds\npower-off a1\npower-on a1\nrun 7d\nunban\nrun 2m\nmeasure-state\n"
+            "{weeks}publish security resolver breaks=dns\nrun 7d\npublish security resolver\ndrop-old-builds\npower-off a1\npower-on a1\nrun 7d\nunban\nrun 2m\nmeasure-state\n"
         );
         let script = format!("{CLUSTER}{}", round.repeat(WARM_UP + 1));
 
         let outcome = script.parse::<Script>().unwrap().run();
         assert!(outcome.violations.is_empty(), "{}", outcome.timeline);
-        assert!(outcome.harmful_builds > WARM_UP, "{}", outcome.timeline);
+        assert_eq!(outcome.harmful_builds, WARM_UP + 1, "{}", outcome.timeline);
 
         let (first, last) = (
             &outcome.footprints[WARM_UP - 1],

@@ -9,7 +9,7 @@ use config::{pluralize, shorten_list};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, Exposure, Reason, SecurityFix, UpdateManagerSpec, Version,
+    AvailableUpdate, BlockCause, Exposure, Reason, SecurityFix, UpdateManagerSpec, Version, Work,
 };
 use updates_api::{
     BannedPackages, Blackout, MaintenanceWindow, PackageId, WindowGate, window_gate,
@@ -302,7 +302,10 @@ pub(super) fn find<'a>(
     let (mut fixes, mut nodes) = (BTreeMap::new(), BTreeSet::new());
     for node in input.nodes {
         // A search removes good fixes for some minutes.
-        if node.transaction().is_some() && !node.is_broken() {
+        if node
+            .transaction()
+            .is_some_and(|t| !t.is_broken() && (t.work != Work::Install || t.has_rollback()))
+        {
             continue;
         }
 

@@ -50,24 +50,15 @@ pub(crate) fn of_node(node: &NodeInput<'_>, fleet: SignedDuration) -> SignedDura
 }
 
 /// Returns true if an update that takes `duration` may start while the maintenance window stays
-/// open for `remaining`. An update that is longer than every window may start in the first quarter
-/// of the longest window. Otherwise, such an update could never start.
+/// open for `remaining`. Any update may start in the first quarter of the longest window.
+/// Otherwise, an update that is as long as that window could never start.
 pub(crate) fn fits_windows(
     duration: SignedDuration,
     remaining: SignedDuration,
     windows: &[MaintenanceWindow],
 ) -> bool {
-    let longest = windows
-        .iter()
-        .map(|w| w.duration.get())
-        .max()
-        .unwrap_or(SignedDuration::MAX);
-    let required = if duration > longest {
-        longest * 3 / 4
-    } else {
-        duration
-    };
-    required <= remaining
+    let longest = windows.iter().map(|w| w.duration.get()).max();
+    longest.map_or(duration, |longest| duration.min(longest * 3 / 4)) <= remaining
 }
 
 #[cfg(test)]
@@ -115,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn an_update_longer_than_every_window_starts_early_in_the_longest_window() {
+    fn a_long_update_starts_early_in_the_longest_window() {
         let windows: Vec<MaintenanceWindow> =
             serde_json::from_str(r#"[{"schedule":"0 1 * * *","duration":"1h"},{"schedule":"0 1 * * 6","duration":"2h"}]"#).unwrap();
         let fits =
             |duration, remaining| fits_windows(minutes(duration), minutes(remaining), &windows);
         assert_eq!(
             [fits(60, 60), fits(60, 59), fits(120, 119)],
-            [true, false, false]
+            [true, false, true]
         );
         assert_eq!(
             [fits(121, 60), fits(121, 89), fits(121, 90), fits(9999, 120)],

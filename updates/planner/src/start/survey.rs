@@ -12,7 +12,7 @@ use crate::due::permission::Permission;
 use crate::due::trial::{self, DueTrial};
 use crate::due::undo::{self, Undo};
 use crate::input::NodeInput;
-use crate::node_status::takes_updates;
+use crate::node_status::{hold_end, takes_updates};
 use crate::plan::NextStep;
 
 /// The work that one node could do.
@@ -134,8 +134,10 @@ fn first_lacking<'a>(ctx: &PlanContext<'a, '_>, work: &[DueWork]) -> Option<(usi
             let is_wanted = work
                 .pending
                 .is_some_and(|p| p.permission != Permission::Banned);
-            (is_wanted || node.transaction().is_some())
-                && takes_updates(ctx.input.spec, &node.node, ctx.now)
+            let keeps_its_turn = ctx.spec.suspend
+                || takes_updates(ctx.input.spec, &node.node, ctx.now)
+                || hold_end(ctx.input.spec, &node.node, ctx.now).is_some();
+            (is_wanted || node.transaction().is_some()) && keeps_its_turn
         })
         .map(|(node, _)| (ctx.rules.node_scope(node).group.wave, node.name()))
         .min_by_key(|(wave, _)| *wave)

@@ -47,6 +47,7 @@ impl Class {
             | Command::LoseConfig(_)
             | Command::RejectPods(_)
             | Command::BreakApp(..)
+            | Command::Cordon(_)
             | Command::PowerOff(_)
             | Command::Partition(_)
             | Command::RestartController

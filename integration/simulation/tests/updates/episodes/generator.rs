@@ -126,7 +126,7 @@ const GOOD_BUILDS: [(&str, f64); 10] = [
         "publish security zlib\npublish security curl needs=zlib",
         0.15,
     ),
-    ("publish security libc reboot", 0.15),
+    ("publish security libc reboot", 0.3),
     ("publish security containerd", 0.1),
     ("publish security driver reboot boot=5m", 0.03),
     ("publish tzdata", 0.2),
@@ -192,7 +192,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
         .collect();
     let incidents = [
         sometimes(0.7 * anything, host_incident()).boxed(),
-        sometimes(0.25 * anything, incident(one_of(&SUSPENSIONS), 0.95)).boxed(),
+        sometimes(0.4 * anything, incident(one_of(&SUSPENSIONS), 0.95)).boxed(),
         sometimes(0.35, incident(one_of(&ROUTINES), 0.6)).boxed(),
     ];
 

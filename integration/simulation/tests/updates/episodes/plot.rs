@@ -11,6 +11,8 @@ pub const HOUR: u64 = 60;
 pub const DAY: u64 = 24 * HOUR;
 /// The time that a good update with a reboot takes on one node.
 const UPDATE_DURATION: u64 = 3;
+/// The time in which a canary fails, rolls back, and runs its first trials.
+const SEARCH_DURATION: u64 = 30;
 
 /// The numbers of servers and of agent nodes.
 pub type Cluster = (usize, usize);
@@ -221,13 +223,19 @@ impl Episode {
         let (servers, agents) = self.cluster;
         let commands = match (incident.start.as_str(), agents) {
             ("join NEW", 2) | ("leave OLD", 0) => return Vec::new(),
-            (start, _) => start
-                .replace("NEW", NAMES[A1 + agents])
-                .replace("OLD", NAMES[A1 + agents - 1]),
+            ("join NEW", _) => format!("join {}", NAMES[A1 + agents]),
+            ("leave OLD", _) => format!("leave {}", NAMES[A1 + agents - 1]),
+            (start, _) => start.to_owned(),
+        };
+
+        // People use the emergency stop after a failure, so during the rollback or the search.
+        let rollout = if commands == "emergency-stop" && !self.bad.is_empty() {
+            SEARCH_DURATION
+        } else {
+            UPDATE_DURATION * u64::try_from(servers + agents + 1).unwrap()
         };
 
         // The update agents need a few minutes for their first report.
-        let rollout = UPDATE_DURATION * u64::try_from(servers + agents + 1).unwrap();
         let start = incident.during.map_or(10, |(release, tenths)| {
             self.window(release % self.release_count()) + rollout * tenths / 10
         });

@@ -10,6 +10,7 @@ use crate::due::permission::Permission;
 use crate::node_status::{Cause, FixStatus, NodeAssessment, Start};
 use crate::plan::NextStep;
 use crate::report::overdue::{LIVE_PATCH, is_required_by_fix};
+use crate::start::gates::next_start;
 use crate::start::gates::versions::wait_for;
 use crate::wait::{End, Holds, OPERATION_GRACE_PERIOD, Wait};
 
@@ -230,7 +231,7 @@ impl Assessor<'_> {
         let start = if latest == self.rules.now {
             Some(Start::Now)
         } else {
-            self.goal.ctx.next_opening(self.node, latest).map(Start::At)
+            next_start(self.goal, latest).map(Start::At)
         };
         match start {
             None => (FixStatus::HeldUp, None),

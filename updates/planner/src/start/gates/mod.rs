@@ -21,6 +21,7 @@ mod schedule;
 pub(crate) mod versions;
 
 pub(crate) use self::node::{describe_suspension, recovery_time, unchecked, unready};
+pub(crate) use self::schedule::next_start;
 use super::goal::Goal;
 use crate::wait::Holds::{self, Everything, Start, Success, Versions};
 use crate::wait::Wait;
@@ -79,10 +80,11 @@ const GATES: [Gate; 21] = [
     // The window is closed, or with `rollout.fitWindow` too short. Until the next window. Calls at once if
     // none follows. A request, an urgent rollback and a repeated probe pass.
     (schedule::window, Nodes::Idle, Start),
-    // A successful update has rebooted the node in this window. Until the next window. A request passes.
+    // A successful update has rebooted the node in this window. Until the next window. A request passes, and
+    // so do a fix that is two days old and a package that no rollback could undo.
     (schedule::earlier_reboot, Nodes::Idle, Start),
-    // Another version, which needs a drain, becomes due with at least an hour of this window left. Until that
-    // time, so that one reboot serves both. A request passes.
+    // Another version, which needs a drain, becomes due after a canary's watch in this window, or with an hour
+    // of this window left. Until that time, so that one reboot serves both. A request passes.
     (schedule::later_drain, Nodes::Idle, Start),
     // The update needs a drain, and a workload or a volume is recovering from the last drain. Until the
     // deadline of that recovery.

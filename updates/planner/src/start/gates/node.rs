@@ -42,6 +42,8 @@ pub(super) fn suspension(goal: &Goal<'_>) -> Option<Wait> {
 /// Describes the suspension of a node. An invalid spec is a cause of the whole cluster.
 pub(crate) fn describe_suspension(goal: &Goal<'_>) -> Option<Cause> {
     let (hold, ctx) = (goal.hold?, goal.ctx);
+    let end = hold_end(ctx.input.spec, &goal.node.node, ctx.now);
+
     let (message, remedy) = match hold {
         Hold::InvalidSpec => return None,
         Hold::InvalidStage => (
@@ -54,7 +56,12 @@ pub(crate) fn describe_suspension(goal: &Goal<'_>) -> Option<Cause> {
         Hold::NodeSuspended => ("updates are suspended on the node".to_owned(), None),
         Hold::ClusterSuspended => (
             "updates are suspended for the cluster".to_owned(),
-            Some("Run `smartup updates resume`.".to_owned()),
+            Some(match end {
+                Some(_) => {
+                    "To end the suspension earlier, run `smartup updates resume`.".to_owned()
+                }
+                None => "Run `smartup updates resume`.".to_owned(),
+            }),
         ),
         Hold::StorageNode => (
             "updates are suspended on storage nodes".to_owned(),
@@ -62,7 +69,6 @@ pub(crate) fn describe_suspension(goal: &Goal<'_>) -> Option<Cause> {
         ),
     };
 
-    let end = hold_end(ctx.input.spec, &goal.node.node, ctx.now);
     let until = end.map(|at| format!(" until {}", ctx.spec.format_time(at, TIME_FORMAT)));
     Some(Cause {
         remedy,

@@ -4,6 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Reason, Reboots, UpdateRun};
 use updates_api::{WindowGate, window_gate};
 
+use crate::due::filter::canary_wait::SHORT_WAIT;
 use crate::due::permission::Permission;
 use crate::start::estimate;
 use crate::start::goal::{Goal, NodeTask};
@@ -13,22 +14,21 @@ use crate::watch;
 /// The part of a window that must be left after a wait for another version. A few nodes can update in that time.
 const MIN_TIME_LEFT: SignedDuration = SignedDuration::from_hours(1);
 
+/// The age from which a fix does not wait for a window without a reboot: twice the default of `securityDelays`.
+const LATE_FIX_AGE: SignedDuration = SignedDuration::from_hours(48);
+
 pub(super) fn window(goal: &Goal<'_>) -> Option<Wait> {
     if !goal.has_work() || goal.is_requested {
         return None;
     }
 
-    let (group, ctx) = (goal.scope.group, goal.ctx);
-    let opens = match group.gate {
-        WindowGate::Always => return None,
-        WindowGate::Closed(opens) => opens,
-        WindowGate::Open(end) => {
-            let duration = estimate::of_node(goal.node, goal.survey.usual_duration?);
-            if estimate::fits_windows(duration, end.duration_since(ctx.now), group.windows) {
-                return None;
-            }
-            ctx.next_opening(goal.node, end)
+    let ctx = goal.ctx;
+    let opens = match goal.scope.group.gate {
+        WindowGate::Open(closes) if !fits(goal, ctx.now, closes) => {
+            ctx.next_opening(goal.node, closes)
         }
+        WindowGate::Always | WindowGate::Open(_) => return None,
+        WindowGate::Closed(opens) => opens,
     };
 
     Some(match opens {
@@ -41,11 +41,39 @@ pub(super) fn window(goal: &Goal<'_>) -> Option<Wait> {
     })
 }
 
+/// Returns the first time from `at` at which the gate [`window`] lets the node pass.
+pub(crate) fn next_start(goal: &Goal<'_>, at: Timestamp) -> Option<Timestamp> {
+    let ctx = goal.ctx;
+    let start = ctx.next_opening(goal.node, at)?;
+    if goal.survey.usual_duration.is_none() {
+        return Some(start);
+    }
+
+    match window_gate(goal.scope.group.windows, &ctx.spec.blackouts, start) {
+        WindowGate::Open(closes) if !fits(goal, start, closes) => {
+            ctx.next_opening(goal.node, closes)
+        }
+        _ => Some(start),
+    }
+}
+
+/// Returns false if `rollout.fitWindow` forbids a `start` in a window that ends at `closes`.
+fn fits(goal: &Goal<'_>, start: Timestamp, closes: Timestamp) -> bool {
+    goal.survey.usual_duration.is_none_or(|usual| {
+        let duration = estimate::of_node(goal.node, usual);
+        estimate::fits_windows(
+            duration,
+            closes.duration_since(start),
+            goal.scope.group.windows,
+        )
+    })
+}
+
 /// Only a successful update counts. After a failure, the good versions follow in the same window.
 pub(super) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
     let (ctx, history) = (goal.ctx, &goal.node.status()?.history);
     closing_for_update(goal)?;
-    if follows_last_update(goal) {
+    if must_follow_at_once(goal) {
         return None;
     }
 
@@ -75,7 +103,7 @@ pub(super) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
 }
 
 pub(super) fn later_drain(goal: &Goal<'_>) -> Option<Wait> {
-    let closes = closing_for_update(goal)?;
+    let closes = closing_for_update(goal).filter(|_| goal.is_update_due())?;
 
     let (end, reason) = goal
         .builds()
@@ -87,31 +115,40 @@ pub(super) fn later_drain(goal: &Goal<'_>) -> Option<Wait> {
             _ => None,
         })
         .min_by_key(|(end, _)| *end)?;
-    (closes.duration_since(end) >= MIN_TIME_LEFT).then(|| Wait::until(reason, end))
+    // The wait for a canary already leaves enough of the window.
+    let is_short_watch = reason == Reason::WaitingForCanary
+        && end < closes
+        && end.duration_since(goal.ctx.now) <= SHORT_WAIT;
+    (is_short_watch || closes.duration_since(end) >= MIN_TIME_LEFT)
+        .then(|| Wait::until(reason, end))
 }
 
-/// Returns the end of the open window, if an update is due that nobody has requested, and that can reboot the
+/// Returns the end of the open window, if an update is pending that nobody has requested, and that can reboot the
 /// node. A host reports most reboots only after the installation.
 fn closing_for_update(goal: &Goal<'_>) -> Option<Timestamp> {
     let WindowGate::Open(closes) = goal.scope.group.gate else {
         return None;
     };
     let can_reboot = goal.scope.group.reboot != Reboots::Never;
-    (goal.is_update_due() && !goal.is_requested && can_reboot).then_some(closes)
+    (goal.task.is_none() && goal.has_work() && !goal.is_requested && can_reboot).then_some(closes)
 }
 
-/// Returns true if a due package has waited for the other packages, because no rollback could undo it. If
-/// that package also waited for a window without a reboot, it could wait for months.
-fn follows_last_update(goal: &Goal<'_>) -> bool {
+/// Returns true if a second reboot is the lesser harm. That applies to a due fix that has already waited for
+/// days, and to a package that has let the others go first because no rollback could undo it.
+fn must_follow_at_once(goal: &Goal<'_>) -> bool {
     let forecast = goal
         .node
         .status()
         .and_then(|status| status.rollback_forecast.as_ref());
-    forecast.is_some_and(|forecast| {
-        let mut due = goal
-            .builds()
-            .filter(|(_, permission)| *permission == Permission::Yes);
-        due.any(|(build, _)| forecast.excludes(build.name.name()))
+    let mut due = goal
+        .builds()
+        .filter(|(_, permission)| *permission == Permission::Yes);
+
+    due.any(|(build, _)| {
+        build
+            .fix_since()
+            .is_some_and(|since| goal.ctx.now.duration_since(since) > LATE_FIX_AGE)
+            || forecast.is_some_and(|forecast| forecast.excludes(build.name.name()))
     })
 }
 
