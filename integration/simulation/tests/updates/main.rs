@@ -193,6 +193,7 @@ scenarios! {
         fault_waits_for_a_reboot_on_three_servers,
         faulty_node_is_not_the_canary,
         faulty_peer_fails_the_probes_of_other_nodes,
+        fix_becomes_due_after_a_reboot,
         fix_passes_while_a_node_is_off,
         good_update_on_a_single_node,
         good_update_with_nightly_windows,

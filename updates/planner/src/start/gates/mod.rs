@@ -21,7 +21,7 @@ mod schedule;
 pub(crate) mod versions;
 
 pub(crate) use self::node::{describe_suspension, recovery_time, unchecked, unready};
-pub(crate) use self::schedule::next_start;
+pub(crate) use self::schedule::{earlier_reboot, next_start};
 use super::goal::Goal;
 use crate::wait::Holds::{self, Everything, Start, Success, Versions};
 use crate::wait::Wait;
@@ -83,9 +83,9 @@ const GATES: [Gate; 21] = [
     // A successful update has rebooted the node in this window. Until the next window. A request passes, and
     // so do a fix that is two days old and a package that no rollback could undo.
     (schedule::earlier_reboot, Nodes::Idle, Start),
-    // Another version, which needs a drain, becomes due after a canary's watch in this window, or with an hour
-    // of this window left. Until that time, so that one reboot serves both. A request passes.
-    (schedule::later_drain, Nodes::Idle, Start),
+    // Within an hour, and in this window, the delay of a fix or the watch of a canary ends. Until that time, so
+    // that one reboot serves all versions. A request passes.
+    (schedule::next_version, Nodes::Idle, Start),
     // The update needs a drain, and a workload or a volume is recovering from the last drain. Until the
     // deadline of that recovery.
     (schedule::recovery, Nodes::Idle, Start),

@@ -70,10 +70,11 @@ fn fits(goal: &Goal<'_>, start: Timestamp, closes: Timestamp) -> bool {
 }
 
 /// Only a successful update counts. After a failure, the good versions follow in the same window.
-pub(super) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
+pub(crate) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
     let (ctx, history) = (goal.ctx, &goal.node.status()?.history);
     closing_for_update(goal)?;
-    if must_follow_at_once(goal) {
+    let reboot = history.iter().find(|run| run.rebooted)?;
+    if must_follow(goal, reboot) {
         return None;
     }
 
@@ -84,7 +85,7 @@ pub(super) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
             run.started_at.0,
         )
     };
-    let closes = match gate_at(history.iter().find(|run| run.rebooted)?) {
+    let closes = match gate_at(reboot) {
         WindowGate::Open(closes) if ctx.now < closes => closes,
         _ => return None,
     };
@@ -102,25 +103,24 @@ pub(super) fn earlier_reboot(goal: &Goal<'_>) -> Option<Wait> {
     ))
 }
 
-pub(super) fn later_drain(goal: &Goal<'_>) -> Option<Wait> {
+/// A longer wait could cost a large cluster its window.
+pub(super) fn next_version(goal: &Goal<'_>) -> Option<Wait> {
     let closes = closing_for_update(goal).filter(|_| goal.is_update_due())?;
 
+    // The wait for a canary already leaves enough of the window.
     let (end, reason) = goal
         .builds()
         .filter_map(|(build, permission)| match permission {
-            Permission::Soaking(end) => Some((end, Reason::WaitingForCanary)),
-            Permission::TooNew(end) if build.security.is_some() && goal.scope.drains_for(build) => {
+            Permission::Soaking(end) if end < closes => Some((end, Reason::WaitingForCanary)),
+            Permission::TooNew(end)
+                if build.security.is_some() && closes.duration_since(end) >= MIN_TIME_LEFT =>
+            {
                 Some((end, Reason::WaitingForStageDelay))
             }
             _ => None,
         })
         .min_by_key(|(end, _)| *end)?;
-    // The wait for a canary already leaves enough of the window.
-    let is_short_watch = reason == Reason::WaitingForCanary
-        && end < closes
-        && end.duration_since(goal.ctx.now) <= SHORT_WAIT;
-    (is_short_watch || closes.duration_since(end) >= MIN_TIME_LEFT)
-        .then(|| Wait::until(reason, end))
+    (end.duration_since(goal.ctx.now) <= SHORT_WAIT).then(|| Wait::until(reason, end))
 }
 
 /// Returns the end of the open window, if an update is pending that nobody has requested, and that can reboot the
@@ -133,9 +133,9 @@ fn closing_for_update(goal: &Goal<'_>) -> Option<Timestamp> {
     (goal.task.is_none() && goal.has_work() && !goal.is_requested && can_reboot).then_some(closes)
 }
 
-/// Returns true if a second reboot is the lesser harm. That applies to a due fix that has already waited for
-/// days, and to a package that has let the others go first because no rollback could undo it.
-fn must_follow_at_once(goal: &Goal<'_>) -> bool {
+/// Returns true if a second reboot is the lesser harm. That applies to a due fix that had waited for
+/// days at the first `reboot`, and to a package that has let the others go first because no rollback could undo it.
+fn must_follow(goal: &Goal<'_>, reboot: &UpdateRun) -> bool {
     let forecast = goal
         .node
         .status()
@@ -147,7 +147,7 @@ fn must_follow_at_once(goal: &Goal<'_>) -> bool {
     due.any(|(build, _)| {
         build
             .fix_since()
-            .is_some_and(|since| goal.ctx.now.duration_since(since) > LATE_FIX_AGE)
+            .is_some_and(|since| reboot.started_at.0.duration_since(since) > LATE_FIX_AGE)
             || forecast.is_some_and(|forecast| forecast.excludes(build.name.name()))
     })
 }

@@ -219,7 +219,8 @@ fn order_candidates<'c>(
         // A node that is deferred in each of its windows must not block nodes with other windows.
         let missed_window =
             candidate.refusal.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
-        if !is_blocked && !missed_window && !candidate.retries_drain() {
+        let has_had_its_turn = gates::earlier_reboot(candidate.goal).is_some();
+        if !is_blocked && !missed_window && !has_had_its_turn && !candidate.retries_drain() {
             able.insert(candidate.at);
             let is_closed = candidate.awaits_window();
             let due = candidate.versions();
