@@ -83,7 +83,17 @@ fn run_pass<'a, T>(
     // Which other nodes may start?
     let survey = Survey::new(&ctx, &in_progress);
     let mut goals: Vec<_> = (input.nodes.iter().zip(&survey.work))
-        .map(|(node, work)| Goal::new(node, work, in_progress.get(node.name()), &survey, &ctx))
+        .map(|(node, work)| {
+            let step = in_progress.get(node.name());
+            Goal::new(
+                node,
+                work,
+                step,
+                &survey,
+                &ctx,
+                start::gates::holds_only_updates,
+            )
+        })
         .collect();
     let queue = scheduler::schedule_updates(&goals, &ctx, &mut slots);
     for (goal, turn) in goals.iter_mut().zip(queue.turns) {

@@ -9,6 +9,8 @@ pub(super) const MINUTE: Duration = Duration::from_secs(60);
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 pub(super) const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The leader must renew its Lease within 13 seconds.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Thursday, 7 January 2027, at 12:00.
 pub(super) const START: Timestamp = Timestamp::constant(1_799_323_200, 0);

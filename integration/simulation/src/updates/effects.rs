@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use super::cluster::{Kind, Software};
-use super::model::{Model, Power, Source};
-use super::truth::{Effect, Fault};
+use super::model::Model;
+use super::truth::{Effect, Fault, Power, Source};
 use crate::{HostId, State};
 
 impl Model {

@@ -1,8 +1,8 @@
 //! Agent nodes that join or leave the cluster during a run.
 
 use super::cluster::Node;
-use super::model::{Host, Model, Power, node_update_path};
-use super::truth::Versions;
+use super::model::{Model, node_update_path};
+use super::truth::{Host, Power, Versions};
 use crate::{HostId, NAMES, SERVERS, State};
 
 impl Model {

@@ -4,6 +4,7 @@
 //! behave, and which hosts fail. The result is a timeline, and the broken promises. See
 //! docs/development/simulation.md.
 
+mod accounting;
 mod addons;
 mod api;
 mod calendar;
@@ -25,11 +26,12 @@ mod sweep;
 mod timeline;
 mod truth;
 mod upstream;
+mod violation;
 mod years;
 
 pub use cost::{Arrival, Cost};
 pub use footprint::Footprint;
-pub use promises::{Promise, Violation};
 pub use run::Outcome;
 pub use script::{Script, Vocabulary};
+pub use violation::{Promise, Violation};
 pub use years::Year;

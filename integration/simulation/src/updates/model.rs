@@ -8,13 +8,13 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::calendar::Windows;
+use super::calendar::{TICK_INTERVAL, Windows};
 use super::cluster::{Container, Workloads};
 use super::cost::Ledger;
-use super::promises::{Action, Judge, Scene};
-use super::run::TICK_INTERVAL;
+use super::promises::{Action, Judge, Scene, needs_action};
+
 use super::timeline::Timeline;
-use super::truth::{Build, Effect, Fault, KERNEL, Versions};
+use super::truth::{Build, Host, KERNEL, Power, Versions, script_name};
 use super::upstream::SharedStatus;
 use crate::{HostId, NAMES, State, World};
 
@@ -54,54 +54,6 @@ impl Shared {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Power {
-    #[default]
-    On,
-    /// The host stays off until the script turns it on.
-    Off,
-    /// The boot loader starts a kernel at this time.
-    Booting(Timestamp),
-    /// The boot has failed, and the host waits for a person.
-    Hung,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Source {
-    /// The build with this index.
-    Build(usize),
-    Host,
-}
-
-/// The truth about a host.
-#[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
-pub(super) struct Host {
-    /// The time at which the host has joined the cluster. The Unix epoch for the first hosts.
-    pub joined: Timestamp,
-    pub power: Power,
-    pub is_partitioned: bool,
-    /// The fault that no update has caused.
-    pub own_fault: Option<Fault>,
-    /// The effect of `own_fault`, while that fault acts.
-    pub own_effect: Option<Effect>,
-    /// The time from which each fault acts, if its other conditions keep holding.
-    pub onsets: BTreeMap<Source, Timestamp>,
-    /// The indexes of the bad builds that are installed, but have no effect on this host.
-    pub immune_to: BTreeSet<usize>,
-    pub is_suspended: bool,
-    pub installed: Versions,
-    /// The versions at the last boot, with the kernel that the boot loader started.
-    pub booted: Versions,
-    /// The indexes of the builds that harm the host now.
-    pub harmed_by: BTreeSet<usize>,
-    pub is_cordoned: bool,
-    /// True if the script has set the cordon.
-    pub has_manual_cordon: bool,
-    /// The last start of the unit that changes the packages.
-    pub task_started: Timestamp,
-}
-
 /// What the `NodeUpdate` of a host shows. The timeline and the clock use these values, but not the judge.
 #[derive(Debug, Default)]
 pub(super) struct Shown {
@@ -110,39 +62,6 @@ pub(super) struct Shown {
     phase: Option<String>,
     /// The reason for a postponed fallback.
     fallback_postponed: Option<String>,
-}
-
-impl Host {
-    pub fn with_versions(versions: Versions) -> Self {
-        Self {
-            booted: versions.clone(),
-            installed: versions,
-            ..Self::default()
-        }
-    }
-
-    /// Returns true if the script has taken the host away, or if the host needs a person.
-    pub fn is_out(&self) -> bool {
-        let fails_checks = self
-            .own_effect
-            .is_some_and(|effect| !effect.needs_application());
-        self.is_partitioned || fails_checks || matches!(self.power, Power::Off | Power::Hung)
-    }
-
-    pub fn has_own_problem(&self) -> bool {
-        self.is_out() || self.own_effect.is_some()
-    }
-
-    /// Returns true if the host has `build` or a later version. A build that needs a reboot counts
-    /// only after that reboot.
-    pub fn has(&self, build: &Build) -> bool {
-        let versions = if build.needs_reboot() {
-            &self.booted
-        } else {
-            &self.installed
-        };
-        versions[&build.name] >= build.version
-    }
 }
 
 #[derive(Debug, Default)]
@@ -202,7 +121,7 @@ impl Model {
     pub fn judge_status(&mut self, state: &State) {
         let status = self.read_status(state);
         if let Some(status) = &status {
-            self.ledger.observe_verdict(&status.verdict);
+            self.ledger.observe_verdict(needs_action(&status.verdict));
         }
 
         self.track_arrivals(state.now);
@@ -346,7 +265,7 @@ impl Model {
         );
 
         let verdict = text.lines().next().unwrap_or_default();
-        self.ledger.observe_verdict(verdict);
+        self.ledger.observe_verdict(needs_action(verdict));
         self.judge(state.now, |judge, scene| judge.on_verdict(scene, verdict));
     }
 
@@ -428,13 +347,5 @@ impl Model {
             writeln!(summary, "pod {}: without its ReplicaSet", pod.name).unwrap();
         }
         summary
-    }
-}
-
-/// Returns the name that a script uses for a banned build. A kernel has two packages.
-pub(super) fn script_name(ban: &str) -> String {
-    match ban.split_once('=') {
-        Some((name, version)) if name.starts_with("linux-image-") => format!("{KERNEL}={version}"),
-        _ => ban.to_owned(),
     }
 }

@@ -10,10 +10,10 @@ use updates_api::names::{CHECK_ANNOTATION, RELEASE_ANNOTATION, RUN_ANNOTATION, S
 use super::api::write_custom_resource;
 use super::calendar::Windows;
 use super::cluster::{Behavior, Software};
-use super::model::{Model, manager, manager_path, node_update, script_name};
+use super::model::{Model, manager, manager_path, node_update};
 use super::promises::{Status, blocks_drains};
 use super::script::Command;
-use super::truth::Effect;
+use super::truth::{Effect, script_name};
 use crate::{HostId, NAMES, State};
 
 /// The commands of `smartup updates` that a person does not run. The first three give up a fix or a node, and

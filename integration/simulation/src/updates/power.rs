@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::model::{Model, Power};
-use super::truth::{Effect, KERNEL, kernel_version};
+use super::model::Model;
+use super::truth::{Effect, KERNEL, Power, kernel_version};
 use crate::machine::Shutdown;
 use crate::{HostId, State};
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::promises::Violation;
 use super::script::Script;
+use super::violation::Violation;
 use crate::sweep::{describe, faults_by_priority, sample_size};
 
 impl Script {

@@ -1,6 +1,6 @@
-//! The builds in the repository, and the harm that the bad builds cause. smartup cannot see these values.
+//! The builds in the repository, the state of the hosts, and the harm that the bad builds cause. smartup cannot see these values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -202,4 +202,93 @@ pub(super) fn kernel_version(release: &str) -> u32 {
         .trim_end_matches("-amd64")
         .parse()
         .unwrap()
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Power {
+    #[default]
+    On,
+    /// The host stays off until the script turns it on.
+    Off,
+    /// The boot loader starts a kernel at this time.
+    Booting(Timestamp),
+    /// The boot has failed, and the host waits for a person.
+    Hung,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    /// The build with this index.
+    Build(usize),
+    Host,
+}
+
+/// The truth about a host.
+#[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
+pub(super) struct Host {
+    /// The time at which the host has joined the cluster. The Unix epoch for the first hosts.
+    pub joined: Timestamp,
+    pub power: Power,
+    pub is_partitioned: bool,
+    /// The fault that no update has caused.
+    pub own_fault: Option<Fault>,
+    /// The effect of `own_fault`, while that fault acts.
+    pub own_effect: Option<Effect>,
+    /// The time from which each fault acts, if its other conditions keep holding.
+    pub onsets: BTreeMap<Source, Timestamp>,
+    /// The indexes of the bad builds that are installed, but have no effect on this host.
+    pub immune_to: BTreeSet<usize>,
+    pub is_suspended: bool,
+    pub installed: Versions,
+    /// The versions at the last boot, with the kernel that the boot loader started.
+    pub booted: Versions,
+    /// The indexes of the builds that harm the host now.
+    pub harmed_by: BTreeSet<usize>,
+    pub is_cordoned: bool,
+    /// True if the script has set the cordon.
+    pub has_manual_cordon: bool,
+    /// The last start of the unit that changes the packages.
+    pub task_started: Timestamp,
+}
+
+impl Host {
+    pub fn with_versions(versions: Versions) -> Self {
+        Self {
+            booted: versions.clone(),
+            installed: versions,
+            ..Self::default()
+        }
+    }
+
+    /// Returns true if the script has taken the host away, or if the host needs a person.
+    pub fn is_out(&self) -> bool {
+        let fails_checks = self
+            .own_effect
+            .is_some_and(|effect| !effect.needs_application());
+        self.is_partitioned || fails_checks || matches!(self.power, Power::Off | Power::Hung)
+    }
+
+    pub fn has_own_problem(&self) -> bool {
+        self.is_out() || self.own_effect.is_some()
+    }
+
+    /// Returns true if the host has `build` or a later version. A build that needs a reboot counts
+    /// only after that reboot.
+    pub fn has(&self, build: &Build) -> bool {
+        let versions = if build.needs_reboot() {
+            &self.booted
+        } else {
+            &self.installed
+        };
+        versions[&build.name] >= build.version
+    }
+}
+
+/// Returns the name that a script uses for a banned build. A kernel has two packages.
+pub(super) fn script_name(ban: &str) -> String {
+    match ban.split_once('=') {
+        Some((name, version)) if name.starts_with("linux-image-") => format!("{KERNEL}={version}"),
+        _ => ban.to_owned(),
+    }
 }

@@ -16,7 +16,7 @@ use super::listing::UpdateListing;
 use super::recovery::{BootStatus, RollbackForecast, RollbackRecord, WithheldKernels};
 use super::settings::HostRules;
 use super::transaction::layer::{self, Layer};
-use super::transaction::period::{self, Period};
+use super::transaction::period::Period;
 use super::transaction::{
     AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
 };
@@ -193,7 +193,7 @@ impl NodeUpdateSpec {
     /// Appends finished periods to the evidence, and removes the oldest periods at the size limit.
     pub fn add_evidence(&mut self, periods: impl IntoIterator<Item = Period>) {
         self.evidence.extend(periods);
-        period::limit_size(&mut self.evidence);
+        layer::limit_size(&mut self.evidence);
     }
 
     /// Returns the updates that the node has after its evidence and the `current` periods, newest first.

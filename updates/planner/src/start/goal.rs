@@ -10,7 +10,6 @@ use updates_api::api::{
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{NodeRequest, PackageId};
 
-use super::gates;
 use super::survey::{DueWork, Survey};
 use crate::context::PlanContext;
 use crate::due::eligibility::{self, Pending};
@@ -75,12 +74,14 @@ pub(crate) struct Goal<'g> {
 }
 
 impl<'g> Goal<'g> {
+    /// `holds_only_updates` returns true if the updates cannot start for a reason that spares trials and Plans.
     pub(crate) fn new(
         node: &'g NodeInput<'g>,
         work: &'g DueWork,
         step: Option<&'g NextStep>,
         survey: &'g Survey<'g>,
         ctx: &'g PlanContext<'g, 'g>,
+        holds_only_updates: fn(&Self) -> bool,
     ) -> Self {
         let scope = ctx.rules.node_scope(node);
         let has_request = has_run_request(node, ctx.now);
@@ -101,7 +102,9 @@ impl<'g> Goal<'g> {
         };
 
         if scope.is_managed && step.is_none() {
-            goal.task = goal.first_task(work).or_else(|| goal.fallback_task(work));
+            goal.task = goal
+                .first_task(work)
+                .or_else(|| goal.fallback_task(work, holds_only_updates));
         }
         if let Some(task) = goal.task {
             goal.is_requested = has_request || task.is_urgent();
@@ -138,7 +141,11 @@ impl<'g> Goal<'g> {
 
     /// Returns the trial or the Plan, unless an update can start. Neither waits for the retry of a failed
     /// update, or for packages that the host may skip forever.
-    fn fallback_task(&self, work: &'g DueWork) -> Option<NodeTask<'g>> {
+    fn fallback_task(
+        &self,
+        work: &'g DueWork,
+        holds_only_updates: fn(&Self) -> bool,
+    ) -> Option<NodeTask<'g>> {
         let is_suspect = |plan: &DuePlan| self.ctx.rules.is_suspect(&Version::of_plan(&plan.run));
         let plan = self.node.plan.filter(|plan| !is_suspect(plan));
         let task = work
@@ -149,7 +156,7 @@ impl<'g> Goal<'g> {
 
         let installs = self.pending.is_some_and(|pending| !pending.is_reboot);
         let was_skipped = installs && eligibility::were_updates_skipped(self.node);
-        (!self.is_update_due() || was_skipped || gates::holds_only_updates(self)).then_some(task)
+        (!self.is_update_due() || was_skipped || holds_only_updates(self)).then_some(task)
     }
 
     /// Returns true if the node has a task, or lacks an update that is not banned.

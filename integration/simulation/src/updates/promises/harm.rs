@@ -8,8 +8,7 @@ use super::{Scene, is_within};
 use crate::HostId;
 use crate::updates::calendar::DAY;
 use crate::updates::cluster::{Pod, Software};
-use crate::updates::model::Power;
-use crate::updates::truth::{Effect, Versions};
+use crate::updates::truth::{Effect, Power, Versions};
 
 #[derive(Debug, Default)]
 pub(super) struct HostRecord {

@@ -6,9 +6,8 @@ use serde_json::Value;
 
 use super::{Judge, Promise, Scene, Status, needs_action};
 use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, WEEK};
-use crate::updates::model::script_name;
 use crate::updates::script::duration;
-use crate::updates::truth::Build;
+use crate::updates::truth::{Build, script_name};
 use crate::{HostId, NAMES};
 
 const HARM_TIMEOUT: Duration = HOUR.saturating_mul(2);

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use super::harm::works;
 use super::{Judge, Promise, Scene, Status, needs_action};
 use crate::NAMES;
-use crate::updates::model::Power;
+use crate::updates::truth::Power;
 
 impl Scene<'_> {
     /// Returns the time by which a cluster that is repaired now must have recovered.

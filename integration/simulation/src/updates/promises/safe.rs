@@ -7,8 +7,7 @@ use jiff::Timestamp;
 use super::harm::{fails_probes, is_down};
 use super::{Action, Judge, Promise, Scene, is_within};
 use crate::updates::calendar::HOUR;
-use crate::updates::model::Power;
-use crate::updates::truth::Effect;
+use crate::updates::truth::{Effect, Power};
 use crate::{HostId, NAMES, SERVERS};
 
 /// The age until which a fault does not count.

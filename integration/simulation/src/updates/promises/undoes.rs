@@ -8,8 +8,7 @@ use jiff::Timestamp;
 use super::harm::{failing_pods, fails_probes, works};
 use super::{Judge, Promise, Scene};
 use crate::updates::calendar::{DAY, HOUR, MINUTE};
-use crate::updates::model::Source;
-use crate::updates::truth::{Build, Effect};
+use crate::updates::truth::{Build, Effect, Source};
 use crate::{HostId, NAMES};
 
 const HARM_TIMEOUT: Duration = HOUR.saturating_mul(2);

@@ -3,36 +3,35 @@
 //! The time advances in ticks. After each tick, all tasks run until they wait again. If nothing
 //! happens, only the wall clock jumps ahead, as after a suspension of all hosts.
 
+mod setup;
+
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use jiff::Timestamp;
-
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::Instant;
-use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE};
 
-use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, WEEK, Windows};
+use self::setup::{enable_updates, new_cluster};
+use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, TICK_INTERVAL, WEEK};
 use super::cluster::{App, Storage};
 use super::cost::{Arrival, Cost};
 use super::footprint::{self, Footprint};
 use super::membership::detach;
-use super::model::{Host, Model, Power, Shared, manager, manager_path, node_update};
+use super::model::{Model, Shared, manager, node_update};
 use super::packages::{Packages, installed_versions};
-use super::person::{self, write_manager};
+use super::person;
 use super::processes::Processes;
-use super::promises::{Judge, Promise, Violation};
+use super::promises::Judge;
 use super::script::{Command, Script};
-use super::truth::{Build, Versions};
-use super::upstream::{self, SharedStatus};
+use super::truth::{Build, Host, Power, Versions};
+use super::upstream::SharedStatus;
+use super::violation::{Promise, Violation};
 use crate::faults::{Effect, Position, Trigger};
-use crate::world::Image;
-use crate::{API_PORT, HostId, NODES, State, World};
 
-/// The leader must renew its Lease within 13 seconds.
-pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(10);
+use crate::{HostId, State, World};
+
 /// The time for which the tasks run after a process has started or ended. The update agent polls its
 /// units every 100 ms.
 const SETTLE_DELAY: Duration = Duration::from_millis(110);
@@ -111,16 +110,6 @@ impl Script {
             run.finish().await
         })
     }
-}
-
-/// Returns a cluster of `hosts`. `apply` builds each combination of hosts once per process.
-fn new_cluster(hosts: &[HostId]) -> World {
-    static APPLIED: [OnceLock<Image>; 1 << NODES.len()] =
-        [const { OnceLock::new() }; 1 << NODES.len()];
-
-    let combination: usize = hosts.iter().map(|host| 1 << host).sum();
-    let apply = || Image::of(&World::with_nodes(hosts, START - 10 * MINUTE));
-    APPLIED[combination].get_or_init(apply).start()
 }
 
 struct Run {
@@ -679,31 +668,4 @@ fn next_stop(model: &Model, state: &State) -> Timestamp {
             calendar::next_multiple(now, period).min(now + CHECK_INTERVAL),
             Timestamp::min,
         )
-}
-
-/// Creates the objects that the operator needs. The settings are the defaults, apart from a weekly
-/// window.
-fn enable_updates(state: &mut State) {
-    let objects = &mut state.cluster_mut().objects;
-    let ports = json!([{ "name": "https", "port": API_PORT }]);
-    objects.put(
-        "/api/v1/namespaces/default/endpoints/kubernetes",
-        json!({ "subsets": [{ "ports": ports }] }),
-    );
-
-    let url = BASE64_STANDARD.encode("https://chat.example/hook");
-    let secret = format!("/api/v1/namespaces/{NAMESPACE}/secrets/smartup-notify");
-    objects.put(&secret, json!({ "data": { "url": url } }));
-    upstream::create_objects(objects);
-
-    let manager = json!({
-        "apiVersion": "maintenance.virtuozzo.io/v1",
-        "kind": "UpdateManager",
-        "metadata": { "name": "default", "annotations": { CLUSTER_NAME_ANNOTATION: "demo" } },
-        "spec": {
-            "maintenanceWindows": Windows::default().setting(),
-        },
-    });
-    let collection = manager_path().trim_end_matches("/default").to_owned();
-    write_manager(state, "POST", collection, manager);
 }

@@ -14,8 +14,8 @@ use self::words::{Words, host};
 use super::calendar::{DAY, Windows};
 use super::cluster::{App, Behavior, Provider, Storage};
 use super::cost::Cost;
-use super::promises::Promise;
 use super::truth::{Build, Effect, Fault, KERNEL, Versions};
+use super::violation::Promise;
 use crate::{A1, A2, HostId};
 
 #[derive(Debug, Clone, Copy, strum::EnumString, strum::VariantNames)]

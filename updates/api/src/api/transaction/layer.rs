@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::period::{Change, Period, PeriodResult};
+use super::period::{Change, MAX_NODE_PERIODS, MIN_KEPT_UPDATES, Period, PeriodResult};
 use crate::PackageId;
 use crate::api::baseline::Probe;
 use crate::api::version::Version;
+
+/// Maximum number of versions in the older evidence of one node. A point release has up to 500.
+const MAX_NODE_VERSIONS: usize = 2048;
 
 /// An installation or a reboot, with what has happened to its versions since.
 #[derive(Debug)]
@@ -107,4 +110,41 @@ pub fn installed_updates<'a>(
     periods: impl DoubleEndedIterator<Item = &'a Period>,
 ) -> Vec<Layer<'a>> {
     layers(periods).filter(Layer::is_installed_update).collect()
+}
+
+/// Removes the periods of one node that precede both its last good boot and its last five updates. At the
+/// size limit, also removes the oldest of the other periods.
+pub(crate) fn limit_size(periods: &mut Vec<Period>) {
+    // The outage of a search counts for up to a day.
+    let is_recent = |period: &Period| {
+        periods
+            .last()
+            .is_some_and(|last| last.since.0.duration_since(period.since.0).as_hours() < 24)
+    };
+    let updates = installed_updates(periods.iter());
+    let obsolete = updates
+        .iter()
+        .skip(MIN_KEPT_UPDATES)
+        .find(|update| update.has_good_boot && !is_recent(update.period));
+    if let Some(last) = obsolete.and_then(|update| {
+        periods
+            .iter()
+            .rposition(|p| p.transaction == update.period.transaction)
+    }) {
+        periods.drain(..=last);
+    }
+
+    let mut versions = 0;
+    let newest = periods
+        .iter()
+        .rev()
+        .take(MAX_NODE_PERIODS)
+        .take_while(|period| {
+            let has_room = versions < MAX_NODE_VERSIONS;
+            versions += period.versions.len();
+            has_room
+        });
+
+    let surplus = periods.len() - newest.count();
+    periods.drain(..surplus);
 }

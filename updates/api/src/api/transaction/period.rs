@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::UpdateFailure;
-use super::layer::installed_updates;
+
 use crate::api::baseline::Probe;
 use crate::api::version::Version;
 use crate::schema;
@@ -23,8 +23,6 @@ use crate::{BootId, PackageId, TransactionId};
 pub const MAX_NODE_PERIODS: usize = 32;
 /// Number of updates that a node remembers even after a good boot.
 pub const MIN_KEPT_UPDATES: usize = 5;
-/// Maximum number of versions in the older evidence of one node. A point release has up to 500.
-const MAX_NODE_VERSIONS: usize = 2048;
 
 choice! {
     /// The event that starts a period.
@@ -249,41 +247,4 @@ impl Period {
             && (self.transaction == later.transaction
                 || matches!(later.change, Change::Reinstall | Change::Repair))
     }
-}
-
-/// Removes the periods of one node that precede both its last good boot and its last five updates. At the
-/// size limit, also removes the oldest of the other periods.
-pub(crate) fn limit_size(periods: &mut Vec<Period>) {
-    // The outage of a search counts for up to a day.
-    let is_recent = |period: &Period| {
-        periods
-            .last()
-            .is_some_and(|last| last.since.0.duration_since(period.since.0).as_hours() < 24)
-    };
-    let updates = installed_updates(periods.iter());
-    let obsolete = updates
-        .iter()
-        .skip(MIN_KEPT_UPDATES)
-        .find(|update| update.has_good_boot && !is_recent(update.period));
-    if let Some(last) = obsolete.and_then(|update| {
-        periods
-            .iter()
-            .rposition(|p| p.transaction == update.period.transaction)
-    }) {
-        periods.drain(..=last);
-    }
-
-    let mut versions = 0;
-    let newest = periods
-        .iter()
-        .rev()
-        .take(MAX_NODE_PERIODS)
-        .take_while(|period| {
-            let has_room = versions < MAX_NODE_VERSIONS;
-            versions += period.versions.len();
-            has_room
-        });
-
-    let surplus = periods.len() - newest.count();
-    periods.drain(..surplus);
 }

@@ -127,7 +127,7 @@ pub(crate) fn first_refusal(goal: &Goal<'_>) -> Option<Wait> {
 }
 
 /// Returns true if the updates of a node cannot start for a reason that spares its trials and Plans.
-pub(super) fn holds_only_updates(goal: &Goal<'_>) -> bool {
+pub(crate) fn holds_only_updates(goal: &Goal<'_>) -> bool {
     [
         attempts::backoff,
         attempts::reboot_delay,
