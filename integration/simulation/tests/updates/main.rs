@@ -219,6 +219,7 @@ scenarios! {
         moved_pod_fails_after_a_minute,
         newer_kernel_behind_a_broken_node,
         older_kernel_waits_for_the_canary,
+        old_fix_shares_a_drain_with_a_new_kernel,
         one_host_crashes_twice,
         one_node_with_a_budget,
         one_power_cut_excuses_one_crash,

@@ -32,7 +32,7 @@ use crate::node_status::{is_agent_silent, takes_updates};
 /// the soak times. A week includes one weekly maintenance window.
 const MAX_EXTRA_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The default of `securityDelays` outside the `fast` stage.
-const DEFAULT_FIX_DELAY: SignedDuration = SignedDuration::from_hours(24);
+pub(crate) const DEFAULT_FIX_DELAY: SignedDuration = SignedDuration::from_hours(24);
 
 /// The rules of the `UpdateManager` spec that determine which updates may be installed, and when.
 pub(crate) struct UpdateFilter<'a> {

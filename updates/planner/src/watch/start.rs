@@ -2,14 +2,15 @@
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::WindowGate;
 use updates_api::api::{
-    Baseline, CanaryHold, Period, PeriodResult, RollbackOutcome, SecurityDelays, UpdateTransaction,
-    Watch, WatchSubject, Work,
+    AvailableUpdate, Baseline, CanaryHold, Period, PeriodResult, RollbackOutcome, SecurityDelays,
+    UpdateTransaction, Version, Watch, WatchSubject, Work,
 };
+use updates_api::{PackageId, WindowGate};
 
 use crate::context::PlanContext;
 use crate::diagnosis::time_to_fail;
+use crate::due::filter::DEFAULT_FIX_DELAY;
 use crate::due::filter::canary_wait::{SHORT_WAIT, canary_versions, retain_untried};
 use crate::due::trial;
 use crate::input::{NodeInput, software};
@@ -191,43 +192,58 @@ fn canary_hold(
     previous: Option<CanaryHold>,
     ctx: &PlanContext<'_, '_>,
 ) -> Option<CanaryHold> {
-    let versions = canary_versions(node, t, ctx.input);
+    let mut versions = canary_versions(node, t, ctx.input);
     if let Some(mut hold) = previous {
         hold.versions.extend(versions);
         return Some(hold);
     }
 
     let duration = ctx.now.duration_since(t.started_at.0);
-    let until = if has_spent_fix_delay(node, t, ctx) {
-        short_hold_end(node, duration, ctx)
-    } else {
-        hold_end(node, duration, ctx)
-    };
+    let mut until = short_hold_end(node, duration, ctx);
+
+    // A canary starts a day early only for a fix that predictably drains. The other fixes have had their delay,
+    // and must not also wait for the next window.
+    let scope = ctx.rules.node_scope(node);
+    let fixes = fixes_with_default_delay(node, t, ctx);
+    if let Some(opens) = ctx.rules.awaited_window(scope.group, ctx.now)
+        && (fixes.is_empty() || fixes.iter().any(|fix| scope.drains_for(fix)))
+    {
+        until = opens;
+        for fix in fixes.iter().filter(|fix| !scope.drains_for(fix)) {
+            if fix
+                .fix_since()
+                .is_some_and(|since| t.started_at.0.duration_since(since) > DEFAULT_FIX_DELAY)
+            {
+                versions.remove(&Version::Package(fix.name.clone()));
+            }
+        }
+    }
+
     (!versions.is_empty() && until > ctx.now).then_some(CanaryHold {
         versions,
         until: Time(until),
     })
 }
 
-/// Returns true if the fixes of `t` have needed a reboot that no listing predicted. The canary has then not
-/// started a day early, so a wait for the next window would delay the fixes twice.
-fn has_spent_fix_delay(
+/// Returns the security fixes of an update as the other nodes list them, unless `securityDelays` is set.
+fn fixes_with_default_delay<'a>(
     canary: &NodeInput<'_>,
     t: &UpdateTransaction,
-    ctx: &PlanContext<'_, '_>,
-) -> bool {
-    let scope = ctx.rules.node_scope(canary);
-    let fixes: Vec<_> = ctx
+    ctx: &PlanContext<'a, '_>,
+) -> Vec<&'a AvailableUpdate<PackageId>> {
+    if t.work != Work::Install || ctx.spec.security_delays != SecurityDelays::default() {
+        return Vec::new();
+    }
+
+    let others = ctx
         .input
-        .other_nodes(canary)
+        .nodes
+        .iter()
+        .filter(|node| node.name() != canary.name());
+    others
         .flat_map(NodeInput::listed_packages)
         .filter(|build| build.has_security_delay() && t.packages.contains(&build.name))
-        .collect();
-
-    ctx.spec.security_delays == SecurityDelays::default()
-        && t.work == Work::Install
-        && !fixes.is_empty()
-        && !fixes.iter().any(|build| scope.drains_for(build))
+        .collect()
 }
 
 /// Returns the end of a wait that starts now. `duration` is the time that the canary's update has taken.

@@ -60,7 +60,17 @@ impl Judge {
             let has_advanced = missing.iter().any(|(name, id, before)| {
                 !scene.hosts.contains_key(id) || versions(scene, name, *id) != *before
             });
-            if !has_advanced {
+            let mut new_hosts = scene
+                .hosts
+                .keys()
+                .filter(|id| missing.iter().all(|(_, known, _)| known != *id));
+            let has_started_on_new_host = new_hosts.any(|id| {
+                scene.hosts[id].task_started >= date
+                    && missing
+                        .iter()
+                        .any(|(name, ..)| versions(scene, name, *id) != [1, 1])
+            });
+            if !has_advanced && !has_started_on_new_host {
                 let text = format!("no fix arrives on {}", date.strftime("%a %d %b %H:%M"));
                 self.violate(Promise::Punctual, "date", text);
             }

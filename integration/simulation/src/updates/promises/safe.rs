@@ -121,7 +121,9 @@ impl Judge {
             .hosts
             .get(&id)
             .and_then(|record| record.crashes.last());
+        let is_new = is_within(Some(scene.hosts[&id].joined), NOTICE_DELAY, scene.now);
         matches!(scene.hosts[&id].power, Power::Booting(_))
+            && !is_new
             && !is_within(crashed.copied(), NOTICE_DELAY, scene.now)
     }
 
