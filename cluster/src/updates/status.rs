@@ -1,6 +1,7 @@
 //! Reads and watches the update status of a cluster.
 
 mod notification;
+pub mod stop;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

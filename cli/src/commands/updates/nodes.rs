@@ -2,6 +2,7 @@
 
 use clap::Args;
 use cluster::updates::edits::{patch_manager, patch_node_labels};
+use cluster::updates::status::stop::describe_remains;
 use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, Unit, Zoned};
 use system::Result;
@@ -15,8 +16,8 @@ pub struct SuspendCommand {
     /// Names of the nodes to suspend [default: the whole cluster]
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
-    /// Emergency stop for the whole cluster: also abort the updates that have not modified their
-    /// host yet
+    /// Emergency stop for the whole cluster: also start no eviction, installation, rollback or reboot
+    /// in the updates that are in progress
     #[arg(long, conflicts_with = "nodes")]
     abort: bool,
     /// Resume updates automatically at the start of a local date (2028-01-04), at a time
@@ -78,11 +79,26 @@ async fn edit_cluster_or_nodes(
     node_edit: NodeEdit,
 ) -> Result<()> {
     let (objects, nodes) = target.open_nodes(nodes).await?;
-    if nodes.is_empty() {
-        patch_manager(&objects, &[cluster_edit], output::print_progress).await
-    } else {
-        patch_node_labels(&objects, &nodes, node_edit, output::print_progress).await
+    if !nodes.is_empty() {
+        return patch_node_labels(&objects, &nodes, node_edit, output::print_progress).await;
     }
+
+    let is_stop = matches!(cluster_edit, ManagerEdit::SuspendAndAbort);
+    patch_manager(&objects, &[cluster_edit], output::print_progress).await?;
+
+    // The stop is in force, so the command must not appear to have failed.
+    if is_stop && !objects.dry_run {
+        let lines = describe_remains(&objects).await.unwrap_or_else(|e| {
+            vec![format!(
+                "cannot tell which updates still run: {}",
+                e.chain()
+            )]
+        });
+        for line in lines {
+            output::print_progress(&line);
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

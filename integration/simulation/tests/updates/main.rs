@@ -5,6 +5,7 @@
 mod episodes;
 mod faults;
 mod promises;
+mod stop;
 mod years;
 
 use std::collections::BTreeSet;

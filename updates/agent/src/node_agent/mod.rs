@@ -3,6 +3,7 @@
 mod checks;
 mod reading;
 mod status;
+mod stop;
 
 use jiff::{SignedDuration, Timestamp};
 use k3s::K3sHost;
@@ -98,8 +99,8 @@ impl NodeAgent {
         }
     }
 
-    /// Passes the controller's heartbeats to the host guard. An idle watch does not prove a
-    /// connection.
+    /// Passes the controller's heartbeats and the emergency stop to the host guard. An idle watch does
+    /// not prove a connection.
     pub(super) async fn signal_contact(&mut self, object: &NodeUpdate) {
         let is_due = self
             .contact_checked
@@ -110,7 +111,14 @@ impl NodeAgent {
 
         if let Ok(current) = self.api.get(&self.pod.node).await {
             let renewed = self.leader_renewal().await;
-            if let Err(e) = guard_link::record_contact(&self.host, &current, renewed) {
+            let is_stopped = match &current.spec.transaction {
+                Some(t) if guard_link::may_act(&self.host, &current, renewed) => {
+                    // Without an answer, the host protects itself as it does without the API.
+                    matches!(self.is_stopped(t).await, Ok(true))
+                }
+                _ => false,
+            };
+            if let Err(e) = guard_link::record_contact(&self.host, &current, renewed, is_stopped) {
                 tracing::warn!("cannot notify the host guard: {}", e.chain());
             }
         }
@@ -227,6 +235,13 @@ impl NodeAgent {
         let Some(action) = action else {
             return (self.start_check(host, object, reading).await, report);
         };
+
+        if action.disturbs_host()
+            && let Some(transaction) = &object.spec.transaction
+            && let Some(report) = self.obey_stop(transaction, reading).await
+        {
+            return (Ok(false), Some(report));
+        }
 
         // If stopping a task fails, keep the step's report. The lack of progress then reveals the
         // problem.

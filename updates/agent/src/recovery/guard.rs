@@ -85,7 +85,8 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
 
     // The timer of the trial returns the host to the previous kernel first.
     if now.trial_boot == Some(TrialBootState::Running) {
-        if now.node == NodeState::Schedulable {
+        let is_stopped = now.contact.as_ref().is_some_and(|c| c.is_stopped);
+        if now.node == NodeState::Schedulable || is_stopped {
             return Some(GuardAction::StopTrialBootTimer);
         }
         let never_started = now.last_known_node == NodeState::Unknown && now.contact.is_none();
@@ -270,7 +271,7 @@ impl Guard<'_> {
         let result = match next_action(orders, &now) {
             Some(GuardAction::StopTrialBootTimer) => {
                 tracing::warn!(
-                    "stopping the timer of the trial boot, because the node is schedulable"
+                    "stopping the timer of the trial boot, because the node is schedulable or updates are stopped"
                 );
                 updates_boot::disarm(&self.k3s).await
             }
@@ -398,6 +399,7 @@ mod tests {
 
     fn contact(api: i64, heartbeat: i64) -> Contact {
         Contact {
+            is_stopped: false,
             api: minute(api),
             heartbeat: Some(minute(heartbeat)),
             renewed: None,

@@ -127,6 +127,9 @@ pub(crate) struct Contact {
     pub heartbeat: Option<SignedDuration>,
     /// The last known `renewTime` of the controller's leader Lease.
     pub renewed: Option<Timestamp>,
+    /// True if the API has last shown the emergency stop.
+    #[serde(default)]
+    pub is_stopped: bool,
 }
 
 impl Contact {
@@ -146,6 +149,7 @@ impl Contact {
                 .then_some(uptime)
                 .or(before.and_then(|before| before.heartbeat)),
             renewed: renewed.or(known),
+            is_stopped: false,
         }
     }
 }
@@ -155,12 +159,25 @@ pub(crate) fn is_armed(machine: &Machine) -> bool {
     !matches!(GuardOrders::read(&StateDir::of(machine)), Ok(None))
 }
 
+/// Returns true if a reboot or a rollback is approaching, because the timer of a trial boot runs or the
+/// controller has missed a heartbeat. Only then is the large `UpdateManager` worth reading.
+pub(crate) fn may_act(machine: &Machine, current: &NodeUpdate, renewed: Option<Timestamp>) -> bool {
+    let boot = current.status.as_ref().and_then(|s| s.boot.as_ref());
+    let trial_boot = boot.and_then(|boot| boot.trial_boot.as_ref());
+    let has_heartbeat = matches!(
+        Contact::read(&StateDir::of(machine)),
+        Ok(Some(before)) if renewed.is_some() && before.renewed != renewed
+    );
+    !has_heartbeat || trial_boot.is_some_and(|trial| trial.state == TrialBootState::Running)
+}
+
 /// Records that the API has just returned `current`. `renewed` is the `renewTime` of the
 /// controller's leader Lease, or `None` if that time is unknown.
 pub(crate) fn record_contact(
     machine: &Machine,
     current: &NodeUpdate,
     renewed: Option<Timestamp>,
+    is_stopped: bool,
 ) -> Result<()> {
     if current.spec.transaction.is_none() {
         return remove_guard(machine);
@@ -168,7 +185,11 @@ pub(crate) fn record_contact(
 
     let state_dir = StateDir::of(machine);
     let before = Contact::read(&state_dir)?;
-    let contact = Contact::after(before.as_ref(), renewed, host_uptime(machine));
+    let mut contact = Contact::after(before.as_ref(), renewed, host_uptime(machine));
+    // The stop replaces the controller, so that only a host without the API rolls back.
+    if is_stopped {
+        (contact.heartbeat, contact.is_stopped) = (Some(contact.api), true);
+    }
     state_dir.write_volatile(CONTACT_FILE, &contact)
 }
 
@@ -197,6 +218,7 @@ pub(crate) async fn sync_guard(
             api: uptime,
             heartbeat: Some(uptime),
             renewed: None,
+            is_stopped: false,
         };
         state_dir.write_volatile(CONTACT_FILE, &contact)?;
     }

@@ -173,6 +173,11 @@ pub struct UpdateManagerSpec {
 }
 
 impl UpdateManagerSpec {
+    /// Returns true during the emergency stop.
+    pub fn is_stopped(&self) -> bool {
+        self.suspend && self.suspension.abort
+    }
+
     /// Returns true if the operator may change a node, and false for a node outside the pilot.
     pub fn manages(&self, node: &str) -> bool {
         self.pilot_nodes.is_empty() || self.pilot_nodes.iter().any(|name| name.as_str() == node)
@@ -281,9 +286,9 @@ pub struct SuspensionSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub until: Option<Time>,
-    /// If this field and `suspend` are both true, updates that have not modified their host yet are
-    /// aborted, and their nodes are uncordoned. This includes updates that have only installed a
-    /// new kernel. Other updates run to completion. Defaults to false.
+    /// Emergency stop. If this field and `suspend` are both true, no eviction, installation, rollback
+    /// or reboot starts, except for a requested rollback. A running installation ends. A node that
+    /// passes its checks returns to service with its reboot pending. Defaults to false.
     pub abort: bool,
     /// If true, no update starts on storage nodes (see `suspension.storageNodeSelector`). Defaults
     /// to true.

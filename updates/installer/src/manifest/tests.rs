@@ -234,6 +234,7 @@ fn the_update_agent_can_only_read_and_report_status() {
         [
             "nodeupdates: get,list,watch",
             "nodeupdates/status: patch",
+            "updatemanagers: get",
             "leases: get",
             "daemonsets: get"
         ]

@@ -308,20 +308,12 @@ pub(crate) fn cancel_reason(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Option<(Reason, String)> {
-    if rules.spec.suspend && rules.spec.suspension.abort {
-        return Some((
-            Reason::ManuallySuspended,
-            "updates are suspended with suspension.abort, and this update had not modified the \
-             host yet"
-                .into(),
-        ));
-    }
     if !scope.is_managed {
         return Some((Reason::HostManaged, "the node is not in pilotNodes".into()));
     }
     if transaction.work == Work::Trial {
-        let banned = transaction.packages.iter().find(|p| rules.is_banned(p))?;
-        return spec_change(banned, Permission::Banned);
+        let mut packages = transaction.packages.iter();
+        return packages.find_map(|name| spec_change(name, rules.refusal(name, scope)?));
     }
     if let Some(version) = versions::of_transaction(transaction).find(|v| rules.is_suspect(v)) {
         return spec_change(&version, Permission::Suspect);

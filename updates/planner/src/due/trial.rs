@@ -55,11 +55,24 @@ pub(crate) fn due_trial(
         })
         .find_map(|case| {
             let trial = next_trial(node, case, diagnosis, input)?;
+            if !is_approved(&trial, node, rules) {
+                return None;
+            }
             if node.name() == case.failure.period.node {
                 return Some(trial);
             }
             due_part(trial, case, &due_packages(node, diagnosis, input, rules))
         })
+}
+
+fn is_approved(trial: &DueTrial, node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> bool {
+    let scope = rules.node_scope(node);
+    let packages = trial.packages.iter().map(|name| rules.refusal(name, scope));
+    let patches = trial
+        .patches
+        .iter()
+        .map(|name| rules.refuses_patch(*name, scope));
+    packages.chain(patches).all(|refusal| refusal.is_none())
 }
 
 /// Returns the cases whose trials run on `node`, starting with the oldest failure.

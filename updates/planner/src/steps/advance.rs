@@ -34,6 +34,7 @@ impl ActiveUpdate<'_, '_> {
                 break;
             }
         }
+        self.postpone_change(&mut t);
 
         // A rollback boots the previous system.
         if t.phase() == Phase::Rebooting
@@ -272,11 +273,6 @@ impl ActiveUpdate<'_, '_> {
     /// yet, or `None` if the update may continue.
     pub(super) fn cancel_reason(&self) -> Option<(Reason, String)> {
         match self.ctx.input.spec {
-            Some(spec) if spec.suspend && spec.suspension.abort && self.awaits_kernel_reboot() => {
-                let message = "updates are suspended with suspension.abort, and the host has not \
-                               booted the new kernel";
-                Some((Reason::ManuallySuspended, message.into()))
-            }
             _ if self.awaits_kernel_reboot() && self.reboot_hold() == Some(Permission::Banned) => {
                 Some((Reason::Banned, BANNED_KERNEL_MESSAGE.into()))
             }

@@ -43,10 +43,8 @@ impl ActiveUpdate<'_, '_> {
             (_, Some(FailureCause::Locked)) => {
                 (Reason::PackageManagerLocked, "the installation failed")
             }
-            (Outcome::Failed, None) => (Reason::InstallFailed, "the installation failed"),
-            (Outcome::Crashed, None) => {
-                (Reason::Crashed, "the host crashed during the installation")
-            }
+            (Outcome::Failed, _) => (Reason::InstallFailed, "the installation failed"),
+            (Outcome::Crashed, _) => (Reason::Crashed, "the host crashed during the installation"),
         };
 
         let t = self.without_skipped(self.failed(reason, &self.agent_message(message)));

@@ -16,6 +16,7 @@ mod prepare;
 mod recheck;
 mod rollback;
 mod route;
+mod stop;
 mod timing;
 
 use std::collections::BTreeMap;
@@ -154,6 +155,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             }
         }
 
+        if let Some(step) = self.obey_stop() {
+            return self.accept_request().unwrap_or(step);
+        }
         if let Some((reason, message)) = self.cancel_reason() {
             return self.abort_update(reason, &message);
         }

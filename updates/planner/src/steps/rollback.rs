@@ -59,7 +59,7 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Starts a requested rollback within this transaction, which might otherwise never end.
-    fn accept_request(&self) -> Option<NextStep> {
+    pub(super) fn accept_request(&self) -> Option<NextStep> {
         let t = self.transaction;
         let request = self.node.request?;
         let target = &request.rollback.as_ref()?.transaction;
@@ -69,6 +69,7 @@ impl ActiveUpdate<'_, '_> {
             Some(RollbackOutcome::Pending | RollbackOutcome::Restored)
         );
         let may_start = t.is_broken()
+            || self.is_held() && !self.is_untouched()
             || *target == t.id
                 && matches!(t.step, Step::Verifying | Step::Recovering)
                 && !is_rolling_back;

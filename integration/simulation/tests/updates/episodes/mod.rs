@@ -86,7 +86,7 @@ fn shrink(seed: u64, fails: impl Fn(&str) -> bool) -> String {
     }
 }
 
-fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) + Sync) {
+pub fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) + Sync) {
     let items = Mutex::new(items);
     let next = || items.lock().unwrap().next();
     std::thread::scope(|scope| {

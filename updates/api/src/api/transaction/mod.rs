@@ -64,13 +64,15 @@ choice! {
 }
 
 choice! {
-    /// Cause of a failure for which no package version is responsible.
-    FailureCause, "failure cause", "Cause of a failure for which no package version is responsible." {
+    /// Cause of a failure or of a wait for which no package version is responsible.
+    FailureCause, "failure cause", "Cause of a failure or of a wait for which no package version is responsible." {
         /// The host has a problem of its own, such as a full disk or damaged state files.
         #[default]
         HostProblem = "HostProblem",
         /// Another process was using the package manager.
         Locked = "Locked",
+        /// The emergency stop keeps the host from starting the change.
+        EmergencyStop = "EmergencyStop",
     }
 }
 
@@ -492,7 +494,7 @@ pub struct AgentProgress {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub message: Option<String>,
-    /// Cause of a failed installation for which no package version is responsible. Unset if the
+    /// Cause of a failed or held change for which no package version is responsible. Unset if the
     /// versions may be at fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "FailureCause")]

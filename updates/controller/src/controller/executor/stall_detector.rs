@@ -10,13 +10,14 @@ use super::super::observed::ObservedCluster;
 
 /// The last observed readiness and progress of each node that is being updated, with the time of
 /// the last change on the monotonic clock. The times are reset when the controller restarts, for
-/// example after losing the connection to the API.
+/// example after losing the connection to the API, and at the end of an emergency stop.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector(BTreeMap<String, SeenProgress>);
 
 #[derive(Debug)]
 struct SeenProgress {
     ready: bool,
+    is_stopped: bool,
     progress: Option<AgentProgress>,
     since: Instant,
     first_seen: Instant,
@@ -26,6 +27,10 @@ impl StallDetector {
     /// Records the readiness and progress of each node that is being updated, and resets the stall
     /// timer of each node whose readiness or progress has changed.
     pub(super) fn observe_nodes(&mut self, cluster: &ObservedCluster, now: Instant) {
+        let spec = cluster.manager.as_ref().map(|manager| &manager.spec);
+        let is_stopped = matches!(spec, Some(Ok(spec)) if spec.is_stopped());
+        self.0.retain(|_, seen| is_stopped || !seen.is_stopped);
+
         let updating = cluster
             .updates
             .iter()
@@ -42,6 +47,7 @@ impl StallDetector {
                 name.clone(),
                 SeenProgress {
                     ready,
+                    is_stopped,
                     progress,
                     since: previous.map_or(now, |b| b.since),
                     first_seen: self.0.get(name).map_or(now, |b| b.first_seen),
