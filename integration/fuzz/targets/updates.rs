@@ -232,7 +232,6 @@ fn plan(update: &NodeUpdate) {
         job: None,
         request: None,
         plan: None,
-        has_outage: false,
         watched_since: None,
         quiet_since: Some(now()),
     };

@@ -72,7 +72,6 @@ struct ComparisonProgress {
     started_at: Instant,
     observed_at: Instant,
     result: HealthResult,
-    has_outage: bool,
 }
 
 impl HealthGate {
@@ -209,16 +208,8 @@ impl HealthGate {
             started_at,
             observed_at: now,
             result: result.clone(),
-            has_outage: snapshot.has_outage(),
         });
         result
-    }
-
-    /// Returns true if an application of the node had no ready pod on any node in the last comparison.
-    pub fn has_outage(&self) -> bool {
-        self.progress
-            .as_ref()
-            .is_some_and(|progress| progress.has_outage)
     }
 
     /// Deletes the probe pods that still exist. Errors are only logged.

@@ -25,6 +25,8 @@ pub(super) struct Circumstances {
     pub(super) runs_api: bool,
     /// True if another node can repeat a failed probe in the next round, and has not done so in this round.
     pub(super) awaits_control: bool,
+    /// True in a watch, which also reports the name servers that no node reaches.
+    pub(super) is_watch: bool,
 }
 
 impl Circumstances {
@@ -33,6 +35,7 @@ impl Circumstances {
         // A server outside the cluster can fail for a long time, which must not fail or delay an update.
         results.retain(|probe, result| {
             !probe.is_external()
+                || self.is_watch
                 || !matches!(result, ProbeResult::Failed(_))
                 || self.awaits_control
                 || self.control.get(probe) == Some(&ProbeResult::Passed)
@@ -136,6 +139,7 @@ mod tests {
                 has_local_pod: is_endpoint,
             },
             runs_api: is_endpoint,
+            is_watch: false,
         };
 
         let first_round = Circumstances {

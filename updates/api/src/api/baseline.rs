@@ -128,6 +128,11 @@ choice! {
 }
 
 impl Probe {
+    /// Returns true if the target can be a pod on another node.
+    pub fn can_need_peer(self) -> bool {
+        matches!(self, Self::Pods | Self::Inbound | Self::Dns)
+    }
+
     /// Returns true if the target is outside the cluster. An air-gapped cluster has no such target.
     pub fn is_external(self) -> bool {
         matches!(self, Self::HostDns | Self::UpstreamDns)

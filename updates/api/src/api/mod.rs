@@ -30,7 +30,7 @@ pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NODES_AVAILABLE,
     NOTIFICATIONS_DELIVERED, SPEC_VALID, UPDATES_ALLOWED, make_condition,
 };
-pub use diagnosis::watch::{CanaryHold, Watch, WatchFailure, WatchSubject, WatchTime};
+pub use diagnosis::watch::{CanaryHold, Watch, WatchSubject, WatchTime};
 pub use diagnosis::{Ban, DiagnosisStatus, Suspect, Symptom, describe_versions};
 pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
 pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};

@@ -202,10 +202,18 @@ impl NodeUpdateSpec {
     }
 
     /// Returns the earlier updates that can have caused a failure of `t`, newest first. After a boot,
-    /// these are the updates since the last good boot. The controller and the host guard share this rule.
+    /// these are the updates since the last good boot. In a trial, they include the parts that have passed in
+    /// the same drain. The controller and the host guard share this rule.
     pub fn earlier_candidates(&self, t: &UpdateTransaction) -> Vec<TransactionId> {
+        let has_not_served = |update: &Layer<'_>| {
+            let baseline = t.baseline.as_ref();
+            baseline.is_some_and(|baseline| baseline.at <= update.period.since)
+                // The rollback of a running kernel would need another boot.
+                && !update.versions.iter().any(|version| version.is_kernel())
+        };
         let is_candidate = |update: &Layer<'_>| match t.work {
             Work::Check if !update.unchecked.is_empty() => !t.periods.is_empty(),
+            Work::Trial if has_not_served(update) => true,
             Work::Install | Work::Trial | Work::Reboot | Work::Check => {
                 t.rebooted() && !update.has_good_boot
             }

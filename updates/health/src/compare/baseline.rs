@@ -9,11 +9,6 @@ use super::problem::{self, Problem};
 use super::snapshot::{ProbeResult, Snapshot, Stability, Workload};
 
 impl Snapshot {
-    /// Returns true if a workload other than a `DaemonSet` has no ready pod.
-    pub(crate) fn has_outage(&self) -> bool {
-        self.workloads.iter().any(super::workloads::is_down)
-    }
-
     /// Records what works in this snapshot.
     ///
     /// # Errors

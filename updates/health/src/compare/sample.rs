@@ -65,7 +65,10 @@ pub(crate) fn sample_result(
             ProbeResult::Prevented(error) if passes_elsewhere && probe.is_external() => {
                 (&mut failed, error)
             }
-            ProbeResult::Failed(error) if references < required => (&mut uncompared, error),
+            // The name servers are outside the cluster, so their failure on all nodes only calls a person.
+            ProbeResult::Failed(error) if references < required && !probe.is_external() => {
+                (&mut uncompared, error)
+            }
             ProbeResult::Failed(error)
             | ProbeResult::Prevented(error)
             | ProbeResult::Unknown(error) => (&mut unknown, error),

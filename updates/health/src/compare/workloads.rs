@@ -212,7 +212,7 @@ pub(super) fn has_unscheduled_pod(before: &WorkloadBaseline, now: &Workload) -> 
 }
 
 /// Returns true if a workload other than a `DaemonSet` has no ready pod.
-pub(super) fn is_down(workload: &Workload) -> bool {
+fn is_down(workload: &Workload) -> bool {
     !workload.name.is_daemon_set()
         && workload.replicas() > 0
         && workload.pods.iter().all(|pod| pod.unready.is_some())

@@ -191,6 +191,7 @@ impl Prober {
                 control: ProbeResults::new(),
                 dns: probe_targets::dns_pods(&self.client, &node.name_any()).await?,
                 runs_api: config::Role::runs_api(node.labels()),
+                is_watch: self.references.is_some(),
                 awaits_control: self.failed_rounds == 0 && !peers.is_empty(),
             },
             waiting_peer: None,

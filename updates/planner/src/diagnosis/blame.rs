@@ -75,6 +75,7 @@ pub(crate) enum StopReason {
 
 /// Suspect versions that have the same latest failure.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
 pub(crate) struct Case {
     pub(crate) failure: Failure,
     pub(crate) versions: BTreeSet<Version>,
@@ -88,6 +89,10 @@ pub(crate) struct Case {
     pub(crate) needs_boot: bool,
     /// True if an application has failed after a drain, so that a trial must restart its pods too.
     pub(crate) needs_restart: bool,
+    /// True if the node checks have passed with the versions, until the node has served again.
+    pub(crate) needs_load: bool,
+    /// True if the first failure was that of an earlier version.
+    pub(crate) is_successor: bool,
     /// The longest time that the fault has needed to appear in a watch. A trial then continues as a watch.
     pub(crate) time_to_fail: Option<SignedDuration>,
 }
@@ -289,6 +294,10 @@ impl Failures {
                 other.period.result == PeriodResult::ApplicationFailed
                     && software::needs_drain(&other.period)
             }),
+            needs_load: related
+                .iter()
+                .any(|other| other.period.result.failed_after_uncordon()),
+            is_successor: related.iter().any(|other| other.period.inherited),
             failure: failure.clone(),
             versions,
             candidates,
@@ -318,8 +327,8 @@ fn ruling(
 ) -> Ruling {
     const NOW: SignedDuration = SignedDuration::ZERO;
 
-    // The failure has another explanation, and the remaining versions only have to pass.
-    if candidates.is_empty() {
+    // The failure has another explanation, or was that of a predecessor.
+    if candidates.is_empty() || last.period.inherited {
         return Ruling::Trial(NOW);
     }
 

@@ -87,7 +87,9 @@ impl Experiment {
         let is_on_hosts = case.has_foreign_kernel() || !exposed_nodes.is_empty();
 
         let running = input.nodes.iter().find(|node| {
-            node.transaction().is_some_and(|t| case.is_tried_by(t)) || case.is_watched_on(node)
+            node.transaction()
+                .is_some_and(|t| case.is_tried_by(t) && !t.is_broken())
+                || case.is_watched_on(node)
         });
 
         // A repair has completed the installation, or the rollback has left the versions installed.
@@ -126,7 +128,7 @@ impl Experiment {
             watch: node
                 .ok()
                 .and_then(|name| input.node(name)?.watch())
-                .filter(|watch| watch.subject != WatchSubject::Update && watch.failure.is_none())
+                .filter(|watch| watch.subject != WatchSubject::Update && !watch.has_failed)
                 .map(|watch| (watch.subject, watch.until.0)),
             trial_node: node.map(str::to_owned),
             exposed_nodes,
@@ -342,6 +344,7 @@ fn best_node<'a>(
         let retry = node.spec().and_then(|spec| spec.retry.as_ref());
         let is_away = !node.ready
             || node.is_broken()
+            || node.software().fails_without_update()
             || retry.is_some_and(|retry| retry.host_suspected)
             || !hold_reasons(input.spec, &node.node, now).is_empty();
         (

@@ -7,12 +7,13 @@ mod blame;
 mod evidence;
 mod experiment;
 mod reading;
+mod successor;
 
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{Ban, Period, PeriodResult, Symptom, UpdateManagerSpec, Version, Work};
+use updates_api::api::{Ban, Period, PeriodResult, Symptom, UpdateManagerSpec, Version};
 
 pub(crate) use self::blame::{COMMON_CAUSE_WINDOW, Case, REPAIR_TIME, Ruling, StopReason};
 pub(crate) use self::experiment::Experiment;
@@ -51,7 +52,7 @@ pub(crate) fn diagnose(
 ) -> Diagnosis {
     let default = UpdateManagerSpec::default();
     let spec = input.spec.unwrap_or(&default);
-    let periods = evidence::collect(input, ending, now);
+    let mut periods = evidence::collect(input, ending, now);
 
     // A new ban explains the earlier failures that included its versions.
     let mut bans = input.rollout_statuses.diagnosis.bans.clone();
@@ -63,12 +64,17 @@ pub(crate) fn diagnose(
         blame = blame::assign(&periods, banned_by(spec, &bans));
     }
 
-    record_failed_rollbacks(&mut bans, input);
+    let inherited = successor::inherit_failures(&periods, &blame, &bans, input);
+    if !inherited.is_empty() {
+        periods.extend(inherited);
+        blame = blame::assign(&periods, banned_by(spec, &bans));
+    }
 
     let is_banned = banned_by(spec, &bans);
-    let versions = periods.iter().flat_map(|period| &period.versions);
-    let mut needed =
-        evidence::outstanding(versions.filter(|v| !is_banned(v)).collect(), input.nodes);
+    // The successor of an automatically banned version inherits its failure.
+    let mut versions: BTreeSet<_> = periods.iter().flat_map(|period| &period.versions).collect();
+    versions.retain(|v| !is_banned(v) || bans.iter().any(|ban| ban.versions.contains(v)));
+    let mut needed = evidence::outstanding(versions, input.nodes);
     let experiments: Vec<_> = blame
         .cases
         .into_iter()
@@ -103,6 +109,9 @@ fn new_ban(case: &Case, now: Timestamp) -> Ban {
     let failure = &case.failure;
     let evidence = match failure.aftermath {
         Aftermath::InstallFailed => "the installation failed on two hosts",
+        _ if case.is_successor => {
+            "the node failed with it as with its predecessor, and worked again after the rollback"
+        }
         _ => "the node failed twice with it, and worked again after each rollback",
     };
     // The history has the remaining lines and checks.
@@ -137,43 +146,13 @@ fn new_ban(case: &Case, now: Timestamp) -> Ban {
             _ if failure.period.booted => Symptom::Boot,
             _ => Symptom::Node,
         },
+        after_boot: failure.period.booted,
         workload: if failure.period.result.is_workload_failure() {
             failure.cause.check.clone()
         } else {
             None
         },
-        failed_rollback: None,
         message: format!("{evidence} ({summary:.200})"),
-    }
-}
-
-/// Marks the bans whose versions a node has failed to roll back.
-fn record_failed_rollbacks(bans: &mut [Ban], input: &PlanInput<'_>) {
-    for node in input.nodes {
-        let has_failed = node.transaction().is_some_and(|t| {
-            t.work == Work::Rollback
-                && t.request.is_none()
-                && t.host_modified()
-                && (t.failure.is_some() && t.late_failure().is_none() || t.is_broken())
-        });
-        if !has_failed {
-            continue;
-        }
-
-        let updates: Vec<_> = node
-            .spec()
-            .into_iter()
-            .flat_map(|spec| spec.installed_updates(&[]))
-            .collect();
-        for ban in &mut *bans {
-            if updates
-                .iter()
-                .any(|update| !update.period.versions.is_disjoint(&ban.versions))
-            {
-                ban.failed_rollback
-                    .get_or_insert_with(|| node.name().to_owned());
-            }
-        }
     }
 }
 

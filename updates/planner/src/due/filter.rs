@@ -183,7 +183,7 @@ impl<'a> UpdateFilter<'a> {
         let mut recalls = HashMap::new();
         for node in input.nodes {
             let own = recall::recalls(node, &diagnosis.bans, failing.contains(node.name()));
-            if own.iter().any(Recall::prevents_reboot) {
+            if own.iter().any(|recall| recall.prevents_reboot) {
                 reboot_holds.insert(node.name(), Permission::Banned);
             }
             recalls.insert(node.name(), own);

@@ -1,9 +1,11 @@
-//! Decides what follows from the updates that a node already has: a rollback of a version that an
-//! experiment has banned since, or probes that have not run yet.
+//! Decides what follows from the updates that a node already has: a ban of one of their versions, or probes
+//! that have not run with them yet.
 
 use crate::input::software;
 use jiff::{SignedDuration, Timestamp};
-use updates_api::api::{Ban, Change, Probe, RecordState, Rollbacks, Symptom, Version};
+use updates_api::api::{
+    Ban, Change, Probe, RecordState, Rollbacks, Symptom, Version, WatchSubject,
+};
 use updates_api::{PackageId, TransactionId};
 
 use crate::input::{NodeInput, PlanInput};
@@ -15,47 +17,29 @@ const CHECK_DELAYS: [SignedDuration; 3] = [
     SignedDuration::from_hours(24),
 ];
 
-/// When a node must roll back a banned version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Urgency {
-    /// The node has passed under the conditions of the failure, and keeps the version.
-    Never,
-    InWindow,
-    /// A workload shows the fault on the node.
-    Now,
-}
-
 /// An update of a node with a version that an experiment has banned.
 #[derive(Debug, Clone)]
 pub(crate) struct Recall<'a> {
-    pub(crate) ban: &'a Ban,
     pub(crate) package: &'a PackageId,
     pub(crate) update: &'a TransactionId,
-    pub(crate) urgency: Urgency,
+    /// True if the node shows the symptom of the ban, and must roll back. A watch finds a failing probe.
+    pub(crate) has_symptom: bool,
+    /// True if the version has failed after a boot, and the node has yet to pass such a boot.
+    pub(crate) prevents_reboot: bool,
     pub(crate) drains: bool,
 }
 
 impl Recall<'_> {
-    /// Returns true if the next boot of the node is expected to fail.
-    pub(crate) fn prevents_reboot(&self) -> bool {
-        matches!(self.ban.symptom, Symptom::Boot | Symptom::Startup)
-            && self.urgency != Urgency::Never
-    }
-
     /// Returns the reason why the node does not roll back automatically.
     pub(crate) fn obstacle(&self, node: &NodeInput<'_>, input: &PlanInput<'_>) -> Option<String> {
         let is_possible = node.rollback_record(self.update).is_some_and(|record| {
             record.state == RecordState::Available && record.packages.contains(self.package)
         });
 
-        match &self.ban.failed_rollback {
-            Some(failed) => Some(format!("the rollback has failed on node {failed}")),
-            None if node.rollback_policy(input.spec) == Rollbacks::Manual => {
-                Some("spec.host.rollback is manual".into())
-            }
-            None if !is_possible => Some("the host cannot roll it back automatically".into()),
-            None => None,
+        if node.rollback_policy(input.spec) == Rollbacks::Manual {
+            return Some("spec.host.rollback is manual".into());
         }
+        (!is_possible).then(|| "the host cannot roll it back automatically".into())
     }
 }
 
@@ -89,32 +73,22 @@ pub(crate) fn recalls<'a>(
                 continue;
             };
 
-            let has_booted = node.software().has_booted_with(update.period);
-            let awaits_reboot = node
-                .software()
-                .unbooted()
-                .iter()
-                .any(|version| ban.versions.contains(version));
-            let urgency = match ban.symptom {
-                Symptom::Installation => Urgency::Never,
-                Symptom::Boot | Symptom::Startup if !has_booted => Urgency::InWindow,
-                _ if has_failing_workload => Urgency::Now,
-                // No other node is known to have had the same time and load.
-                Symptom::Late => Urgency::InWindow,
-                Symptom::Workload if awaits_reboot => Urgency::InWindow,
-                Symptom::Node | Symptom::Boot if !update.is_verified => Urgency::InWindow,
-                Symptom::Boot if !update.has_good_boot => Urgency::InWindow,
-                Symptom::Startup if !update.has_compared_boot => Urgency::InWindow,
-                _ => Urgency::Never,
+            let prevents_reboot = match ban.symptom {
+                Symptom::Installation | Symptom::Node => false,
+                Symptom::Boot => !update.has_good_boot,
+                Symptom::Startup => !update.has_compared_boot,
+                Symptom::Late | Symptom::Workload => {
+                    update.owes_boot
+                        || ban.after_boot && !node.software().has_booted_with(update.period)
+                }
             };
-            // An eviction could move the failing workload to another node with the same version.
-            let drains = urgency != Urgency::Now || software::needs_drain(update.period);
             recalls.push(Recall {
-                ban,
                 package,
                 update: &update.period.transaction,
-                urgency,
-                drains,
+                has_symptom: ban.workload.is_some() && has_failing_workload && !update.owes_boot,
+                prevents_reboot,
+                // An eviction could move the failing workload to another node with the same version.
+                drains: software::needs_drain(update.period),
             });
         }
     }
@@ -128,7 +102,7 @@ pub(crate) fn unchecked_probes(node: &NodeInput<'_>, recalls: &[Recall<'_>]) -> 
         .iter()
         .rfind(|period| period.change != Change::Check);
     if last.is_some_and(|period| period.change == Change::UnplannedBoot)
-        && recalls.iter().any(Recall::prevents_reboot)
+        && recalls.iter().any(|recall| recall.prevents_reboot)
     {
         return Probe::ALL.to_vec();
     }
@@ -154,13 +128,26 @@ pub(crate) fn unchecked_probes(node: &NodeInput<'_>, recalls: &[Recall<'_>]) -> 
     probes
 }
 
-/// Returns true if the probes of [`unchecked_probes`] may be able to run now.
+/// Returns true if the probes of [`unchecked_probes`] may be able to run now, or if the watch after a boot needs
+/// its baseline.
 pub(crate) fn is_check_due(
     node: &NodeInput<'_>,
     recalls: &[Recall<'_>],
     input: &PlanInput<'_>,
     now: Timestamp,
 ) -> bool {
+    // A running watch must first count the outage, and an experiment keeps its own watch.
+    let is_watch_ready = node.watch().is_none_or(|watch| {
+        let boot = node.status().and_then(|status| status.boot_id.as_ref());
+        watch.subject == WatchSubject::Update && !watch.has_failed && watch.boot_id.as_ref() == boot
+    });
+    let has_watch = input
+        .spec
+        .is_some_and(|spec| !spec.health_checks.watch_time.get().is_zero());
+    if node.software().first_boot().is_some() && is_watch_ready && has_watch {
+        return true;
+    }
+
     let attempts = node
         .evidence()
         .iter()

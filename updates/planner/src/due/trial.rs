@@ -1,18 +1,11 @@
 //! Decides whether a trial of suspect versions is due on a node, and under which conditions.
 
-use jiff::SignedDuration;
-use updates_api::api::Period;
-use updates_api::{PackageId, PatchName, WindowGate, window_gate};
+use updates_api::{PackageId, PatchName};
 
 use super::filter::UpdateFilter;
 use super::{eligibility, search};
 use crate::diagnosis::{Aftermath, Case, Diagnosis};
 use crate::input::{NodeInput, PlanInput};
-
-/// Outage of the applications of a node after which no further trial may take them down in the same window.
-const OUTAGE_BUDGET: SignedDuration = SignedDuration::from_mins(30);
-/// Time for which an outage counts if no maintenance window ends it.
-const OUTAGE_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 /// An installation of suspect versions that repeats the conditions of their failure.
 #[derive(Debug, Clone)]
@@ -34,21 +27,8 @@ pub(crate) fn due_trial(
     input: &PlanInput<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Option<DueTrial> {
-    let cases = cases_of(node, diagnosis);
-    if cases.is_empty() {
-        return None;
-    }
-
-    let is_searching = diagnosis
-        .experiments
-        .iter()
-        .any(|experiment| experiment.case.is_open());
-    if is_searching && recent_outage(node, rules) >= OUTAGE_BUDGET {
-        return None;
-    }
-
     // The oldest case has the versions that a later failure has left behind, so those go first.
-    cases
+    cases_of(node, diagnosis)
         .into_iter()
         .filter(|case| {
             !case.awaits_rollback() && case.trial_time().is_some_and(|at| at <= rules.now)
@@ -58,7 +38,7 @@ pub(crate) fn due_trial(
             if !is_approved(&trial, node, rules) {
                 return None;
             }
-            if node.name() == case.failure.period.node {
+            if node.name() == case.failure.period.node && !case.failure.period.inherited {
                 return Some(trial);
             }
             due_part(trial, case, &due_packages(node, diagnosis, input, rules))
@@ -91,9 +71,7 @@ pub(crate) fn is_drained(node: &NodeInput<'_>, case: &Case, input: &PlanInput<'_
         (Aftermath::NodeBroken, _) => true,
         _ if case.failure.period.workload.is_some() || case.time_to_fail.is_some() => false,
         (Aftermath::WorkloadBroken, _) | (_, None) => false,
-        (_, Some(symptom)) => {
-            !symptom.failed_after_uncordon() && input.has_other_schedulable_node(node)
-        }
+        (_, Some(_)) => !case.needs_load && input.has_other_schedulable_node(node),
     }
 }
 
@@ -126,34 +104,6 @@ fn next_trial(
         has_workload: case.is_open() && restarts_pods,
         boots: case.needs_boot && case.failure.aftermath != Aftermath::WorkloadBroken,
     })
-}
-
-/// Returns the time for which updates of `node` have taken applications down in the current window.
-fn recent_outage(node: &NodeInput<'_>, rules: &UpdateFilter<'_>) -> SignedDuration {
-    let is_recent = |period: &Period| match window_gate(
-        rules.node_scope(node).group.windows,
-        &[],
-        period.since.0,
-    ) {
-        WindowGate::Open(end) => rules.now < end,
-        WindowGate::Always | WindowGate::Closed(_) => {
-            rules.now.duration_since(period.since.0) < OUTAGE_TTL
-        }
-    };
-
-    let seconds = node
-        .evidence()
-        .chunk_by(Period::is_continued_by)
-        .chain(node.transaction().map(|t| t.periods.as_slice()))
-        .filter(|attempt| attempt.first().is_some_and(is_recent))
-        .flat_map(|attempt| attempt.chunk_by(|first, _| !first.change.is_late()))
-        .filter_map(|periods| {
-            periods
-                .iter()
-                .filter_map(|period| period.outage_seconds)
-                .max()
-        });
-    SignedDuration::from_secs(seconds.sum())
 }
 
 /// Returns the part of `trial` that a node without the failure may run, if `due` has its due packages.

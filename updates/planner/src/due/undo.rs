@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use updates_api::TransactionId;
-use updates_api::api::{Change, Period, PeriodResult, Version, WatchFailure};
+use jiff::Timestamp;
+use updates_api::api::{Change, Period, PeriodResult, Version};
+use updates_api::{SampleResult, TransactionId};
 
 use super::filter::UpdateFilter;
 use crate::diagnosis::{Diagnosis, Ruling};
 use crate::input::{NodeInput, PlanInput};
+use crate::wait::GRACE_PERIOD;
 
 /// The response to a failure after the end of an update.
 #[derive(Debug, Clone)]
@@ -68,7 +70,7 @@ pub(crate) fn due(
         return None;
     }
 
-    let is_unfit = is_unfit(node, failure, &diagnosis.evidence);
+    let is_unfit = is_unfit(node, failure, rules.now);
     let needs_person = diagnosis.experiments.iter().any(|experiment| {
         matches!(experiment.case.ruling, Ruling::Stop(_))
             && !experiment.case.versions.is_disjoint(&failure.versions)
@@ -88,22 +90,15 @@ pub(crate) fn due(
     (is_unfit || !needs_person && !updates.is_empty()).then_some(Undo { updates, is_unfit })
 }
 
-/// Returns true if a comparison confirms the open `failure` of `node`. `evidence` is that of the cluster.
-pub(crate) fn is_unfit(node: &NodeInput<'_>, failure: &Period, evidence: &[Period]) -> bool {
-    match node.watch().and_then(|watch| watch.failure) {
-        Some(WatchFailure::Unfit) => true,
-        // A node that works after its rollback is the missing comparison.
-        Some(WatchFailure::Uncompared) => {
-            failure.result.has_failed()
-                && evidence.iter().any(|period| {
-                    period.change == Change::Rollback
-                        && period.result == PeriodResult::Passed
-                        && period.node != node.name()
-                        && !period.versions.is_disjoint(&failure.versions)
-                })
-        }
-        None => false,
-    }
+/// Returns true if `node` has just failed its watch with `failure`, or still fails its probes.
+fn is_unfit(node: &NodeInput<'_>, failure: &Period, now: Timestamp) -> bool {
+    let still_fails = node
+        .sample
+        .is_some_and(|sample| !matches!(sample.result, SampleResult::Passed(_)));
+
+    node.watch().is_some_and(|watch| watch.has_failed)
+        && failure.result.has_failed()
+        && (now.duration_since(failure.since.0) < GRACE_PERIOD || still_fails)
 }
 
 /// Returns the other versions that can have caused a `failure` after the end of an update: those of the same

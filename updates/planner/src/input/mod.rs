@@ -114,8 +114,6 @@ pub struct NodeInput<'a> {
     pub baseline: Option<&'a Baseline>,
     /// Fresh result of the health checks in the current phase.
     pub health: Option<&'a HealthResult>,
-    /// True if those checks have found an application of the node without any ready pod.
-    pub has_outage: bool,
     pub moves: Option<&'a MoveObservation>,
     pub sample: Option<&'a Sample>,
     /// Latest observation of the Job that the node's current phase waits for.

@@ -98,8 +98,12 @@ pub(crate) fn needs_remaining_servers(input: &PlanInput<'_>, now: Timestamp) -> 
         && !can_spare_server(input, now)
 }
 
+/// A `Broken` server still votes, unless it is down or can restart by itself.
 fn is_lost(node: &NodeInput<'_>, now: Timestamp) -> bool {
-    node.is_broken() || is_set_aside(node, now)
+    if node.is_broken() {
+        return !node.ready || node.may_reboot_by_itself();
+    }
+    is_set_aside(node, now)
 }
 
 /// The unavailable nodes of a cluster, except for the nodes that an update has taken down as planned.

@@ -196,6 +196,31 @@ impl<'a> Software<'a, '_> {
         periods.any(|later| later.has_boot() && later.since >= period.since)
     }
 
+    /// Returns the last period if that is an unplanned boot, and the first boot since an update.
+    pub(crate) fn first_boot(self) -> Option<&'a Period> {
+        let boot = self.node.evidence().last()?;
+        (boot.change == Change::UnplannedBoot && self.first_before(boot).is_some()).then_some(boot)
+    }
+
+    /// Returns the oldest update that the node still runs, and that had no boot before `boot`.
+    pub(crate) fn first_before(self, boot: &Period) -> Option<&'a Period> {
+        let mut earlier = self.node.evidence().iter().filter(|p| p.since < boot.since);
+        let previous = earlier.rfind(|period| period.has_boot());
+
+        let mut periods = self.active().into_iter().map(|layer| layer.period);
+        periods.rfind(|period| {
+            period.since < boot.since && previous.is_none_or(|last| last.since < period.since)
+        })
+    }
+
+    /// Returns true if the last rollback has not cured the node checks, and no update has passed since.
+    pub(crate) fn fails_without_update(self) -> bool {
+        let periods = self.node.evidence().iter().rev();
+        let mut periods = periods.take_while(|period| !activates(period));
+        let last = periods.find(|p| p.change == Change::Relapse || p.change.rolls_back());
+        last.is_some_and(|last| last.result.has_failed() && !last.result.is_workload_failure())
+    }
+
     /// Returns the periods whose versions go into service at the end of `t`, newest first. The trials of a
     /// search share one drain and one baseline.
     pub(crate) fn activated_by(self, t: &'a UpdateTransaction) -> Vec<&'a Period> {

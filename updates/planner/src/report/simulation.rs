@@ -45,7 +45,6 @@ impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
             drain_observation: None,
             baseline: None,
             health: None,
-            has_outage: false,
             moves: None,
             sample: None,
             job: None,

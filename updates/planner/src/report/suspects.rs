@@ -63,7 +63,9 @@ fn describe_trial(case: &Case, node: &str) -> String {
 
     match (case.failure.aftermath, case.trial_time()) {
         _ if case.awaits_rollback() => {
-            format!("Node {failed} rolls the update back, at the latest in the next window")
+            format!(
+                "Node {failed} rolls the update back. Unless the node fails its probes, that waits for a window"
+            )
         }
         _ if case.candidates.is_empty() => {
             format!("A trial on node {node} tests the remaining versions")

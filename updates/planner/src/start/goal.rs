@@ -15,7 +15,7 @@ use crate::context::PlanContext;
 use crate::due::eligibility::{self, Pending};
 use crate::due::filter::NodeScope;
 use crate::due::permission::Permission;
-use crate::due::recall::{self, Recall, Urgency};
+use crate::due::recall::{self, Recall};
 use crate::due::selection;
 use crate::due::trial::DueTrial;
 use crate::due::undo::Undo;
@@ -34,7 +34,7 @@ pub(crate) enum NodeTask<'a> {
     Plan(&'a DuePlan),
     /// A trial of suspect versions, which runs if no update can start on the node.
     Trial(&'a DueTrial),
-    /// The rollback of a banned version, which precedes the updates.
+    /// The rollback of a banned version whose symptom the node shows.
     Recall(&'a Recall<'a>),
     /// The response to a failure after an earlier update.
     Undo(&'a Undo),
@@ -46,8 +46,7 @@ impl NodeTask<'_> {
     /// Returns true if the task goes before the work of other nodes, and ignores the maintenance windows.
     pub(crate) fn is_urgent(self) -> bool {
         match self {
-            Self::Request(_) | Self::Check => true,
-            Self::Recall(recall) => recall.urgency == Urgency::Now,
+            Self::Request(_) | Self::Check | Self::Recall(_) => true,
             Self::Undo(undo) => undo.is_unfit,
             Self::Plan(_) | Self::Trial(_) => false,
         }
@@ -130,12 +129,11 @@ impl<'g> Goal<'g> {
         }
         recalls
             .iter()
-            .filter(|recall| {
-                recall.urgency != Urgency::Never
+            .find(|recall| {
+                recall.has_symptom
                     && recall.obstacle(node, ctx.input).is_none()
                     && !eligibility::delays_trial(node, ctx.now)
             })
-            .max_by_key(|recall| recall.urgency)
             .map(NodeTask::Recall)
     }
 

@@ -31,6 +31,8 @@ pub(crate) struct Survey<'a> {
     pub(crate) held_wave: Option<usize>,
     /// A node that runs an update, and is not `Broken`.
     pub(crate) updating: Option<&'a str>,
+    /// All nodes on which a probe of the watch fails.
+    pub(crate) failing: Vec<&'a str>,
     /// A node whose reboot must prove a version.
     pub(crate) rebooting_canary: Option<&'a str>,
     /// A node from whose drain a workload or a volume has not recovered in time.
@@ -72,6 +74,11 @@ impl<'a> Survey<'a> {
         Self {
             held_wave: group_observation::first_held_wave(ctx, &rollout_statuses),
             updating: find(&|node| node.transaction().is_some() && !node.is_broken()),
+            failing: nodes
+                .iter()
+                .filter(|node| node.ready && crate::watch::failing_since(node).is_some())
+                .map(NodeInput::name)
+                .collect(),
             rebooting_canary: find(&|node| ctx.rules.must_prove_by_reboot(node)),
             unrecovered: find(&|node| node.spec().is_some_and(is_overdue)),
             first_lacking: first_lacking(ctx, &work),

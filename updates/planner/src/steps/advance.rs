@@ -221,6 +221,9 @@ impl ActiveUpdate<'_, '_> {
             t.periods.pop_if(|period| period.change == Change::Repair);
         }
         t.periods.push(self.new_period(t, Change::Repair));
+
+        // A node that has failed with a moved pod must also pass with that pod.
+        t.moves = None;
     }
 
     /// Returns true if the node has passed its checks while `Broken`, and has then failed again.

@@ -328,19 +328,9 @@ impl ActiveUpdate<'_, '_> {
                 .tried_case()
                 .is_some_and(|case| case.is_open() && case.time_to_fail.is_some());
 
-        // The pods of a faulty node can look ready, although they serve nothing.
-        let is_down = self.node.has_outage
-            || has_lost_application(&t)
-            || t.periods
-                .iter()
-                .any(|period| period.outage_seconds.is_some() && !period.change.is_late())
-            || t.failure.is_some() && !self.ctx.input.has_other_schedulable_node(self.node);
-
         if let Some(period) = t.periods.last_mut()
             && !is_final
         {
-            period.outage_seconds =
-                is_down.then(|| self.ctx.now.duration_since(t.started_at.0).as_secs());
             if result == PeriodResult::NodePassed {
                 // A failure that has ended by itself was only a slow start.
                 period.seconds_until_failure = None;
@@ -408,19 +398,6 @@ impl ActiveUpdate<'_, '_> {
             self.report_wait(checks, CHECK_HEALTH)
         })
     }
-}
-
-/// Returns true if a node with all ready pods of an application has lost the API, which no check can observe.
-fn has_lost_application(t: &UpdateTransaction) -> bool {
-    t.periods
-        .iter()
-        .any(|period| period.change == Change::GuardRollback)
-        && t.baseline
-            .iter()
-            .flat_map(|baseline| &baseline.workloads)
-            .any(|workload| {
-                !workload.owner.is_daemon_set() && workload.pods.len() == workload.ready()
-            })
 }
 
 pub(super) fn result_of(fault: Fault) -> PeriodResult {

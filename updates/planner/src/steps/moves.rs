@@ -397,12 +397,6 @@ impl<'i> ActiveUpdate<'i, '_> {
             boot_id: node.evidence().last()?.boot_id.clone(),
             result: PeriodResult::ApplicationFailed,
             workload: Some(Box::new(witness.tested_workload())),
-            outage_seconds: witness.causes_outage().then(|| {
-                self.ctx
-                    .now
-                    .duration_since(self.transaction.started_at.0)
-                    .as_secs()
-            }),
             failure: Some(self.health_failure(&FailedChecks::named(
                 &witness.workload.owner,
                 witness.failure.as_ref()?,
@@ -421,11 +415,7 @@ impl<'i> ActiveUpdate<'i, '_> {
         if let [period] = t.periods.as_mut_slice() {
             period.workload = Some(Box::new(witness.tested_workload()));
         }
-        let node = NodeInput {
-            has_outage: witness.causes_outage(),
-            ..*self.node
-        };
-        ActiveUpdate::new(&node, &t, self.ctx).on_failure(
+        ActiveUpdate::new(self.node, &t, self.ctx).on_failure(
             Fault::Application,
             &FailedChecks::named(
                 &witness.workload.owner,

@@ -9,6 +9,7 @@ use updates_api::api::{
 
 use super::{ActiveUpdate, SKIPPED_MESSAGE, route};
 use crate::due::undo;
+use crate::input::NodeInput;
 use crate::input::{JobState, versions};
 use crate::plan::{NextStep, PlanAction};
 
@@ -231,15 +232,22 @@ impl ActiveUpdate<'_, '_> {
             return deferral;
         }
 
-        // The probe from another node needs a node without the fault.
-        if let Some(failure) = undo::open_failure(self.node, self.ctx.rules)
-            && self
-                .ctx
-                .input
-                .other_nodes(self.node)
-                .all(|other| !other.ready || other.software().runs_any(&failure.versions))
-        {
-            baseline.probes.retain(|probe| *probe != Probe::Inbound);
+        // A probe between two nodes counts only if the peer lacks the fault.
+        if let Some(failure) = undo::open_failure(self.node, self.ctx.rules) {
+            let others = || {
+                self.ctx
+                    .input
+                    .other_nodes(self.node)
+                    .filter(|other| other.ready)
+            };
+            let has_version = |other: &NodeInput<'_>| other.software().runs_any(&failure.versions);
+            let fails = |other: &NodeInput<'_>| other.watch().is_some_and(|w| w.message.is_some());
+
+            if others().any(|other| has_version(other) && fails(other)) {
+                baseline.probes.retain(|probe| !probe.can_need_peer());
+            } else if others().all(has_version) {
+                baseline.probes.retain(|probe| *probe != Probe::Inbound);
+            }
         }
 
         baseline.reboot_blocked = self.is_reboot_blocked();

@@ -73,13 +73,8 @@ impl ActiveUpdate<'_, '_> {
         t.baseline = self.node.baseline.cloned();
 
         // An unfit node that cannot roll back must not serve either.
-        if crate::due::undo::due(
-            self.node,
-            self.ctx.diagnosis,
-            self.ctx.input,
-            self.ctx.rules,
-        )
-        .is_some_and(|undo| undo.is_unfit)
+        if self.node.watch().is_some_and(|watch| watch.has_failed)
+            && crate::due::undo::open_failure(self.node, self.ctx.rules).is_some()
         {
             if t.baseline.is_none() {
                 return self.continue_checks();
@@ -111,8 +106,11 @@ impl ActiveUpdate<'_, '_> {
         }
 
         // The pods of a node that has just returned need time to start.
-        let have_run =
-            t.baseline.is_some() && !period.skipped.iter().any(|probe| probes.contains(probe));
+        let have_run = t
+            .baseline
+            .as_ref()
+            .is_some_and(|b| b.failed_probes.is_empty() || !probes.is_empty())
+            && !period.skipped.iter().any(|probe| probes.contains(probe));
         if have_run {
             period.result = PeriodResult::NodePassed;
         } else if self.time_in_phase() < RESTART_TIME {

@@ -136,7 +136,6 @@ impl Host {
             job: self.job.as_ref(),
             request: self.request.as_ref(),
             plan: self.plan.as_ref(),
-            has_outage: false,
             watched_since: Some(now() - SignedDuration::from_mins(self.watched)),
             quiet_since: self
                 .quiet

@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
     Change, DrainMode, Layer, Period, PeriodResult, Reason, UpdateFailure, Version, Watch,
-    WatchFailure, WatchSubject,
+    WatchSubject,
 };
 use updates_api::{ArrivalState, FailedChecks, Sample, SampleResult};
 
@@ -27,13 +27,13 @@ const MIN_SAMPLE_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
 const MAX_SAMPLE_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 /// The time for which a probe must fail while it passes on another node. A service restarts within 90 s.
 const FAILURE_TIME: SignedDuration = SignedDuration::from_mins(2);
-/// The time for which a probe must fail without a comparison, or after a boot.
-const LONG_FAILURE_TIME: SignedDuration = SignedDuration::from_mins(5);
+/// The time for which a probe must fail after a boot, or without a comparison if the versions are suspect.
+pub(crate) const LONG_FAILURE_TIME: SignedDuration = SignedDuration::from_mins(5);
 /// The time for which an experiment or a canary waits for a sample with a result.
 const RESULT_TIMEOUT: SignedDuration = SignedDuration::from_hours(24);
-/// The age of a watch until which a failing workload needs a person: an hour, and the time to notice the
-/// failure. Later, applications fail for many reasons.
-const EARLY_PERIOD: SignedDuration = SignedDuration::from_mins(90);
+/// The time that a person has if a probe fails on all nodes, before the first node rolls back. A fault that
+/// began everywhere at once usually has another cause. A failing workload needs a person after the same time.
+pub(crate) const PERSON_DELAY: SignedDuration = SignedDuration::from_hours(1);
 /// The number of nodes without the update that a sample can compare with.
 const MAX_REFERENCES: usize = 3;
 
@@ -44,14 +44,15 @@ const END: WatchStep = WatchStep::Store {
 
 pub(crate) fn next_step(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Option<WatchStep> {
     let watch = node.watch()?;
-    if node.transaction().is_some()
-        || ctx.input.spec.is_none()
-        || undo::open_failure(node, ctx.rules).is_some()
-    {
+    if node.transaction().is_some() || ctx.input.spec.is_none() {
         return None;
     }
 
     let watched = Watched { node, watch, ctx };
+    if undo::open_failure(node, ctx.rules).is_some() {
+        // A delayed rollback is urgent only while the node still fails.
+        return (watch.has_failed && node.ready).then(|| watched.request_sample())?;
+    }
     if watched.is_obsolete() {
         if watched.stays_degraded() {
             return watched.request_sample();
@@ -70,7 +71,7 @@ pub(crate) fn next_step(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Opti
 
 /// Returns the expected end of a watch that must decide before the next update or trial of `node`.
 pub(crate) fn pending_decision(node: &NodeInput<'_>, now: Timestamp) -> Option<Timestamp> {
-    let watch = node.watch().filter(|watch| watch.failure.is_none())?;
+    let watch = node.watch().filter(|watch| !watch.has_failed)?;
     if watch.subject != WatchSubject::Update {
         return Some(watch.until.0);
     }
@@ -81,6 +82,12 @@ pub(crate) fn pending_decision(node: &NodeInput<'_>, now: Timestamp) -> Option<T
         .map(|hold| &hold.until)
         .filter(|until| until.0 <= now);
     watch.failing_since.as_ref().or(hold_end).map(|time| time.0)
+}
+
+/// Returns the time since which a probe has failed on `node`, until that failure counts against the update.
+pub(crate) fn failing_since(node: &NodeInput<'_>) -> Option<Timestamp> {
+    let watch = node.watch().filter(|watch| !watch.has_failed)?;
+    Some(watch.failing_since.as_ref()?.0)
 }
 
 /// Returns true if the last sample of a probed node has failed or is old, as after an outage of the controller.
@@ -139,13 +146,24 @@ impl Watched<'_> {
     fn activations(&self) -> Vec<Layer<'_>> {
         let length = start::length(self.node, self.ctx);
         let watched_at = self.first_outage().unwrap_or(self.ctx.now);
+        let unbooted = self
+            .boot()
+            .and_then(|boot| self.node.software().first_before(boot));
+
         let mut activations = self.node.software().active();
         activations.retain(|Layer { period, .. }| {
             period.transaction == self.watch.transaction
                 || self.watch.subject == WatchSubject::Update
                     && watched_at.duration_since(period.since.0) < length
+                || unbooted.is_some_and(|first| period.since >= first.since)
         });
         activations
+    }
+
+    /// Returns the period that has started the watch, if that is a boot without an update.
+    fn boot(&self) -> Option<&Period> {
+        self.period()
+            .filter(|period| period.change == Change::UnplannedBoot)
     }
 
     fn versions(&self) -> BTreeSet<Version> {
@@ -174,7 +192,7 @@ impl Watched<'_> {
 
     fn is_obsolete(&self) -> bool {
         let (watch, ctx) = (self.watch, self.ctx);
-        if watch.failure.is_some() {
+        if watch.has_failed {
             return true;
         }
         if watch.subject != WatchSubject::Update {
@@ -204,23 +222,16 @@ impl Watched<'_> {
                 && !length.is_zero()
                 && ctx.now.duration_since(start.0) < RESULT_TIMEOUT
         };
-        let has_rolled_back = self
-            .node
-            .evidence()
-            .last()
-            .is_some_and(|period| period.change.rolls_back());
-        is_over && !awaits_sample || has_rolled_back && self.activations().is_empty()
+        is_over && !awaits_sample
     }
 
-    /// Returns true if the node still has the update after which it was degraded, and has not recovered.
+    /// Returns true if a check has started to fail during the watch, and has not passed since.
     fn stays_degraded(&self) -> bool {
         let watch = self.watch;
         watch.degraded_since.is_some()
-            && watch.failure.is_none()
             && watch.hold.is_none()
             && !watch.is_disturbed()
             && self.node.ready
-            && !self.activations().is_empty()
             && self
                 .sample()
                 .is_none_or(|sample| sample.result != SampleResult::Passed(None))
@@ -230,7 +241,7 @@ impl Watched<'_> {
     fn on_release(&self) -> Option<WatchStep> {
         let (watch, versions) = (self.watch, self.versions());
         let was_suspect = match watch.subject {
-            WatchSubject::Update => watch.failure.is_some(),
+            WatchSubject::Update => watch.has_failed,
             WatchSubject::Trial => true,
             WatchSubject::Rollback => false,
         };
@@ -285,8 +296,9 @@ impl Watched<'_> {
         // A further update can have ended the degradation.
         let is_outdated = watch.degraded_since.is_some() && self.sample().is_none();
 
-        (is_awaited || is_outdated || watch.is_disturbed() || now.duration_since(last) >= interval)
-            .then(|| {
+        let is_disturbed = watch.is_disturbed() && !watch.has_failed;
+        (is_awaited || is_outdated || is_disturbed || now.duration_since(last) >= interval).then(
+            || {
                 let references = self
                     .nodes_without_update()
                     .filter(|other| other.ready && !may_be_faulty(other));
@@ -296,7 +308,8 @@ impl Watched<'_> {
                         .map(|other| other.name().to_owned())
                         .collect(),
                 )
-            })
+            },
+        )
     }
 
     fn on_sample(&self) -> Option<WatchStep> {
@@ -308,31 +321,28 @@ impl Watched<'_> {
         let sample = self.sample()?;
         let (failure, message) = match &sample.result {
             SampleResult::Passed(message) => (None, message.as_ref()),
-            SampleResult::Failed(checks) => {
-                (Some((WatchFailure::Unfit, checks)), Some(&checks.message))
+            SampleResult::Failed(checks) => (Some(checks), Some(&checks.message)),
+            SampleResult::Uncompared(checks) if !self.has_faulty_peer() => {
+                (Some(checks), Some(&checks.message))
             }
-            SampleResult::Uncompared(checks) if !self.has_faulty_peer() => (
-                Some((WatchFailure::Uncompared, checks)),
-                Some(&checks.message),
-            ),
             SampleResult::Uncompared(checks) => (None, Some(&checks.message)),
             SampleResult::Unknown(message) => (None, Some(message)),
         };
         watch.message = message.cloned();
-        let is_early = watch.subject == WatchSubject::Update
-            && sample.started_at.duration_since(watch.since.0) < EARLY_PERIOD;
-        match sample.result {
-            SampleResult::Passed(None) => watch.degraded_since = None,
-            SampleResult::Passed(Some(_)) if is_early => {
-                watch.degraded_since.get_or_insert(Time(sample.started_at));
-            }
-            _ => {}
-        }
+        watch.degraded_since = message.map(|_| {
+            let since = self.watch.degraded_since.clone();
+            since.unwrap_or(Time(sample.started_at))
+        });
 
-        if let Some((failure, checks)) = failure {
+        if let Some(checks) = failure
+            && !self.versions().is_empty()
+        {
             let since = watch.failing_since.get_or_insert(Time(sample.started_at)).0;
-            if sample.finished_at.duration_since(since) >= self.patience(failure, since) {
-                return self.fail(failure, PeriodResult::FailedInService, checks, since);
+            let is_compared = matches!(sample.result, SampleResult::Failed(_));
+            if sample.finished_at.duration_since(since) >= self.patience(is_compared, since)
+                && (is_compared || self.has_failed_first(since))
+            {
+                return self.fail(PeriodResult::FailedInService, checks, since);
             }
         } else if self.hides_failure(sample) {
             return None;
@@ -375,12 +385,33 @@ impl Watched<'_> {
         })
     }
 
-    fn patience(&self, failure: WatchFailure, since: Timestamp) -> SignedDuration {
-        let is_starting = self.node.evidence().last().is_some_and(|period| {
-            period.change == Change::UnplannedBoot
-                && since.duration_since(period.since.0) < LONG_FAILURE_TIME
-        });
-        if is_starting || failure == WatchFailure::Uncompared {
+    /// Returns true if no other node has been failing for longer. Without a comparison, only one node at a time
+    /// rolls back. The samples of the other nodes then show whether that has helped.
+    fn has_failed_first(&self, since: Timestamp) -> bool {
+        self.ctx.input.other_nodes(self.node).all(|other| {
+            let theirs =
+                failing_since(other).filter(|_| other.ready && other.transaction().is_none());
+            theirs.is_none_or(|theirs| (since, self.node.name()) < (theirs, other.name()))
+        })
+    }
+
+    fn patience(&self, is_compared: bool, since: Timestamp) -> SignedDuration {
+        if !is_compared
+            && !self
+                .versions()
+                .iter()
+                .any(|v| self.ctx.rules.is_withheld(v))
+        {
+            return PERSON_DELAY;
+        }
+
+        let is_starting = self.boot().is_some()
+            && since.duration_since(self.watch.since.0) < LONG_FAILURE_TIME
+            || self.node.evidence().last().is_some_and(|period| {
+                period.change == Change::UnplannedBoot
+                    && since.duration_since(period.since.0) < LONG_FAILURE_TIME
+            });
+        if !is_compared || is_starting {
             LONG_FAILURE_TIME
         } else {
             FAILURE_TIME
@@ -403,7 +434,6 @@ impl Watched<'_> {
             (WatchSubject::Rollback, SampleResult::Passed(_)) => Some(END),
             _ if overtime < RESULT_TIMEOUT => None,
             _ => self.fail(
-                WatchFailure::Uncompared,
                 PeriodResult::Unsteady,
                 &FailedChecks::unnamed("the checks had no result for a day"),
                 self.watch.since.0,
@@ -414,7 +444,6 @@ impl Watched<'_> {
     /// Ends the watch with a failure that has started at `since`.
     fn fail(
         &self,
-        kind: WatchFailure,
         result: PeriodResult,
         checks: &FailedChecks,
         since: Timestamp,
@@ -430,7 +459,10 @@ impl Watched<'_> {
         let oldest = activations
             .last()
             .map_or(own, |activation| activation.period);
-        let start = if oldest == own {
+        let age = self.watch.since.0.duration_since(oldest.since.0);
+        let start = if oldest == own
+            || self.boot().is_some() && age >= start::length(self.node, self.ctx)
+        {
             &self.watch.since
         } else {
             &oldest.since
@@ -455,7 +487,7 @@ impl Watched<'_> {
         };
 
         let watch = Watch {
-            failure: Some(kind),
+            has_failed: true,
             hold: None,
             ..self.watch.clone()
         };
@@ -505,8 +537,7 @@ impl Watched<'_> {
 
 /// Returns true if a fault or an update of `node` can make the probes of other nodes fail.
 fn may_be_faulty(node: &NodeInput<'_>) -> bool {
-    node.watch()
-        .is_some_and(|watch| watch.failure == Some(WatchFailure::Unfit))
+    node.watch().is_some_and(|watch| watch.has_failed)
         || node.transaction().is_some_and(|t| {
             !t.periods.is_empty() && t.step.drain_mode() != Some(DrainMode::Movable)
         })

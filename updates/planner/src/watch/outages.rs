@@ -4,7 +4,7 @@ use crate::due::undo;
 use crate::node_status::{Hold, hold_reasons};
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{PeriodResult, Watch, WatchFailure, WatchSubject};
+use updates_api::api::{PeriodResult, Watch, WatchSubject};
 use updates_api::{FailedChecks, NodeCordon, SampleResult};
 
 use super::{END, Watched, start, store};
@@ -120,18 +120,11 @@ impl Watched<'_> {
                 .any(|at| (previous - COMMON_CAUSE_WINDOW..=now + MIN_UNREADY_TIME).contains(&at))
         };
 
-        if self.nodes_without_update().any(had_outage) {
+        if self.versions().is_empty() || self.nodes_without_update().any(had_outage) {
             return Some(store(watch));
         }
 
-        let has_steady_node = self.nodes_without_update().any(|other| other.ready);
-        let kind = if has_steady_node {
-            WatchFailure::Unfit
-        } else {
-            WatchFailure::Uncompared
-        };
         self.fail(
-            kind,
             PeriodResult::FailedInService,
             &FailedChecks::named(
                 "uptime",

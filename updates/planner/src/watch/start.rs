@@ -3,8 +3,8 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AvailableUpdate, Baseline, CanaryHold, Period, PeriodResult, RollbackOutcome, SecurityDelays,
-    UpdateTransaction, Version, Watch, WatchSubject, Work,
+    AvailableUpdate, Baseline, CanaryHold, Change, Period, PeriodResult, RollbackOutcome,
+    SecurityDelays, UpdateTransaction, Version, Watch, WatchSubject, Work,
 };
 use updates_api::{PackageId, WindowGate};
 
@@ -38,8 +38,7 @@ pub(crate) fn after_transaction(
             watch
         });
     };
-    let continues =
-        |watch: &Watch| watch.subject != WatchSubject::Update || watch.failure.is_some();
+    let continues = |watch: &Watch| watch.subject != WatchSubject::Update || watch.has_failed;
     if subject == WatchSubject::Update && previous.as_ref().is_some_and(continues) {
         return previous;
     }
@@ -84,9 +83,14 @@ pub(crate) fn after_transaction(
         baseline: if degraded_since.is_some() {
             previous_baseline
         } else if is_probed {
-            t.baseline
-                .clone()
-                .map(|baseline| node_part(baseline, previous_baseline))
+            t.baseline.clone().map(|mut baseline| {
+                // Unlike an update, a boot has its baseline afterwards.
+                let installed = node.software().installed();
+                if t.work == Work::Check && installed.first().is_some_and(|u| u.is_verified) {
+                    baseline.probes.append(&mut baseline.failed_probes);
+                }
+                node_part(baseline, previous_baseline)
+            })
         } else {
             None
         },
@@ -96,7 +100,7 @@ pub(crate) fn after_transaction(
         failing_since: None,
         degraded_since,
         message,
-        failure: None,
+        has_failed: false,
     })
 }
 
@@ -126,7 +130,7 @@ pub(super) fn after_release(
         outage_at: None,
         failing_since: None,
         message: None,
-        failure: None,
+        has_failed: false,
         ..watch.clone()
     })
 }
@@ -151,11 +155,28 @@ fn subject_of<'a>(
             Some((period, WatchSubject::Trial, case.time_to_fail? * 2))
         }
         _ if length(node, ctx).is_zero() => None,
-        _ => Some((
-            *node.software().activated_by(t).first()?,
-            WatchSubject::Update,
-            length(node, ctx),
-        )),
+        [check]
+            if check.change == Change::Check
+                && check.failure.is_none()
+                && node.software().first_boot().is_some() =>
+        {
+            Some((
+                node.software().first_boot()?,
+                WatchSubject::Update,
+                length(node, ctx),
+            ))
+        }
+        periods => {
+            // After a failed update, the watch can only report.
+            let is_unwatched = t.host_modified() && t.failure.is_some() && node.watch().is_none();
+            let failed = is_unwatched.then(|| periods.first()).flatten();
+            let activated = node.software().activated_by(t).first().copied();
+            Some((
+                activated.or(failed)?,
+                WatchSubject::Update,
+                length(node, ctx),
+            ))
+        }
     }
 }
 

@@ -474,7 +474,7 @@ impl Run {
             model.phase(*id).is_some_and(|phase| phase != "Broken")
                 || !node_update(&state, *id)["spec"]["download"].is_null()
                 || waits(*id).any(|wait| wait["announced"].is_null())
-                || !watch(*id)["failingSince"].is_null() && watch(*id)["failure"].is_null()
+                || !watch(*id)["failingSince"].is_null() && watch(*id)["hasFailed"].is_null()
         };
         let has_deadline =
             model.hosts.keys().any(is_updating) || self.processes.busy_hosts().next().is_some();

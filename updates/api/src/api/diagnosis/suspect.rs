@@ -86,12 +86,12 @@ pub struct Ban {
     /// Conditions under which the versions failed.
     #[serde(default)]
     pub symptom: Symptom,
+    /// True if the node had booted with the versions before it failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub after_boot: bool,
     /// Name of the failed check if only a workload has failed, e.g. `Deployment/shop/web`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
-    /// Name of a node on which the rollback of the versions has failed. No other node then rolls back.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failed_rollback: Option<String>,
     /// Human-readable evidence against the versions.
     pub message: String,
 }

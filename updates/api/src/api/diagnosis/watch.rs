@@ -20,7 +20,7 @@ use crate::{BootId, TransactionId, WindowDuration};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Watch {
-    /// ID of the update attempt in `spec.evidence` that has started the watch.
+    /// ID of the update attempt or the boot in `spec.evidence` that has started the watch.
     pub transaction: TransactionId,
     /// Kind of change that is watched.
     #[serde(default)]
@@ -55,8 +55,8 @@ pub struct Watch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub failing_since: Option<Time>,
-    /// Time since which a workload or the Node fails while the probes pass, if that began soon after the
-    /// update. The samples then continue after `until`, but cause no rollback anymore.
+    /// Time since which no sample has passed completely, if that began during the watch. The samples then
+    /// continue after `until`, but cause no rollback anymore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub degraded_since: Option<Time>,
@@ -64,16 +64,15 @@ pub struct Watch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub message: Option<String>,
-    /// Kind of failure that has ended the watch. `spec.evidence` has the details.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "WatchFailure")]
-    pub failure: Option<WatchFailure>,
+    /// True if a failure has ended the watch. `spec.evidence` has the details.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
 }
 
 impl Watch {
     /// Returns true if the node is down or fails a probe.
     pub fn is_disturbed(&self) -> bool {
-        self.down_since.is_some() || self.failing_since.is_some() || self.failure.is_some()
+        self.down_since.is_some() || self.failing_since.is_some() || self.has_failed
     }
 }
 
@@ -99,17 +98,6 @@ choice! {
         Trial = "Trial",
         /// The rollback of such versions. The trial starts after the node has worked without them.
         Rollback = "Rollback",
-    }
-}
-
-choice! {
-    /// The kind of failure that has ended a watch.
-    WatchFailure, "watch failure", "Kind of failure that has ended the watch." {
-        /// Another node works. The node is drained and rolled back at once.
-        #[default]
-        Unfit = "Unfit",
-        /// No other node could be compared. The rollback waits for a maintenance window.
-        Uncompared = "Uncompared",
     }
 }
 

@@ -115,7 +115,7 @@ pub fn installed_updates<'a>(
 /// Removes the periods of one node that precede both its last good boot and its last five updates. At the
 /// size limit, also removes the oldest of the other periods.
 pub(crate) fn limit_size(periods: &mut Vec<Period>) {
-    // The outage of a search counts for up to a day.
+    // The watch covers the updates of a day.
     let is_recent = |period: &Period| {
         periods
             .last()

@@ -153,6 +153,7 @@ impl PeriodResult {
 /// The time from one change of a node until the next change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
 pub struct Period {
     /// Name of the node.
     pub node: String,
@@ -193,9 +194,9 @@ pub struct Period {
     /// Duration of the node checks that passed after a rollback, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_seconds: Option<i64>,
-    /// Seconds from the start of the update attempt until the result. Unset unless an application was down.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub outage_seconds: Option<i64>,
+    /// True if the versions have not run, and the period repeats the failure of their predecessors.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inherited: bool,
     /// Probes that could not run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<Probe>,
@@ -220,7 +221,7 @@ impl Period {
             result: PeriodResult::Pending,
             seconds_until_failure: None,
             check_seconds: None,
-            outage_seconds: None,
+            inherited: false,
             skipped: Vec::new(),
             failure: None,
         }

@@ -43,11 +43,6 @@ pub struct PodMove {
 }
 
 impl PodMove {
-    /// Returns true if the workload has no ready pod while this pod fails.
-    pub fn causes_outage(&self) -> bool {
-        !self.is_extra && self.workload.ready() == 1
-    }
-
     /// Returns the identity under which the evidence records the workload.
     pub fn tested_workload(&self) -> TestedWorkload {
         TestedWorkload {

@@ -301,11 +301,35 @@ fn describe_runs(
         Some(format!("On {node}, {:.400}.", rollback.describe()))
     });
 
-    [installed, rebooted, failed, ineffective, unverified]
-        .into_iter()
-        .flatten()
-        .map(|line| line.replace(char::is_control, " "))
-        .collect()
+    // A rollback after the end of its update is an operation of its own.
+    let has_rolled_back = |run: &UpdateRun| {
+        let rollback = run.rollback.as_ref();
+        from < run.finished_at.0
+            && run.finished_at.0 <= to
+            && rollback.is_some_and(|rollback| rollback.outcome != RollbackOutcome::Impossible)
+    };
+    let nodes: Vec<_> = cluster
+        .reports()
+        .filter(|(_, report)| report.history.iter().any(has_rolled_back))
+        .map(|(node, _)| node)
+        .collect();
+    let rolled_back = (!nodes.is_empty()).then(|| {
+        let nodes = shorten_list(&nodes, MAX_LISTED, ", ");
+        format!("Rolled back an update on {nodes}.")
+    });
+
+    [
+        installed,
+        rolled_back,
+        rebooted,
+        failed,
+        ineffective,
+        unverified,
+    ]
+    .into_iter()
+    .flatten()
+    .map(|line| line.replace(char::is_control, " "))
+    .collect()
 }
 
 /// Names the packages that succeeded, with one sentence for all nodes that have installed the same.

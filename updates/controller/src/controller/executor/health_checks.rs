@@ -36,12 +36,6 @@ impl HealthChecks {
         self.fresh(node)?.result.as_ref()
     }
 
-    /// Returns true if the latest check has found an application of the node without a ready pod.
-    pub(super) fn has_outage(&self, node: &str) -> bool {
-        self.fresh(node)
-            .is_some_and(|check| check.gate.has_outage())
-    }
-
     fn fresh(&self, node: &str) -> Option<&NodeCheck> {
         self.0
             .get(node)
@@ -164,7 +158,7 @@ async fn record_baseline(
         (
             Work::Rollback | Work::Check,
             Some(Watch {
-                failure: Some(_),
+                has_failed: true,
                 baseline: Some(earlier),
                 ..
             }),
@@ -186,7 +180,7 @@ fn pod_start_failure(
             .excluded
             .iter()
             .any(|pattern| pattern.matches(Probe::PodStart.as_str()))
-        || transaction.work == Work::Rollback
+        || matches!(transaction.work, Work::Rollback | Work::Check)
         || transaction.request.is_some();
     if may_start {
         return None;

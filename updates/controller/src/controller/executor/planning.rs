@@ -81,7 +81,6 @@ fn input_nodes<'c>(
         drain_observation: executor.drain_observations.get(name),
         baseline: executor.health.baseline(name),
         health: executor.health.result(name),
-        has_outage: executor.health.has_outage(name),
         moves: executor.moves.observation(name),
         sample: executor.watches.latest(name),
         job: executor.job_observations.get(name),

@@ -33,7 +33,7 @@ impl Watches {
     /// Forgets the samples of the nodes that are not watched, not ready or being updated.
     pub(super) fn retain(&mut self, cluster: &ObservedCluster) {
         let is_sampled = |name: &String| {
-            watch_of(cluster, name).is_some_and(|watch| watch.failure.is_none())
+            watch_of(cluster, name).is_some()
                 && transaction_of(cluster, name).is_none()
                 && cluster.nodes.get(name).is_some_and(|node| node.ready)
         };

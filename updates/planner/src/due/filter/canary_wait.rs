@@ -277,6 +277,7 @@ pub(crate) fn first_in_order<'a>(
         .min_by_key(|node| {
             (
                 rules.node_scope(node).group.wave,
+                node.software().fails_without_update(),
                 Rank::of(node),
                 node.status().is_some_and(|status| status.has_vip),
                 node.name(),

@@ -6,7 +6,7 @@ use jiff::SignedDuration;
 use updates_api::api::{BlockCause, Drain, Reason};
 
 use super::{Assessor, PackageBuilds};
-use crate::due::recall::{Recall, Urgency};
+use crate::due::recall::Recall;
 use crate::node_status::Cause;
 use crate::start::gates;
 use crate::wait::{GRACE_PERIOD, OPERATION_GRACE_PERIOD, Wait};
@@ -82,12 +82,12 @@ impl Assessor<'_> {
         let package = recall.package;
         let obstacle = recall.obstacle(self.node, self.input);
 
-        let state = match (recall.urgency, &obstacle) {
-            (Urgency::Never, _) => "and stays, because it has not failed there".to_owned(),
+        let state = match (recall.has_symptom, &obstacle) {
+            (false, _) => "and stays, because it has not failed there".to_owned(),
             (_, None) => "and will be rolled back".to_owned(),
             (_, Some(obstacle)) => format!("but {obstacle}"),
         };
-        let reboots = if recall.prevents_reboot() {
+        let reboots = if recall.prevents_reboot {
             " The version fails after a boot, so only `smartup reboot NODE` reboots these nodes."
         } else {
             ""
@@ -101,7 +101,7 @@ impl Assessor<'_> {
                 Reason::Banned,
                 &format!("{package} is still installed, {state}"),
             )
-            .needs_action(recall.urgency != Urgency::Never && obstacle.is_some())
+            .needs_action(recall.prevents_reboot || recall.has_symptom && obstacle.is_some())
         }
     }
 

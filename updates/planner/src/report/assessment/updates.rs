@@ -1,6 +1,6 @@
 //! Reports what the earlier updates of a node show, and how they are connected to failing workloads.
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use updates_api::RecoveryWait;
 use updates_api::api::{PeriodResult, Reason, Version, WatchSubject, describe_versions};
 
@@ -10,6 +10,7 @@ use crate::due::undo;
 use crate::input::software;
 use crate::node_status::Cause;
 use crate::wait::GRACE_PERIOD;
+use crate::watch::{LONG_FAILURE_TIME, PERSON_DELAY, failing_since};
 
 impl Assessor<'_> {
     /// Returns a failure after the last update, or the checks that do not pass during its watch.
@@ -41,78 +42,53 @@ impl Assessor<'_> {
                 describe_versions(&period.versions),
                 period.failure.as_ref()?.message
             );
-            let starts_soon =
-                undo::is_unfit(
-                    self.node,
-                    period,
-                    &self.input.rollout_statuses.diagnosis.evidence,
-                ) || !matches!(self.scope.group.gate, updates_api::WindowGate::Closed(_));
             return Some(Cause {
                 remedy: Some(format!(
                     "To roll the update back now, run `smartup updates rollback {name}`."
                 )),
                 since: Some(period.since.0),
-                grace_period: Some(if starts_soon {
-                    GRACE_PERIOD
-                } else {
-                    SignedDuration::ZERO
+                // A node that has failed for an hour has called a person already.
+                grace_period: Some(match &watch.failing_since {
+                    Some(since) if period.since.0.duration_since(since.0) >= PERSON_DELAY => {
+                        SignedDuration::ZERO
+                    }
+                    _ => GRACE_PERIOD,
                 }),
                 ..Cause::new(Reason::HealthCheckFailed, &message)
             });
         }
 
-        if let Some(outage) = &watch.outage_at
-            && self.has_separate_outage(outage.0)
-        {
-            return Some(Cause {
-                remedy: Some("Check the logs of the hosts. If the update is the cause, run `smartup updates rollback NODE`.".into()),
-                ..Cause::new(Reason::HealthCheckFailed, "several nodes have gone down at different times since their update").needs_action(true)
-            });
-        }
-
-        let checks = watch.message.as_ref()?;
-        if watch.subject == WatchSubject::Rollback {
-            return Some(Cause {
-                remedy: Some(format!("Check {name}.")),
-                ..Cause::new(
-                    None,
-                    &format!("A check does not pass on {name} after its rollback ({checks})"),
-                )
-            });
-        }
-
-        let update = software::describe(self.node.software().active().first()?, self.rules.spec);
-        if let Some(since) = &watch.degraded_since {
-            return Some(Cause {
-                remedy: Some(format!(
+        let (checks, since) = (watch.message.as_ref()?, watch.degraded_since.as_ref()?.0);
+        let (message, remedy) = match self.node.software().active().first() {
+            Some(update) if watch.subject != WatchSubject::Rollback => (
+                format!(
+                    "the node got {} ({checks})",
+                    software::describe(update, self.rules.spec)
+                ),
+                format!(
                     "If the update is the cause, run `smartup updates rollback {name}`. Otherwise, repair what fails, or add it to `healthChecks.excluded`."
-                )),
-                since: Some(since.0),
-                grace_period: Some(GRACE_PERIOD),
-                ..Cause::new(
-                    Reason::Degraded,
-                    &format!("the node got {update} ({checks})"),
-                )
-            });
-        }
+                ),
+            ),
+            _ => (
+                format!("the node has rolled back ({checks})"),
+                "Repair what fails, or add it to `healthChecks.excluded`.".to_owned(),
+            ),
+        };
 
+        // A comparison with another node ends a failure of the probes earlier, with a rollback.
+        let (grace_period, next) = match failing_since(self.node) {
+            Some(_) => (
+                LONG_FAILURE_TIME * 2,
+                " If the probes fail for an hour, one node rolls back by itself.",
+            ),
+            None => (PERSON_DELAY, ""),
+        };
         Some(Cause {
-            remedy: Some(format!(
-                "If that update is the cause, run `smartup updates rollback {name}`."
-            )),
-            ..Cause::new(
-                None,
-                &format!("A check does not pass on {name}, which got {update} ({checks})"),
-            )
+            remedy: Some(remedy + next),
+            since: Some(since),
+            grace_period: Some(grace_period),
+            ..Cause::new(Reason::Degraded, &message)
         })
-    }
-
-    /// Returns true if another watched node has had an outage that shares no power cut with the one `at`.
-    fn has_separate_outage(&self, at: Timestamp) -> bool {
-        self.input
-            .other_nodes(self.node)
-            .filter_map(|other| other.watch()?.outage_at.as_ref())
-            .any(|other| other.0.duration_since(at).abs() > GRACE_PERIOD)
     }
 
     /// Returns a sentence that names the last update of a node on which the workload of `wait` fails.

@@ -201,6 +201,18 @@ fn unobserved_cause<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str
     (!nodes.is_empty()).then_some((cause, nodes))
 }
 
+/// Returns the name of a package that both `ban` and another one of the `bans` have.
+fn repeated_package<'a>(ban: &'a Ban, bans: &[Ban]) -> Option<&'a str> {
+    let others = bans.iter().filter(|other| *other != ban);
+    let others = others
+        .flat_map(|other| &other.versions)
+        .filter_map(Version::os_package);
+
+    let mut packages = ban.versions.iter().filter_map(Version::os_package);
+    let package = packages.find(|own| others.clone().any(|other| other.is_same_package(own)))?;
+    Some(package.name())
+}
+
 /// Returns the banned versions and the excluded fixes, with the nodes that lack a fix for that reason.
 fn bans<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
     let spec = input.spec.ok()?;
@@ -250,10 +262,18 @@ fn bans<'a>(input: &OverviewInput<'a>) -> Option<(Cause, Vec<&'a str>)> {
         let subject = if versions.len() == 1 { "It" } else { newest };
         message = format!("{message}. {subject} was tested on {node}: {reason}");
     }
+    let next = match newest_ban {
+        None => "The next version of the package is installed as usual.".to_owned(),
+        Some(ban) => match repeated_package(ban, &input.diagnosis.bans) {
+            Some(name) => format!(
+                "An earlier version is also banned. To skip all further versions, add {name} to `excludedPackages`."
+            ),
+            None => "One node tries the next version of the package first.".to_owned(),
+        },
+    };
     let cause = Cause {
         remedy: Some(format!(
-            "The next version of the package is installed as usual. To lift the ban, run `smartup \
-             updates unban {newest}`."
+            "{next} To lift the ban, run `smartup updates unban {newest}`."
         )),
         ..Cause::new(Reason::Banned, &message)
     };

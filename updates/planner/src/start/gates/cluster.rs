@@ -54,6 +54,21 @@ pub(super) fn unhealthy_group(
     Some(wait(message).with_remedy("Repair that node, or run `smartup updates suspend NODE`."))
 }
 
+pub(super) fn failing_watch(goal: &Goal<'_>) -> Option<Wait> {
+    if !goal.is_update_due() || goal.is_requested {
+        return None;
+    }
+
+    let failing = goal
+        .survey
+        .failing
+        .iter()
+        .filter_map(|name| goal.ctx.nodes.get(name));
+    let mut failing = failing.filter(|other| other.name() != goal.node.name());
+    let other = failing.find(|other| other.software().runs_any(&goal.node.software().lacking()))?;
+    Some(Wait::after(Reason::WaitingForCanary, other.name()))
+}
+
 pub(super) fn outages(goal: &Goal<'_>) -> Option<Wait> {
     let halt = goal.ctx.outages.halt?;
     let passes = goal.is_rollback() || matches!(goal.task, Some(NodeTask::Check));

@@ -39,7 +39,7 @@ enum Nodes {
 type Gate = (fn(&Goal<'_>) -> Option<Wait>, Nodes, Holds);
 
 /// Each comment has the cause, the end of the wait, and the time at which a person is called.
-const GATES: [Gate; 21] = [
+const GATES: [Gate; 22] = [
     // The cluster or the node is suspended, or a setting is invalid. Until the end of the suspension, if it
     // has one. Otherwise calls: at once for a due security fix or an invalid setting, and five weeks after any
     // other update has appeared.
@@ -98,7 +98,11 @@ const GATES: [Gate; 21] = [
     (cluster::health, Nodes::Idle, Start),
     // An earlier group has become unhealthy in this pass. Calls after a day.
     (cluster::failing_group, Nodes::Idle, Start),
-    // The watch of the node's last trial or rollback has no result yet. Until the end of that watch.
+    // Another node runs a version that this node lacks, and fails a probe in its watch. After that node, which
+    // recovers or rolls back within an hour. A request passes.
+    (cluster::failing_watch, Nodes::Idle, Start),
+    // The watch of the node's last trial or rollback has no result yet, or a probe fails in its watch. Until the
+    // result of that watch.
     (schedule::own_watch, Nodes::Idle, Start),
     // `healthChecks.settleTime` has not passed since the last update of any node. Until that time.
     (schedule::settle_time, Nodes::Idle, Start),

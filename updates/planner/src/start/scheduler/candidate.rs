@@ -81,8 +81,15 @@ impl<'c> UpdateCandidate<'c> {
         updates.into_iter().flatten().chain(task)
     }
 
+    /// Returns true if the other nodes go first. A drain that is blocked again can use up the window, and a node
+    /// that fails by itself is no canary.
+    pub(super) fn comes_last(&self) -> bool {
+        let is_sick = self.node.software().fails_without_update();
+        self.retries_drain() || is_sick && self.task.is_none() && !self.is_requested
+    }
+
     /// Returns true if the node would repeat a blocked drain without a request.
-    pub(super) fn retries_drain(&self) -> bool {
+    fn retries_drain(&self) -> bool {
         // Every installation is followed by a pending reboot, even during the backoff.
         let reboots = || self.task.is_none() && eligibility::needs_reboot(self.status, self.scope);
         self.node.blocked_drain().is_some()

@@ -220,7 +220,7 @@ fn order_candidates<'c>(
         let missed_window =
             candidate.refusal.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
         let has_had_its_turn = gates::earlier_reboot(candidate.goal).is_some();
-        if !is_blocked && !missed_window && !has_had_its_turn && !candidate.retries_drain() {
+        if !is_blocked && !missed_window && !has_had_its_turn && !candidate.comes_last() {
             able.insert(candidate.at);
             let is_closed = candidate.awaits_window();
             let due = candidate.versions();
@@ -243,12 +243,11 @@ fn order_candidates<'c>(
         candidate.order_hold = order.order_hold(candidate.node, candidate.versions());
     }
 
-    // A drain that is blocked again can use up the window, so that attempt comes last.
     let first = candidates
         .iter()
         .find(|c| able.contains(&c.at) && c.refusal.is_none() && c.order_hold.is_none());
     if let Some(first) = first.map(|first| first.goal.node.name()) {
-        for candidate in candidates.iter_mut().filter(|c| c.retries_drain()) {
+        for candidate in candidates.iter_mut().filter(|c| c.comes_last()) {
             candidate.order_hold = Some(Wait::after(Reason::Queued, first));
         }
     }

@@ -26,7 +26,7 @@ pub(super) struct StartBudget<'i> {
     busy: Option<&'i str>,
     /// True if a server has an update in progress.
     server: bool,
-    /// Number of rollbacks in progress. Nodes roll back a banned version one at a time.
+    /// Number of rollbacks in progress. Nodes roll back one at a time.
     rollbacks: usize,
     /// Names of the upgrade Plans in progress, with one entry for each node that runs a Plan.
     plans: Vec<&'i str>,
@@ -71,7 +71,7 @@ impl<'i> StartBudget<'i> {
             server: counted().filter(busy).any(|node| node.server),
             rollbacks: counted()
                 .filter_map(NodeInput::transaction)
-                .filter(|t| t.work == Work::Rollback)
+                .filter(|t| t.work == Work::Rollback && !t.is_broken())
                 .count(),
             plans: counted().filter_map(plan_of).collect(),
             server_plan: nodes
@@ -120,8 +120,10 @@ impl<'i> StartBudget<'i> {
         let mut passed_over = None;
         let mut behind_canary = BTreeSet::new();
         for (index, candidate) in candidates.iter().enumerate() {
-            if started.len() >= self.free {
-                break;
+            // An unfit node is unavailable already.
+            let needs_room = !candidate.is_unfit();
+            if needs_room && started.len() >= self.free {
+                continue;
             }
             if candidate.awaits_download() || candidate.order_hold.is_some() {
                 continue;
@@ -147,9 +149,9 @@ impl<'i> StartBudget<'i> {
             );
             if started.contains(&index)
                 || (is_recall && self.rollbacks > 0)
-                || (candidate.node.server && self.server)
+                || needs_room
+                    && (candidate.node.server && self.server || self.is_group_held(candidate))
                 || self.is_plan_held(candidate)
-                || self.is_group_held(candidate)
             {
                 self.groups
                     .pass_over(candidate.node, candidate.task.is_none(), ctx);

@@ -115,5 +115,5 @@ fn the_late_report_of_a_crash_is_no_second_outage() {
         watch.outage_at = Some(minutes_ago(1));
     });
     node.update.status.as_mut().unwrap().crashed_at = Some(minutes_ago(2));
-    assert_eq!(stored_watch(node).failure, None);
+    assert!(!stored_watch(node).has_failed);
 }
