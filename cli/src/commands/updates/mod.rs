@@ -84,8 +84,8 @@ Examples:
     /// Pause updates for the cluster or for specific nodes
     ///
     /// No new update starts until you run `smartup updates resume`. Updates in progress continue,
-    /// unless you pass --abort. An update that has already modified its host always runs to
-    /// completion.
+    /// unless you pass --abort. Then only a running installation ends, and the command lists the
+    /// nodes that are still busy or cordoned.
     #[command(after_help = "\
 Examples:
   # Pause updates for the whole cluster
