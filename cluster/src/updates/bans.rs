@@ -13,7 +13,7 @@ use system::{Error, Result};
 use updates_api::api::{DiagnosisStatus, NodeUpdate, UpdateManagerSpec, Version};
 use updates_api::edit::ManagerEdit;
 use updates_api::names::{INSTANCE, RELEASE_ANNOTATION};
-use updates_api::{BanLists, BannedPackages, UpdateItem, suggest_item, time_format};
+use updates_api::{BanLists, BannedPackages, Restrictions, UpdateItem, suggest_item, time_format};
 
 use super::client::{UpdateObjects, missing_manager};
 use super::edits::patch_manager;
@@ -155,10 +155,16 @@ fn available_items(updates: Vec<NodeUpdate>) -> BTreeSet<UpdateItem> {
 /// cannot parse.
 fn ban_entries(manager: &Value) -> impl Iterator<Item = (&'static str, String)> {
     let BanLists { packages, patches } = spec_of(manager);
+    let of_commands = Restrictions::of_manager(manager).bans.into_iter();
+
     packages
         .into_iter()
         .map(|text| ("package", text))
         .chain(patches.into_iter().map(|text| ("live patch", text)))
+        .chain(of_commands.map(|text| match text.parse() {
+            Ok(UpdateItem::Patch(_)) => ("live patch", text),
+            _ => ("package", text),
+        }))
 }
 
 /// The time, node and evidence of an automatic ban or of a suspect.
@@ -469,6 +475,7 @@ mod tests {
         let describe =
             |manager| describe_bans(&list_withheld(&manager, &diagnosis), &TimeZone::UTC);
         insta::assert_snapshot!(describe(json!({
+            "metadata": { "annotations": { updates_api::names::BANS_ANNOTATION: "123-4-r5 123-4-r6" } },
             "spec": { "bannedPackages": ["not a package"], "bannedPatches": ["123-4-r5"] },
         })), @"
         ITEM                        KIND         STATE     SINCE
@@ -476,6 +483,7 @@ mod tests {
           h4: the host rebooted
         not a package               package      banned    -
         123-4-r5                    live patch   banned    -
+        123-4-r6                    live patch   banned    -
         kernel/6.2                  kernel       suspect   Sun 2026-11-22 12:00 UTC
           h1: the installation failed
         ");

@@ -353,12 +353,17 @@ impl UpdateObjects {
     /// # Errors
     /// Fails if the `UpdateManager` does not exist, or if the API request fails.
     pub async fn read_manager(&self) -> Result<StoredManager> {
+        self.get_manager().await.map(stored_manager)
+    }
+
+    /// Reads the `UpdateManager` with its managed fields.
+    pub(super) async fn get_manager(&self) -> Result<DynamicObject> {
         let found = self
             .managers
             .get_opt(INSTANCE)
             .await
             .map_err(|e| api_error("cannot read the UpdateManager", e))?;
-        found.map(stored_manager).ok_or_else(missing_manager)
+        found.ok_or_else(missing_manager)
     }
 
     /// Lists the valid `NodeUpdate` objects. Treat a node without an entry as unknown.

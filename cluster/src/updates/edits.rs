@@ -1,5 +1,7 @@
 //! Applies edits to the `UpdateManager` and to node labels without overwriting concurrent changes.
 
+use jiff::Timestamp;
+use serde_json::json;
 use system::{Error, Result};
 use updates_api::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_labels};
 use updates_api::names::INSTANCE;
@@ -15,15 +17,17 @@ const MAX_ATTEMPTS: usize = 10;
 /// `report` receives a description of each change.
 ///
 /// # Errors
-/// Fails if an edit is invalid, if the API server rejects the patch, or if all attempts conflict.
+/// Refuses if a tool owns a field that would have to change. Fails if an edit is invalid, if the API
+/// server rejects the patch, or if all attempts conflict.
 pub async fn patch_manager(
     objects: &UpdateObjects,
     edits: &[ManagerEdit],
     report: impl Fn(&str),
 ) -> Result<()> {
     for _ in 0..MAX_ATTEMPTS {
-        let before = objects.read_manager().await?.json;
-        let edited = apply_edits(&before, edits).map_err(refusal_error)?;
+        let before = json!(objects.get_manager().await?);
+        let edited =
+            apply_edits(&before, edits, Timestamp::now()).map_err(|e| refusal_error(&e))?;
 
         if let Some(patch) = &edited.patch {
             let patched = objects.patch(&objects.managers, INSTANCE, patch).await?;
@@ -85,9 +89,12 @@ fn report_changes(objects: &UpdateObjects, changes: &[String], report: impl Fn(&
     }
 }
 
-fn refusal_error(refusal: EditRefusal) -> Error {
-    let error = Error::invalid(refusal.message);
-    match refusal.hint {
+fn refusal_error(refusal: &EditRefusal) -> Error {
+    let error = match refusal {
+        EditRefusal::NotBanned { .. } => Error::invalid(refusal.to_string()),
+        EditRefusal::Owned { .. } => Error::refused(refusal.to_string()),
+    };
+    match refusal.hint() {
         Some(hint) => error.hint(hint),
         None => error,
     }

@@ -16,9 +16,10 @@ use updates_api::api::{BlockedUpdate, NodeUpdate, UpdateManagerSpec, UpdateManag
 /// The cluster's `UpdateManager`, whose spec or status can be invalid.
 #[derive(Debug)]
 pub struct StoredManager {
-    /// The unmodified object, for `-o json` and for edits.
+    /// The unmodified object, for `-o json`.
     pub json: Value,
     pub(super) metadata: ObjectMeta,
+    /// The settings in force, including the suspension and the bans of the commands.
     pub spec: StoredSpec,
     status: Result<UpdateManagerStatus>,
 }
@@ -33,7 +34,7 @@ impl StoredManager {
 
         Self {
             metadata: metadata_of(&json),
-            spec: StoredSpec::parse(&json["spec"]),
+            spec: StoredSpec::in_force(&json),
             status: status.map(Option::unwrap_or_default),
             json,
         }

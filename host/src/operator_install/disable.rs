@@ -17,6 +17,7 @@ use updates_api::names;
 use updates_installer::ManifestOptions;
 
 use super::api::ApiObjects;
+use super::emergency_stop::stop_updates;
 use super::labels::{UpdateLabels, classify_labels};
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::notify_secret::{read_secret, secret_object};
@@ -234,25 +235,13 @@ fn defined_kind(crd: &DynamicObject) -> Result<Option<GroupVersionKind>> {
 /// their nodes to finish. The function does not wait for the updates of `Broken` nodes, which never
 /// finish on their own.
 async fn suspend_and_await_updates(objects: &ApiObjects<'_>) -> Result<()> {
-    // A vendor's operator does not serve these kinds, so its updates in progress cannot be
-    // detected.
-    let (Some(managers), Some(updates)) = (
-        operator_api(objects, "UpdateManager").await?,
-        operator_api(objects, "NodeUpdate").await?,
-    ) else {
+    // A vendor's operator does not serve this kind, so its updates in progress cannot be detected.
+    let Some(updates) = operator_api(objects, "NodeUpdate").await? else {
         return Ok(());
     };
 
-    let params = PatchParams::default();
-    let suspend =
-        Patch::Merge(json!({ "spec": { "suspend": true, "suspension": { "abort": true } } }));
-    let suspended = objects.retry_request("suspending updates", async || {
-        match managers.patch(names::INSTANCE, &params, &suspend).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-            other => other.map(drop),
-        }
-    });
-    suspended.await?;
+    let stop = async || stop_updates(&objects.client).await;
+    objects.retry_request("suspending updates", stop).await?;
 
     // Each node that is being updated holds a Lease. Listing the Leases is cheap, because the
     // Leases are few and small.

@@ -3,6 +3,7 @@
 mod api;
 mod deployment_status;
 mod disable;
+mod emergency_stop;
 mod enable;
 mod enable_result;
 mod first_verdict;

@@ -21,8 +21,8 @@ use updates_api::edit::{ManagerEdit, apply_edits};
 use updates_api::{
     AlertPattern, BootId, CronSchedule, HealthExpression, HostCommand, HostPath, IntOrPercent,
     LabelValue, MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, NodeRequest,
-    NotifyTemplate, PackageId, PatchName, PodSelector, PublicationDates, ServiceName,
-    TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration, WindowGate, window_gate,
+    NotifyTemplate, PackageId, PatchName, PodSelector, PublicationDates, ServiceName, TimeZoneName,
+    UpdateItem, UpdateStage, WebUrl, WindowDuration, WindowGate, window_gate,
 };
 use updates_health::compare::ProbeResults;
 use updates_planner::node_status::StatusInput;
@@ -181,12 +181,18 @@ fn edits(json: &str) {
         ManagerEdit::Suspend,
         ManagerEdit::SuspendAndAbort,
     ];
-    let Ok(edited) = apply_edits(&manager, &edits) else {
+    let now = jiff::Timestamp::UNIX_EPOCH;
+    let Ok(edited) = apply_edits(&manager, &edits, now) else {
         return;
     };
-    if let (Some(patch), Some(object)) = (edited.patch, manager.as_object_mut()) {
-        merge(object.entry("spec").or_insert(Value::Null), &patch["spec"]);
-        let repeated = apply_edits(&manager, &edits).expect("the same edits succeeded before");
+    // The API server stores only strings as annotations.
+    let annotations = manager["metadata"]["annotations"].as_object();
+    let is_storable = annotations.is_none_or(|all| all.values().all(Value::is_string));
+    if let Some(patch) = edited.patch
+        && is_storable
+    {
+        merge(&mut manager, &patch);
+        let repeated = apply_edits(&manager, &edits, now).expect("the same edits succeeded before");
         assert_eq!(repeated.patch, None);
     }
 }

@@ -238,7 +238,14 @@ fn check_repeated_runs(h1: &Host) -> Result<()> {
     smartup_ok(h1, &["updates", "suspend"])?;
     let report = json_report(h1, &["enable-updates", "--yes"])?;
     ensure!(report["changed"] == json!([]), "{report:#}");
-    ensure!(get(h1, "updatemanager default")?["spec"]["suspend"] == true);
+    let is_suspended = || -> Result<bool> {
+        Ok(
+            updates_api::StoredSpec::in_force(&get(h1, "updatemanager default")?)
+                .valid
+                .suspend,
+        )
+    };
+    ensure!(is_suspended()?);
 
     // An UpdateManager manifest from the user overrides the settings, and the Job of an older
     // version is deleted.
@@ -255,7 +262,12 @@ fn check_repeated_runs(h1: &Host) -> Result<()> {
         &["enable-updates", "--yes", "--update-manager=/root/um.yaml"],
     )?;
     ensure!(has_entry(&report["deleted"], &[OLD_JOB]), "{report:#}");
-    ensure!(get(h1, "updatemanager default")?["spec"]["suspend"] == false);
+    ensure!(
+        is_suspended()?,
+        "a manifest must not end the suspension of a command"
+    );
+    smartup_ok(h1, &["updates", "resume"])?;
+    ensure!(!is_suspended()?);
     ensure!(
         may_delete_pods(h1)?,
         "drain.disableEviction requires permission to delete pods"

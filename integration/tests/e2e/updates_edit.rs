@@ -69,6 +69,14 @@ fn spec(host: &Host) -> Result<Value> {
     Ok(object["spec"].clone())
 }
 
+/// Returns the valid settings in force, which include the suspension and the bans of the commands.
+fn settings(host: &Host) -> Result<Value> {
+    let object: Value = serde_json::from_str(&host.sh(&format!(
+        "kubectl {NAMESPACE_FLAG} get updatemanagers default -o json"
+    ))?)?;
+    Ok(json!(updates_api::StoredSpec::in_force(&object).valid))
+}
+
 fn label(host: &Host, key: &str) -> Result<Value> {
     let node: Value = serde_json::from_str(&host.sh("kubectl get node h1 -o json")?)?;
     Ok(node["metadata"]["labels"][key].clone())
@@ -179,9 +187,9 @@ fn check_bans(host: &Host) -> Result<()> {
     let mut transcript = Transcript::new(host);
     // No node lists available updates yet, so every well-formed name is accepted.
     transcript.run("ban bash-4.2.46-34.vl7.x86_64 123-4-r5")?;
-    let from_smartup = spec(host)?;
+    let from_smartup = settings(host)?;
     host.sh(r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"bannedPackages":["bash-4.2.46-34.vl7.x86_64"],"bannedPatches":["123-4-r5"]}}'"#)?;
-    assert_eq!(spec(host)?, from_smartup);
+    assert_eq!(settings(host)?, from_smartup);
     let update = json!({
         "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "NodeUpdate", "metadata": metadata("h1"),
         "spec": { "stage": "slow", "requestedStage": "auto", "check": "none" },
@@ -286,7 +294,13 @@ fn check_suspend_and_requests(host: &Host) -> Result<()> {
     transcript.run("resume h1")?;
     assert_eq!(label(host, updates_api::names::SUSPEND_LABEL)?, Value::Null);
     transcript.run("suspend")?;
-    assert_eq!(spec(host)?["suspend"], true);
+    assert_eq!(settings(host)?["suspend"], true);
+    assert_eq!(spec(host)?["suspend"], false);
+    host.sh(r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"suspend":true}}'"#)?;
+    transcript.run("resume")?;
+    assert_eq!(settings(host)?["suspend"], false);
+    host.sh(r#"kubectl -n vz-maintenance-operator patch updatemanagers default --field-manager=helm --type=merge -p '{"spec":{"suspend":true}}'"#)?;
+    transcript.run("resume")?;
     host.sh(r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"suspend":false}}'"#)?;
     transcript.run("resume")?;
 
@@ -310,6 +324,11 @@ fn check_suspend_and_requests(host: &Host) -> Result<()> {
     [0] h1 resumed
     $ suspend
     [0] updates suspended for the cluster
+    $ resume
+    [0] updates resumed
+    $ resume
+    [4] error: cannot resume updates: helm manages spec.suspend of the UpdateManager
+    hint: change spec.suspend in the values or the manifest that helm applies, and then run this command again
     $ resume
     [0] updates are not suspended for the cluster
     $ check
@@ -386,7 +405,7 @@ fn check_concurrent_writes(host: &Host) -> Result<()> {
         while writer.line()?.is_some() {}
         assert_eq!(writer.wait()?, 0);
     }
-    let mut banned: Vec<_> = spec(host)?["bannedPatches"]
+    let mut banned: Vec<_> = settings(host)?["bannedPatches"]
         .as_array()
         .into_iter()
         .flatten()
@@ -421,8 +440,7 @@ fn check_invalid_objects(host: &Host) -> Result<()> {
     }
 
     host.sh("smartup updates suspend --abort")?;
-    let stopped = spec(host)?;
-    assert_eq!(stopped["suspension"]["abort"], true);
-    assert_eq!(stopped["maintenanceWindows"], windows);
+    assert_eq!(settings(host)?["suspension"]["abort"], true);
+    assert_eq!(spec(host)?["maintenanceWindows"], windows);
     Ok(())
 }

@@ -5,17 +5,22 @@
 //! was read. The API server rejects the patch if another writer has changed the object, and the
 //! caller then repeats the edit on the current object. Invalid settings and unknown fields are
 //! preserved.
+//!
+//! An edit adds a suspension or a ban only to the [`Restrictions`]. An edit changes the spec only to
+//! lift an entry or to add an approval, and only if no tool owns that field.
+
+mod owners;
 
 use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use crate::api::UpdateManagerSpec;
+use crate::api::{ApprovedUpdates, UpdateManagerSpec};
 use crate::maintenance_window::suspension::{label_end, label_value};
 use crate::names::SUSPEND_LABEL;
 use crate::stored_spec::{StoredSpec, changed_fields};
 use crate::time_format::in_utc;
-use crate::{BootId, UpdateItem};
+use crate::{BootId, Restrictions, Suspension, UpdateItem};
+use owners::Owners;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerEdit {
@@ -30,8 +35,7 @@ pub enum ManagerEdit {
     /// Suspends updates for the cluster, and aborts the updates that have not modified their host
     /// yet.
     SuspendAndAbort,
-    /// Resumes updates for the cluster by clearing `suspend`, `suspension.until` and
-    /// `suspension.abort`.
+    /// Resumes updates for the cluster, whether the spec or an annotation suspends them.
     Resume,
     /// Approves a package or live patch for installation with `approval: manual`.
     Approve(UpdateItem),
@@ -49,122 +53,265 @@ pub struct EditResult {
     pub messages: Vec<String>,
 }
 
-/// Error for an edit of the `UpdateManager` spec that cannot be applied.
+/// The reason why an edit of the `UpdateManager` cannot be applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct EditRefusal {
-    /// Message for the user that describes why the edit was refused.
-    pub message: String,
-    /// Suggestion for how to correct the refused edit, if any.
-    pub hint: Option<String>,
+pub enum EditRefusal {
+    #[error("{item} is not banned")]
+    NotBanned {
+        item: UpdateItem,
+        /// The most similar banned item.
+        near: Option<UpdateItem>,
+    },
+    /// A tool would revert the edit, or fail with a conflict.
+    #[error("cannot {action}: {tool} manages {field} of the UpdateManager")]
+    Owned {
+        action: String,
+        /// The name of the field manager, such as `helm` or `argocd-controller`.
+        tool: String,
+        field: &'static str,
+    },
+}
+
+impl EditRefusal {
+    pub fn hint(&self) -> Option<String> {
+        match self {
+            Self::NotBanned { near, .. } => Some(format!("did you mean {}?", near.as_ref()?)),
+            Self::Owned { tool, field, .. } => Some(format!(
+                "change {field} in the values or the manifest that {tool} applies, and then run \
+                 this command again"
+            )),
+        }
+    }
 }
 
 /// Computes a single merge patch that applies all `edits` to `manager`, the JSON of an
-/// `UpdateManager`.
+/// `UpdateManager` with its managed fields.
 ///
 /// # Errors
-/// Fails if a ban to remove does not exist. No edit is applied in that case.
-pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult, EditRefusal> {
-    let before = StoredSpec::parse(&manager["spec"]).valid;
-    let mut after = before.clone();
+/// Fails if a ban to remove does not exist, or if a tool owns a field that would have to change. No
+/// edit is applied in that case.
+pub fn apply_edits(
+    manager: &Value,
+    edits: &[ManagerEdit],
+    now: Timestamp,
+) -> Result<EditResult, EditRefusal> {
+    let spec = StoredSpec::parse(&manager["spec"]).valid;
+    let restrictions = Restrictions::of_manager(manager);
+    let mut editor = Editor {
+        spec: spec.clone(),
+        restrictions: restrictions.clone(),
+        owners: Owners::of(manager),
+        now,
+    };
     let messages = edits
         .iter()
-        .map(|edit| apply_edit(&mut after, edit))
+        .map(|edit| editor.apply(edit))
         .collect::<Result<Vec<_>, _>>()?;
 
-    let changed = changed_fields(&manager["spec"], &before, &after);
+    let fields = changed_fields(&manager["spec"], &spec, &editor.spec);
+    let before = restrictions.annotations();
+    let annotations: Map<_, _> = editor
+        .restrictions
+        .annotations()
+        .into_iter()
+        .filter(|annotation| !before.contains(annotation))
+        .map(|(name, value)| (name.to_owned(), value))
+        .collect();
+
     let version = &manager["metadata"]["resourceVersion"];
-    let patch = (!changed.is_empty())
-        .then(|| json!({ "metadata": { "resourceVersion": version }, "spec": changed }));
+    let metadata = json!({ "resourceVersion": version, "annotations": annotations });
+    let patch = if fields.is_empty() {
+        (!annotations.is_empty()).then(|| json!({ "metadata": metadata }))
+    } else {
+        Some(json!({ "metadata": metadata, "spec": fields }))
+    };
     Ok(EditResult { patch, messages })
 }
 
-/// Applies `edit` to `spec`, and returns the message for the user.
-fn apply_edit(spec: &mut UpdateManagerSpec, edit: &ManagerEdit) -> Result<String, EditRefusal> {
-    Ok(match edit {
-        ManagerEdit::Ban(item @ UpdateItem::Package(name)) => {
-            add_once(&mut spec.banned_packages, name, item, "banned")
+/// An `UpdateManager` during a series of edits.
+struct Editor<'a> {
+    /// The valid settings of the spec, without the restrictions.
+    spec: UpdateManagerSpec,
+    restrictions: Restrictions,
+    owners: Owners<'a>,
+    now: Timestamp,
+}
+
+impl Editor<'_> {
+    /// Applies `edit`, and returns the message for the user.
+    fn apply(&mut self, edit: &ManagerEdit) -> Result<String, EditRefusal> {
+        match edit {
+            ManagerEdit::Ban(item) => Ok(self.ban(item)),
+            ManagerEdit::Unban(item) => self.unban(item),
+            ManagerEdit::Suspend => Ok(self.suspend()),
+            ManagerEdit::SuspendAndAbort => Ok(self.abort()),
+            ManagerEdit::SuspendUntil(end) => self.suspend_until(*end),
+            ManagerEdit::Resume => self.resume(),
+            ManagerEdit::Approve(item @ UpdateItem::Package(name)) => {
+                self.approve(|approved| &mut approved.packages, name, item)
+            }
+            ManagerEdit::Approve(item @ UpdateItem::Patch(name)) => {
+                self.approve(|approved| &mut approved.patches, name, item)
+            }
+            ManagerEdit::ApproveReboot(boot) => {
+                let reboot = format!("reboot of the host with boot ID {boot}");
+                self.approve(|approved| &mut approved.reboots, boot, reboot)
+            }
         }
-        ManagerEdit::Ban(item @ UpdateItem::Patch(name)) => {
-            add_once(&mut spec.banned_patches, name, item, "banned")
+    }
+
+    fn bans_in_spec(&self) -> impl Iterator<Item = UpdateItem> {
+        let packages = self.spec.banned_packages.iter().cloned();
+        let patches = self.spec.banned_patches.iter().copied();
+        packages
+            .map(UpdateItem::Package)
+            .chain(patches.map(UpdateItem::Patch))
+    }
+
+    fn bans_in_annotation(&self) -> impl Iterator<Item = UpdateItem> {
+        let bans = &self.restrictions.bans;
+        bans.iter().filter_map(|ban| ban.parse().ok())
+    }
+
+    /// Also records a ban that the spec has, because the owner of the spec can remove its entry.
+    fn ban(&mut self, item: &UpdateItem) -> String {
+        let is_recorded = self.bans_in_annotation().any(|ban| ban == *item);
+        if !is_recorded {
+            self.restrictions.bans.push(item.to_string());
         }
-        ManagerEdit::Unban(UpdateItem::Package(name)) => {
-            remove_ban(&mut spec.banned_packages, name, UpdateItem::Package)?
+
+        if is_recorded || self.bans_in_spec().any(|ban| ban == *item) {
+            format!("{item} is already banned")
+        } else {
+            format!("{item} banned")
         }
-        ManagerEdit::Unban(UpdateItem::Patch(name)) => {
-            remove_ban(&mut spec.banned_patches, name, UpdateItem::Patch)?
+    }
+
+    fn unban(&mut self, item: &UpdateItem) -> Result<String, EditRefusal> {
+        let banned: Vec<_> = self
+            .bans_in_spec()
+            .chain(self.bans_in_annotation())
+            .collect();
+        if !banned.contains(item) {
+            return Err(EditRefusal::NotBanned {
+                item: item.clone(),
+                near: crate::suggest_item(&item.to_string(), &banned).cloned(),
+            });
         }
-        ManagerEdit::Suspend if spec.suspend => {
+
+        let field = match item {
+            UpdateItem::Package(name) => {
+                self.spec.banned_packages.retain(|ban| ban != name);
+                "spec.bannedPackages"
+            }
+            UpdateItem::Patch(name) => {
+                self.spec.banned_patches.retain(|ban| ban != name);
+                "spec.bannedPatches"
+            }
+        };
+        let tool = self.owners.of_entry(field, item);
+        refuse_owned(tool, field, &format!("unban {item}"))?;
+
+        let bans = &mut self.restrictions.bans;
+        bans.retain(|ban| ban.parse().ok().as_ref() != Some(item));
+        Ok(format!("{item} unbanned"))
+    }
+
+    /// Also records a suspension that the spec has, because the owner of the spec can end its own.
+    fn suspend(&mut self) -> String {
+        let before = self.restrictions.suspension;
+        self.restrictions.suspension = before.max(Some(Suspension::Indefinite));
+
+        if self.spec.suspend || before == self.restrictions.suspension {
             "updates are already suspended for the cluster".into()
-        }
-        ManagerEdit::Suspend => {
-            spec.suspend = true;
+        } else {
             "updates suspended for the cluster".into()
         }
-        ManagerEdit::SuspendAndAbort if spec.suspend && spec.suspension.abort => {
-            "updates are already suspended for the cluster, with suspension.abort set".into()
-        }
-        ManagerEdit::SuspendAndAbort => {
-            (spec.suspend, spec.suspension.abort) = (true, true);
+    }
+
+    fn abort(&mut self) -> String {
+        let before = self.restrictions.suspension.replace(Suspension::Abort);
+
+        if before == Some(Suspension::Abort) || self.spec.suspend && self.spec.suspension.abort {
+            "the emergency stop is already in force".into()
+        } else {
             "updates suspended for the cluster; aborting updates that have not modified their host"
                 .into()
         }
-        ManagerEdit::SuspendUntil(end) => {
-            (spec.suspend, spec.suspension.abort) = (false, false);
-            spec.suspension.until = Some(Time(*end));
-            format!("updates suspended for the cluster until {}", in_utc(*end))
+    }
+
+    fn suspend_until(&mut self, end: Timestamp) -> Result<String, EditRefusal> {
+        let time = in_utc(end);
+        self.end_suspension_in_spec(end, &format!("resume updates at {time}"))?;
+        self.restrictions.suspension = Some(Suspension::Until(end));
+        Ok(format!("updates suspended for the cluster until {time}"))
+    }
+
+    fn resume(&mut self) -> Result<String, EditRefusal> {
+        let is_in_spec = self.spec.is_suspended(self.now);
+        self.end_suspension_in_spec(self.now, "resume updates")?;
+
+        Ok(
+            if self.restrictions.suspension.take().is_some() || is_in_spec {
+                "updates resumed".into()
+            } else {
+                "updates are not suspended for the cluster".into()
+            },
+        )
+    }
+
+    /// Clears the fields that would suspend the cluster at `end`.
+    fn end_suspension_in_spec(&mut self, end: Timestamp, action: &str) -> Result<(), EditRefusal> {
+        let (spec, owners) = (&mut self.spec, &self.owners);
+        let require_unowned = |field| refuse_owned(owners.of_field(field), field, action);
+
+        if spec.suspend {
+            require_unowned("spec.suspend")?;
+            spec.suspend = false;
         }
-        ManagerEdit::Resume
-            if spec.suspend || spec.suspension.abort || spec.suspension.until.is_some() =>
+        if spec
+            .suspension
+            .until
+            .take_if(|until| end < until.0)
+            .is_some()
         {
-            (spec.suspend, spec.suspension.abort) = (false, false);
-            spec.suspension.until = None;
-            "updates resumed".into()
+            require_unowned("spec.suspension.until")?;
         }
-        ManagerEdit::Resume => "updates are not suspended for the cluster".into(),
-        ManagerEdit::Approve(item @ UpdateItem::Package(name)) => {
-            add_once(&mut spec.approved.packages, name, item, "approved")
-        }
-        ManagerEdit::Approve(item @ UpdateItem::Patch(name)) => {
-            add_once(&mut spec.approved.patches, name, item, "approved")
-        }
-        ManagerEdit::ApproveReboot(boot) => {
-            let reboot = format!("reboot of the host with boot ID {boot}");
-            add_once(&mut spec.approved.reboots, boot, reboot, "approved")
-        }
-    })
-}
 
-/// Appends `entry` unless `list` contains it. Returns a message such as `SUBJECT banned`.
-fn add_once<T: Clone + PartialEq>(
-    list: &mut Vec<T>,
-    entry: &T,
-    subject: impl std::fmt::Display,
-    state: &str,
-) -> String {
-    if list.contains(entry) {
-        return format!("{subject} is already {state}");
-    }
-    list.push(entry.clone());
-    format!("{subject} {state}")
-}
-
-fn remove_ban<T: Clone + PartialEq>(
-    bans: &mut Vec<T>,
-    name: &T,
-    to_item: fn(T) -> UpdateItem,
-) -> Result<String, EditRefusal> {
-    let item = to_item(name.clone());
-    if bans.contains(name) {
-        bans.retain(|ban| ban != name);
-        return Ok(format!("{item} unbanned"));
+        // Without a suspension, this field has no effect.
+        if owners.of_field("spec.suspension.abort").is_none() {
+            spec.suspension.abort = false;
+        }
+        Ok(())
     }
 
-    let banned: Vec<_> = bans.iter().cloned().map(to_item).collect();
-    let near = crate::suggest_item(&item.to_string(), &banned);
-    Err(EditRefusal {
-        message: format!("{item} is not banned"),
-        hint: near.map(|near| format!("did you mean {near}?")),
+    fn approve<T: Clone + PartialEq>(
+        &mut self,
+        list: fn(&mut ApprovedUpdates) -> &mut Vec<T>,
+        entry: &T,
+        subject: impl std::fmt::Display,
+    ) -> Result<String, EditRefusal> {
+        let list = list(&mut self.spec.approved);
+        if list.contains(entry) {
+            return Ok(format!("{subject} is already approved"));
+        }
+
+        let field = "spec.approved";
+        let action = format!("approve {subject}");
+        refuse_owned(self.owners.of_any_child(field), field, &action)?;
+
+        list.push(entry.clone());
+        Ok(format!("{subject} approved"))
+    }
+}
+
+fn refuse_owned(tool: Option<&str>, field: &'static str, action: &str) -> Result<(), EditRefusal> {
+    tool.map_or(Ok(()), |tool| {
+        Err(EditRefusal::Owned {
+            action: action.to_owned(),
+            tool: tool.to_owned(),
+            field,
+        })
     })
 }
 

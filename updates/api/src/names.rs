@@ -19,6 +19,11 @@ pub const POLICY_LABEL: &str = "maintenance.virtuozzo.io/auto-updates-policy";
 /// Node label that suspends updates on the node, regardless of the label value. Virtuozzo's manual
 /// uses an empty value (section 7.4.6).
 pub const SUSPEND_LABEL: &str = "maintenance.virtuozzo.io/suspend";
+/// Annotation of the `UpdateManager` that suspends the cluster. `abort` is the emergency stop, and
+/// `until-20280104T080000Z` is a timed suspension. Any other value suspends the cluster without an end.
+pub const SUSPEND_ANNOTATION: &str = SUSPEND_LABEL;
+/// Annotation of the `UpdateManager` with banned packages and live patches, separated by spaces.
+pub const BANS_ANNOTATION: &str = "maintenance.virtuozzo.io/bans";
 /// Annotation of the `UpdateManager` that contains an RFC 3339 timestamp. When the value changes,
 /// every node checks for updates immediately.
 pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at";

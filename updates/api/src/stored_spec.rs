@@ -9,7 +9,7 @@ use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
 use crate::api::UpdateManagerSpec;
-use crate::diff_patch;
+use crate::{Restrictions, diff_patch};
 
 #[derive(Debug, Default)]
 pub struct StoredSpec {
@@ -22,6 +22,14 @@ pub struct StoredSpec {
 }
 
 impl StoredSpec {
+    /// Returns the settings in force: the spec of an `UpdateManager` with its [`Restrictions`].
+    pub fn in_force(manager: &Value) -> Self {
+        let mut spec = Self::parse(&manager["spec"]);
+        let added = Restrictions::of_manager(manager).add_to(&mut spec.valid);
+        spec.error = spec.error.or(added.err());
+        spec
+    }
+
     /// Parses the `spec` field of an `UpdateManager`. Null is an empty spec.
     pub fn parse(stored: &Value) -> Self {
         let error = match Option::<UpdateManagerSpec>::deserialize(stored) {
@@ -161,6 +169,40 @@ mod tests {
         assert_eq!(spec.invalid_windows(), [window("Europe/Berlni")]);
         let valid = json!({ "maintenanceWindows": [window("UTC")], "suspend": true });
         assert_eq!(spec.valid, serde_json::from_value(valid).unwrap());
+    }
+
+    #[test]
+    fn a_suspension_or_a_ban_counts_if_the_spec_or_an_annotation_has_it() {
+        use crate::names::{BANS_ANNOTATION as BANS, SUSPEND_ANNOTATION as SUSPEND};
+        let in_force = |spec: &Value, annotations: Value| {
+            StoredSpec::in_force(
+                &json!({ "metadata": { "annotations": annotations }, "spec": spec }),
+            )
+        };
+        let until =
+            |year: u32| json!({ "suspension": { "until": format!("{year}-01-04T08:00:00Z") } });
+        let (active, suspended) = (json!({ "suspend": false }), json!({ "suspend": true }));
+
+        for (spec, value, expected) in [
+            (&active, "true", suspended.clone()),
+            (&active, "from a later version", suspended.clone()),
+            (
+                &active,
+                "abort",
+                json!({ "suspend": true, "suspension": { "abort": true } }),
+            ),
+            (&until(2027), "until-20280104T080000Z", until(2028)),
+            (&until(2029), "until-20280104T080000Z", until(2029)),
+        ] {
+            let found = in_force(spec, json!({ SUSPEND: value })).valid;
+            assert_eq!(found, StoredSpec::parse(&expected).valid, "{spec} {value}");
+        }
+
+        let spec = json!({ "bannedPackages": ["aa=1"] });
+        let found = in_force(&spec, json!({ BANS: "aa=1 bash bb=2 1-2-r3" }));
+        let expected = json!({ "bannedPackages": ["aa=1", "bb=2"], "bannedPatches": ["1-2-r3"] });
+        assert_eq!(found.valid, StoredSpec::parse(&expected).valid);
+        assert!(found.error.unwrap().contains("'bash'"));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use k3s_fake_api::{ApiRequest, apply_merge_patch};
 use serde_json::{Value, json};
 use updates_api::api::{DiagnosisStatus, Overview};
+use updates_api::edit::{ManagerEdit, apply_edits};
 use updates_api::names::{CHECK_ANNOTATION, RELEASE_ANNOTATION, RUN_ANNOTATION, SUSPEND_LABEL};
 
 use super::api::write_custom_resource;
@@ -106,6 +107,20 @@ impl Model {
         patch_manager(state, json!({ "spec": patch }));
     }
 
+    /// Does what `smartup updates suspend --abort` does. The judge reads the stop from the settings.
+    pub(super) fn stop_updates(&mut self, state: &mut State) {
+        let settings = json!({ "suspend": true, "suspension": { "abort": true } });
+        apply_merge_patch(&mut self.settings, &settings);
+        edit_manager(state, ManagerEdit::SuspendAndAbort);
+    }
+
+    /// Does what `smartup updates resume` does.
+    pub(super) fn resume_updates(&mut self, state: &mut State) {
+        let settings = json!({ "suspend": null, "suspension": null });
+        apply_merge_patch(&mut self.settings, &settings);
+        edit_manager(state, ManagerEdit::Resume);
+    }
+
     /// Approves every update and every reboot that is pending.
     pub(super) fn approve(&mut self, state: &mut State) {
         let (mut packages, mut reboots) = (BTreeSet::new(), BTreeSet::new());
@@ -181,6 +196,7 @@ impl Model {
         if !defaults.is_empty() {
             self.change_settings(state, &defaults.into());
         }
+        self.resume_updates(state);
     }
 }
 
@@ -224,6 +240,13 @@ fn patch_node(state: &mut State, id: HostId, change: &Value) {
     let path = format!("/api/v1/nodes/{}", NAMES[id]);
     let objects = &mut state.cluster_mut().objects;
     objects.change(&path, |node| apply_merge_patch(node, change));
+}
+
+fn edit_manager(state: &mut State, edit: ManagerEdit) {
+    let edited = apply_edits(manager(state), &[edit], state.now).unwrap();
+    if let Some(patch) = edited.patch {
+        patch_manager(state, patch);
+    }
 }
 
 fn patch_manager(state: &mut State, body: Value) {

@@ -45,7 +45,7 @@ use crate::{
     status = "UpdateManagerStatus",
     derive = "PartialEq",
     doc = "UpdateManager configures automatic node updates and reports their status.",
-    printcolumn = r#"{"name":"Suspend","type":"boolean","jsonPath":".spec.suspend"}"#,
+    printcolumn = r#"{"name":"Suspend","type":"boolean","jsonPath":".status.suspended"}"#,
     printcolumn = r#"{"name":"Nodes","type":"integer","jsonPath":".status.summary.nodes"}"#,
     printcolumn = r#"{"name":"Up-to-date","type":"integer","jsonPath":".status.summary.upToDate","priority":1}"#,
     printcolumn = r#"{"name":"Pending","type":"integer","jsonPath":".status.summary.pending","priority":1}"#,
@@ -69,6 +69,7 @@ pub struct UpdateManagerSpec {
     pub blackouts: Vec<Blackout>,
     /// Package versions that are never installed. Use `NAME-VERSION-RELEASE.ARCH` for RPM and
     /// pacman, e.g. `bash-4.2.46-34.vl7.x86_64`, and `NAME=VERSION` for Debian packages.
+    /// `smartup updates ban` stores further bans in the annotation `maintenance.virtuozzo.io/bans`.
     #[serde(default)]
     #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
     pub banned_packages: Vec<PackageId>,
@@ -91,7 +92,8 @@ pub struct UpdateManagerSpec {
     #[schemars(with = "K3sTarget")]
     pub k3s_version: Option<K3sTarget>,
     /// If true, no new update starts on any node. Updates in progress continue, unless
-    /// `suspension.abort` is also true. Defaults to false.
+    /// `suspension.abort` is also true. Defaults to false. `smartup updates suspend` does not change
+    /// this field, but sets the annotation `maintenance.virtuozzo.io/suspend`.
     #[serde(default)]
     pub suspend: bool,
     /// Settings for a timed suspension, for the emergency stop, and for the suspension of storage
@@ -450,6 +452,9 @@ pub struct UpdateManagerStatus {
     /// Generation of the spec that this status reflects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
+    /// True if the spec or `smartup updates suspend` suspends the whole cluster.
+    #[serde(default)]
+    pub suspended: bool,
     /// Verdict on the patch status of the cluster, and the findings behind the verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Overview")]

@@ -15,7 +15,9 @@ use updates_api::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Phase,
     StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates_api::{NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, names};
+use updates_api::{
+    NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, Restrictions, names,
+};
 
 use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
@@ -258,6 +260,7 @@ pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpd
 pub(super) struct ManagerView {
     pub(super) uid: Option<String>,
     pub(super) generation: Option<i64>,
+    /// The settings in force, including the suspension and the bans of the commands.
     pub(super) spec: Result<UpdateManagerSpec, String>,
     pub(super) check_requested: Option<String>,
     /// The value of [`names::FIX_ANNOTATION`].
@@ -277,6 +280,10 @@ impl ManagerView {
             || Ok(UpdateManagerSpec::default()),
             UpdateManagerSpec::deserialize,
         );
+        let spec = spec.map_err(|e| e.to_string()).and_then(|mut spec| {
+            Restrictions::of(object.annotations()).add_to(&mut spec)?;
+            Ok(spec)
+        });
 
         Self {
             cluster_name: object
@@ -285,7 +292,7 @@ impl ManagerView {
                 .cloned(),
             uid: object.uid(),
             generation: object.metadata.generation,
-            spec: spec.map_err(|e| e.to_string()),
+            spec,
             check_requested: object.annotations().get(names::CHECK_ANNOTATION).cloned(),
             fix: FixRollout::from_annotations(object.annotations()),
             release_requested: object.annotations().get(names::RELEASE_ANNOTATION).cloned(),
@@ -512,6 +519,9 @@ mod tests {
         let mut object = base.clone();
         object["spec"] = json!({ "suspend": true });
         assert!(of(object.clone()).spec.unwrap().suspend);
+        object["spec"] = json!({ "suspend": false });
+        object["metadata"]["annotations"] = json!({ names::SUSPEND_ANNOTATION: "abort" });
+        assert!(of(object.clone()).spec.unwrap().suspension.abort);
         object["spec"] = json!({ "suspend": "perhaps" });
         object["status"] = json!({ "nodes": "none" });
         let view = of(object);

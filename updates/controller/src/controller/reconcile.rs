@@ -59,7 +59,7 @@ pub(super) struct SpecChange {
 #[derive(Debug, PartialEq)]
 pub(super) struct StatusWrite {
     pub(super) status: UpdateManagerStatus,
-    /// True if the spec of the `UpdateManager` has changed since the last status write. A user may
+    /// True if the spec or the suspension has changed since the last status write. A user may
     /// be waiting for the result, so the write is not throttled.
     pub(super) spec_changed: bool,
     /// The Events to create after the status of the `UpdateManager` is written.
@@ -224,7 +224,8 @@ pub(super) fn plan_writes(
         status.overview = Some(overview_of(cluster, manager, decided, now));
 
         if status != *before {
-            let spec_changed = status.observed_generation != before.observed_generation;
+            let spec_changed = status.observed_generation != before.observed_generation
+                || status.suspended != before.suspended;
             plan.status_write = Some(StatusWrite {
                 spec_changed,
                 events: status_events(before, &status),
@@ -373,6 +374,7 @@ fn manager_status(
 
     UpdateManagerStatus {
         observed_generation: generation,
+        suspended: manager.spec.as_ref().is_ok_and(|s| s.is_suspended(now)),
         overview: None,
         notified: decided.webhook.notified.clone(),
         summary,
@@ -395,8 +397,8 @@ fn blocked_reason(
     const MAX_LISTED_SUSPECTS: usize = 5;
     if let Some(spec) = manager.spec.as_ref().ok().filter(|s| s.is_suspended(now)) {
         let cause = spec.suspension_end().map_or_else(
-            || "spec.suspend is true".to_owned(),
-            |end| format!("spec.suspension.until is {end}"),
+            || "the cluster is suspended".to_owned(),
+            |end| format!("the cluster is suspended until {end}"),
         );
         let message = format!("{cause}. To resume updates, run `smartup updates resume`");
         return Some((CLUSTER_SUSPENDED, message));

@@ -37,6 +37,7 @@ impl<'a> StatusPatch<'a> {
 fn without_nodes(status: &UpdateManagerStatus) -> serde_json::Result<Value> {
     serde_json::to_value(UpdateManagerStatus {
         observed_generation: status.observed_generation,
+        suspended: status.suspended,
         nodes: Vec::new(),
         overview: status.overview.clone(),
         notified: status.notified.clone(),

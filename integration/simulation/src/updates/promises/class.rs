@@ -65,7 +65,9 @@ impl Class {
                     !is_usual || fields.any(|field| field != "maintenanceWindows");
                 self.has_delay |= delays_fixes(patch);
             }
-            Command::Suspend(_) => (self.has_custom_settings, self.has_delay) = (true, true),
+            Command::Suspend(_) | Command::EmergencyStop => {
+                (self.has_custom_settings, self.has_delay) = (true, true);
+            }
             Command::Unban | Command::Attend | Command::Recover(_) => {
                 self.has_custom_settings = true;
             }

@@ -379,6 +379,8 @@ impl Run {
             Command::Repair(app) => model.workloads.repair(*app),
             Command::Suspend(host) => model.suspend(&mut state, *host, true),
             Command::Resume(host) => model.suspend(&mut state, *host, false),
+            Command::EmergencyStop => model.stop_updates(&mut state),
+            Command::ResumeCluster => model.resume_updates(&mut state),
             Command::Cordon(host) => model.cordon(&mut state, *host, true),
             Command::Uncordon(host) => model.cordon(&mut state, *host, false),
             Command::PowerOff(host) => model.cut_power(&mut state, *host),

@@ -88,6 +88,8 @@ pub(super) enum Command {
     Repair(usize),
     Suspend(HostId),
     Resume(HostId),
+    EmergencyStop,
+    ResumeCluster,
     Approve,
     UpdateNow(HostId),
     Join(HostId),
@@ -240,11 +242,9 @@ impl Script {
             Keyword::Suspend => Command::Suspend(host(words.next()?, &self.hosts)?),
             Keyword::Resume => match words.next() {
                 Ok(name) => Command::Resume(host(name, &self.hosts)?),
-                Err(_) => Command::Set(json!({ "suspend": null, "suspension": null })),
+                Err(_) => Command::ResumeCluster,
             },
-            Keyword::EmergencyStop => {
-                Command::Set(json!({ "suspend": true, "suspension": { "abort": true } }))
-            }
+            Keyword::EmergencyStop => Command::EmergencyStop,
             Keyword::Approve => Command::Approve,
             Keyword::UpdateNow => Command::UpdateNow(host(words.next()?, &self.hosts)?),
             Keyword::Join => self.join(words.next()?)?,
