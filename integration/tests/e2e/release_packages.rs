@@ -147,7 +147,7 @@ fn packages_install_and_uninstall_cleanly() -> Result<()> {
 }
 
 /// Parses a manifest into a sorted list of YAML documents, without the annotations that only Helm
-/// needs.
+/// and Argo CD need.
 fn documents(text: &str) -> Result<Vec<Value>> {
     let mut all: Vec<Value> = serde_saphyr::from_multiple(text)?;
     all.retain(|document| !document.is_null());
@@ -156,7 +156,7 @@ fn documents(text: &str) -> Result<Vec<Value>> {
             .pointer("/metadata/annotations")
             .and_then(Value::as_object);
         let is_for_helm =
-            annotations.is_some_and(|all| all.keys().all(|key| key.starts_with("helm.sh/")));
+            annotations.is_some_and(|all| all.contains_key("helm.sh/resource-policy"));
         if is_for_helm && let Some(metadata) = document["metadata"].as_object_mut() {
             metadata.remove("annotations");
         }
@@ -193,11 +193,7 @@ fn values_are_rendered(host: &Host) -> Result<()> {
             .find(|document| document["kind"] == kind)
             .with_context(|| format!("the chart has no {kind}"))
     };
-    for (kind, key) in [
-        ("Deployment", "controller"),
-        ("Job", "controller"),
-        ("DaemonSet", "agent"),
-    ] {
+    for (kind, key) in [("Deployment", "controller"), ("DaemonSet", "agent")] {
         let pod = &find(kind)?["spec"]["template"]["spec"];
         let (container, expected) = (&pod["containers"][0], &values[key]);
         let mut tolerations = vec![expected["tolerations"][0].clone()];
@@ -249,16 +245,10 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
 
     let rendered = helm("template x /root/operator.tgz --include-crds --kube-version 1.34.0")?;
     let mut expected = documents(&h1.read("/root/operator.yaml")?)?;
-    for job in expected.iter_mut().filter(|d| d["kind"] == "Job") {
-        let name = job["metadata"]["name"]
-            .as_str()
-            .context("no Job name")?
-            .replace('.', "-");
-        job["metadata"]["name"] = name.into();
-    }
+    expected.retain(|d| d["kind"] != "Job" && d["metadata"]["name"] != "smartup-deployment");
     ensure!(
         documents(&rendered)? == expected,
-        "the chart and the manifest are the same, except for the dots in the name of the Job"
+        "the chart and the manifest are the same, except for the deployment Job"
     );
     let typo = helm("template x /root/operator.tgz --kube-version 1.34.0 --set jobhooks=true");
     ensure!(typo.is_err(), "an unknown value must be rejected");
@@ -295,7 +285,7 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
 
     // A new installation adopts the objects that were kept. The release notes show an
     // UpdateManager.
-    helm("install smartup-operator /root/operator.tgz --no-hooks")?;
+    helm("install smartup-operator /root/operator.tgz")?;
     ensure!(settings()? == before, "the settings must be kept");
     let notes = helm("get notes smartup-operator")?;
     let (_, manager) = notes

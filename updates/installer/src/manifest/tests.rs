@@ -366,6 +366,20 @@ impl Policy {
 }
 
 #[test]
+fn the_chart_has_no_hook_and_keeps_the_bans() {
+    let files = render_chart(&"example.com/operator:1.2.3".parse().unwrap()).unwrap();
+    for (path, text) in &files {
+        assert!(!text.contains("helm.sh/hook"), "{path}");
+        assert!(!text.contains("smartup-deployment"), "{path}");
+    }
+
+    for name in ["templates/update-manager.yaml", "templates/operator.yaml"] {
+        let (_, text) = files.iter().find(|(path, _)| *path == name).unwrap();
+        assert!(text.contains("sync-options: \"Prune=false"), "{name}");
+    }
+}
+
+#[test]
 fn node_credentials_cannot_change_smartup_labels_or_annotations() {
     let policy = Policy::named("smartup-node");
     let node = |labels: Value, annotations: Value| json!({ "metadata": { "name": "n1", "labels": labels, "annotations": annotations } });
