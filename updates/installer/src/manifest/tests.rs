@@ -456,6 +456,41 @@ fn the_credential_that_all_nodes_share_can_change_only_flannel_annotations() {
 }
 
 #[test]
+fn the_credential_that_all_nodes_share_can_change_only_flannels_condition() {
+    let policy = Policy::named("smartup-node");
+    let condition = |name: &str, status: &str| json!({ "type": name, "status": status });
+    let (ready, network) = (
+        condition("Ready", "True"),
+        condition("NetworkUnavailable", "False"),
+    );
+    let before = json!({
+        "metadata": { "name": "n1" },
+        "status": { "conditions": [ready], "addresses": [{ "address": "10.0.0.1" }] },
+    });
+    let is_admitted = |user: &str, patch: &Value| {
+        let mut after = before.clone();
+        k3s_fake_api::apply_merge_patch(&mut after, patch);
+        let request = json!({ "name": "n1", "userInfo": { "username": user } });
+        policy.admits(&request, [&before, &after]).unwrap()
+    };
+
+    let flannel = json!({ "status": { "conditions": [network, ready] } });
+    assert!(is_admitted("system:k3s-controller", &flannel));
+    for patch in [
+        json!({ "status": { "conditions": [condition("Ready", "False")] } }),
+        json!({ "status": { "conditions": [ready, condition("DrainInProgress", "True")] } }),
+        json!({ "status": { "conditions": null } }),
+        json!({ "status": { "addresses": null } }),
+        json!({ "status": { "nodeInfo": { "kubeletVersion": "v1" } } }),
+        json!({ "metadata": { "ownerReferences": [{ "name": "gone" }] } }),
+        json!({ "metadata": { "finalizers": ["a/b"] } }),
+    ] {
+        assert!(!is_admitted("system:k3s-controller", &patch), "{patch}");
+        assert!(is_admitted("system:node:n1", &patch), "{patch}");
+    }
+}
+
+#[test]
 fn the_credential_that_all_nodes_share_cannot_change_any_label() {
     let policy = Policy::named("smartup-node");
     let request = json!({ "name": "n1", "userInfo": { "username": "system:k3s-controller" } });
