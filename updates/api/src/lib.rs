@@ -57,6 +57,7 @@ pub use slot::{SlotLease, UpdateSlot};
 pub use stage_assignment::{StageRequest, assign_stages};
 pub use stored_spec::StoredSpec;
 pub use values::health_expression::HealthExpression;
+pub use values::hook_key::HookKey;
 pub use values::int_or_percent::IntOrPercent;
 pub use values::k3s_release::check_k3s_release;
 pub use values::notify_template::{NotifyTemplate, NotifyValues};

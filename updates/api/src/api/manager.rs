@@ -383,7 +383,8 @@ pub struct HookSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CronJobName")]
     pub post_update_job: Option<CronJobName>,
-    /// Labels and annotations to set on a node before, during and after its update.
+    /// Labels and annotations to set on a node before, during and after its update. The keys of
+    /// smartup, of node roles and of k3s make the spec invalid, e.g. `node-role.kubernetes.io/etcd`.
     pub node_metadata: NodeMetadataHooks,
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::recovery::{HostLimits, Rollbacks, TrialBootPolicy};
 use crate::values::string_enum::choice;
 use crate::{
-    AlertLabel, AlertPattern, HostCommand, HostPath, LabelValue, MetadataKey, NamePattern,
+    AlertLabel, AlertPattern, HookKey, HostCommand, HostPath, LabelValue, NamePattern,
     NotifyTemplate, PodSelector, ServiceName, UpdateStage, WebUrl, WindowDuration,
 };
 
@@ -502,11 +502,11 @@ pub struct NodeMetadata {
     /// Labels to set on the node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(with = "BTreeMap<String, LabelValue>")]
-    pub labels: BTreeMap<MetadataKey, LabelValue>,
+    pub labels: BTreeMap<HookKey, LabelValue>,
     /// Annotations to set on the node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(with = "BTreeMap<String, String>")]
-    pub annotations: BTreeMap<MetadataKey, String>,
+    pub annotations: BTreeMap<HookKey, String>,
 }
 
 impl NodeMetadata {

@@ -95,13 +95,13 @@ pub(super) async fn find_overwritten(
 fn overwritten_metadata(node: &ObjectMeta, metadata: &NodeMetadata) -> Vec<OverwrittenMetadata> {
     let labels = metadata.labels.keys().map(|name| OverwrittenMetadata {
         kind: MetadataKind::Label,
-        name: name.clone(),
-        value: metadata_value(node.labels.as_ref(), name.as_str()),
+        name: name.key().clone(),
+        value: metadata_value(node.labels.as_ref(), name.key().as_str()),
     });
     let annotations = metadata.annotations.keys().map(|name| OverwrittenMetadata {
         kind: MetadataKind::Annotation,
-        name: name.clone(),
-        value: metadata_value(node.annotations.as_ref(), name.as_str()),
+        name: name.key().clone(),
+        value: metadata_value(node.annotations.as_ref(), name.key().as_str()),
     });
     labels.chain(annotations).collect()
 }

@@ -86,6 +86,11 @@ fn build_request(
     notify: &NotifySettings,
     update: &Notification,
 ) -> Result<NotifyRequest, String> {
+    let update = &Notification {
+        message: without_markup(&update.message),
+        ..update.clone()
+    };
+
     if address.parse::<WebUrl>().is_ok() {
         let url = Url::parse(address).map_err(|e| format!("{URL_PLACEHOLDER} is invalid: {e}"))?;
         return Ok(NotifyRequest {
@@ -114,6 +119,15 @@ fn build_request(
         url: service.url,
         headers: service.headers,
     })
+}
+
+/// Disables the links, mentions and tags of Slack, Markdown and HTML in `text`, which can quote a node.
+/// The receiver is unknown, so the result must be readable without the escape sequences of one service.
+fn without_markup(text: &str) -> String {
+    text.replace('<', "\u{2039}")
+        .replace("](", "] (")
+        .replace("]:", "] :")
+        .replace('@', "@\u{200b}")
 }
 
 impl Notification {
@@ -352,6 +366,32 @@ mod tests {
     fn notify(template: Option<&str>) -> NotifySettings {
         NotifySettings {
             template: template.map(|text| text.parse().unwrap()),
+        }
+    }
+
+    #[test]
+    fn text_from_a_node_contains_no_markup() {
+        let update = Notification {
+            message: "<!channel> <https://example.com|fix> [fix](https://example.com) @everyone"
+                .into(),
+            ..Notification::test(None)
+        };
+        let custom = NotifySettings {
+            template: Some("{{ message | safe }}".parse().unwrap()),
+        };
+
+        for address in [
+            "https://example.com/hook",
+            "slack://a/b/c",
+            "generic://example.com",
+        ] {
+            for notify in [&NotifySettings::default(), &custom] {
+                let body = build_request(address, notify, &update).unwrap().body;
+                assert!(body.contains("https://example.com|fix"), "{body}");
+                for markup in ["<", "](", "@everyone"] {
+                    assert!(!body.contains(markup), "{body}");
+                }
+            }
         }
     }
 
