@@ -155,7 +155,7 @@ impl PlanSources {
         let nodes = nodes
             .items
             .iter()
-            .map(|node| simulated_node(node, updates.remove(&node.name_any())))
+            .map(|node| simulated_node(node, updates.remove(&node.name_any()), now))
             .collect();
         Ok(Self {
             spec,
@@ -185,7 +185,7 @@ fn disruptions(updates: &[PlannedUpdate]) -> BTreeMap<&str, Disruption> {
 
 /// Converts a node into the input of the update simulation. Ignores a `NodeUpdate` that belongs to
 /// another node with the same name.
-fn simulated_node(node: &Node, update: Option<NodeUpdate>) -> SimulatedNode {
+fn simulated_node(node: &Node, update: Option<NodeUpdate>, now: Timestamp) -> SimulatedNode {
     let uid = node.uid().unwrap_or_default();
     let ready = node
         .status
@@ -202,7 +202,7 @@ fn simulated_node(node: &Node, update: Option<NodeUpdate>) -> SimulatedNode {
         ready: ready.is_some_and(|c| c.status == "True"),
         unready_since: ready
             .filter(|c| c.status != "True")
-            .and_then(|c| Some(c.last_transition_time.as_ref()?.0)),
+            .and_then(|c| Some(c.last_transition_time.as_ref()?.0.min(now))),
         server: Role::of_node(node.labels()) == Role::Server,
         cordon: NodeCordon::of(unschedulable, node.annotations().get(k3s::CORDON)),
         run_requested: node

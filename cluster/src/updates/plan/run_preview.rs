@@ -202,7 +202,7 @@ mod tests {
             ready: true,
             labels: [("group".to_owned(), group.to_owned())].into(),
             update: Some(serde_json::from_value(update).unwrap()),
-            ..simulated_node(&Node::default(), None)
+            ..simulated_node(&Node::default(), None, jiff::Timestamp::UNIX_EPOCH)
         }
     }
 

@@ -1,5 +1,7 @@
 //! The parts of Nodes, `NodeUpdate`s and the `UpdateManager` that the controller keeps in memory.
 
+mod node_clock;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -21,6 +23,7 @@ use updates_api::{
 
 use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
+use node_clock::{ReportTimes, StateStarts};
 
 /// The subset of a Node that the controller uses. The other fields, especially the image list, are
 /// not deserialized.
@@ -104,7 +107,7 @@ pub(super) struct NodeView {
     pub(super) uid: String,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) ready: bool,
-    /// The transition time of the `Ready` condition, unless the condition is `True`.
+    /// The time since which the node has not been ready. `None` for a ready node.
     pub(super) unready_since: Option<Timestamp>,
     /// The drain or reboot of the node by another tool.
     pub(super) other_maintenance: Option<OtherMaintenance>,
@@ -171,19 +174,19 @@ impl NodeView {
 }
 
 /// Returns a function that converts a Node. A node writes the times of its own conditions, so the
-/// maintenance by another tool also expires by the controller's clock.
+/// function converts those times to the controller's clock.
 pub(super) fn node_views(clock: Clock) -> impl FnMut(&PartialNode) -> NodeView {
-    let mut first_seen = BTreeMap::new();
+    let (mut outages, mut maintenances) = (StateStarts::default(), StateStarts::default());
     move |node| {
-        let mut view = NodeView::of(node);
+        let (mut view, now) = (NodeView::of(node), clock.now());
+        view.unready_since =
+            outages.observe(view.uid.clone(), !view.ready, view.unready_since, now);
+
+        let is_in_maintenance = view.other_maintenance.is_some();
+        let since = maintenances.observe(view.uid.clone(), is_in_maintenance, None, now);
         if let Some(other) = &mut view.other_maintenance {
-            let since = *first_seen
-                .entry(node.name_any())
-                .or_insert_with(|| clock.now());
-            let limit = OtherMaintenance::new(&other.tool, Some(since), None).until;
+            let limit = OtherMaintenance::new(&other.tool, since, None).until;
             other.until = other.until.into_iter().chain(limit).min();
-        } else {
-            first_seen.remove(&node.name_any());
         }
         view
     }
@@ -201,6 +204,17 @@ pub(super) struct StoredUpdate {
     status: Option<NodeUpdateStatus>,
 }
 
+impl StoredUpdate {
+    /// Returns the time of the last change of the status, which the API server has recorded.
+    fn status_written_at(&self) -> Option<Timestamp> {
+        self.managed_fields()
+            .iter()
+            .filter(|entry| entry.subresource.as_deref() == Some("status"))
+            .filter_map(|entry| Some(entry.time.as_ref()?.0))
+            .max()
+    }
+}
+
 impl From<StoredUpdate> for NodeUpdate {
     fn from(stored: StoredUpdate) -> Self {
         Self {
@@ -212,9 +226,10 @@ impl From<StoredUpdate> for NodeUpdate {
 }
 
 /// Returns a function that reduces a `NodeUpdate` to the fields that the controller uses. The
-/// function also replaces the publication dates of builds with the dates known across all nodes.
+/// function also converts the times of the host to the controller's clock, and replaces the publication
+/// dates of builds with the dates known across all nodes.
 pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpdate {
-    let mut builds = PublicationDates::default();
+    let (mut builds, mut times) = (PublicationDates::default(), ReportTimes::default());
     move |object| {
         let ObjectMeta {
             name,
@@ -223,9 +238,15 @@ pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpd
             ..
         } = object.metadata.clone();
 
+        let node = name.as_deref().unwrap_or_default();
         let mut status = object.status.clone();
+        times.replace(
+            node,
+            status.as_mut(),
+            object.status_written_at(),
+            clock.now(),
+        );
         if let Some(status) = &mut status {
-            let node = name.as_deref().unwrap_or_default();
             let created_at = creation_timestamp.as_ref().map(|t| t.0);
             builds.settle_dates(node, status, created_at, clock.now());
             for run in &mut status.history {
@@ -530,6 +551,27 @@ mod tests {
             "the error names the invalid value"
         );
         assert_eq!(view.status, UpdateManagerStatus::default());
+    }
+
+    #[test]
+    fn the_times_of_a_node_are_never_in_the_future() {
+        let (clock, future) = (Clock::default(), "2999-01-01T00:00:00Z");
+        let condition = json!({ "type": "Ready", "status": "False", "lastTransitionTime": future });
+        let node = json!({ "metadata": { "name": "h1" }, "spec": {}, "status": { "conditions": [condition] } });
+        let view = node_views(clock.clone())(&serde_json::from_value(node).unwrap());
+        assert!(view.unready_since.unwrap() <= clock.now());
+
+        let written = "2020-01-01T00:00:00Z";
+        let update = json!({
+            "metadata": { "name": "h1", "managedFields": [{ "subresource": "status", "time": written }] },
+            "spec": { "stage": "fast", "requestedStage": "auto", "check": "" },
+            "status": { "agentVersion": "1", "reportedAt": future, "kernel": "6.1", "check": "" },
+        });
+        let cached = node_updates(clock)(&serde_json::from_value(update).unwrap()).unwrap();
+        assert_eq!(
+            cached.status.as_ref().unwrap().reported_at.0.to_string(),
+            written
+        );
     }
 
     #[test]

@@ -98,7 +98,7 @@ pub struct NodeInput<'a> {
     pub uid: &'a str,
     /// True if the node's `Ready` condition is `True`.
     pub ready: bool,
-    /// Transition time of the `Ready` condition. `None` if the node is ready or the time is unknown.
+    /// Start of the outage, by the controller's clock. `None` if the node is ready or the time is unknown.
     pub unready_since: Option<Timestamp>,
     /// The drain or reboot of the node by another tool, which may have expired.
     pub other_maintenance: Option<&'a OtherMaintenance>,
