@@ -27,7 +27,8 @@ pub struct RolloutStatuses {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "GroupStatus")]
     pub cluster: Option<GroupStatus>,
-    /// Up to 512 installed versions that lack a security fix, or have recently lacked one.
+    /// Up to 1024 installed versions that lack a security fix, or have recently lacked one. One node
+    /// can add at most 512.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exposures: Vec<Exposure>,
 }

@@ -116,6 +116,8 @@ words! {
         Queued,
         /// An update is in progress.
         Updating,
+        /// An update has not left its phase for hours.
+        Stalled,
         /// The update is waiting for approval.
         NotApproved,
         /// The update is banned or excluded.
@@ -199,6 +201,10 @@ impl Reason {
             Self::WaitingForCanary | Self::Queued | Self::Updating => {
                 "To follow the progress, run `smartup updates status --watch`.".into()
             }
+            Self::Stalled => format!(
+                "Check the host with `journalctl -u smartup-update` on {node}. To continue without \
+                 the node, power it off."
+            ),
             Self::NotApproved => {
                 "Run `smartup updates plan`, then `smartup updates approve PLAN`.".into()
             }

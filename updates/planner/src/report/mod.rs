@@ -4,6 +4,7 @@ pub(crate) mod assessment;
 pub(crate) mod overdue;
 pub mod overview;
 pub mod simulation;
+mod stalled;
 mod suspects;
 
 pub(crate) use self::suspects::diagnosis_status;

@@ -29,7 +29,9 @@ const RETENTION: SignedDuration = SignedDuration::from_hours(35 * 24);
 /// The prefix of the versions whose exposure never continues after its end.
 const UNTIL_REBOOT: &str = "awaiting reboot from ";
 /// Limits the size of the status, because a node can report any number of fixes.
-const MAX_EXPOSURES: usize = 512;
+const MAX_EXPOSURES: usize = 1024;
+/// The share of one node, which leaves as much to the other nodes.
+const MAX_NODE_EXPOSURES: usize = MAX_EXPOSURES / 2;
 /// The maximum number of fixes, and of the IDs of each fix, in the message.
 const MAX_LISTED: usize = 3;
 /// The maximum number of builds in the command that accepts the risk.
@@ -214,8 +216,58 @@ pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
             exposure.since.0,
         )
     });
-    all.truncate(MAX_EXPOSURES);
+    if all.len() > MAX_NODE_EXPOSURES {
+        all = fair_share(all, input, spec);
+    }
     all
+}
+
+/// Limits `all`, which starts with the oldest exposure. Each node keeps its oldest exposure before any
+/// node keeps a second one, so that no listing displaces the ages of another node. The exposures that have
+/// ended get the remaining room.
+fn fair_share(
+    all: Vec<Exposure>,
+    input: &PlanInput<'_>,
+    spec: &UpdateManagerSpec,
+) -> Vec<Exposure> {
+    let refused = spec.blocked_packages(&[]);
+    let positions: BTreeMap<_, _> = all
+        .iter()
+        .enumerate()
+        .filter(|(_, exposure)| exposure.until.is_none())
+        .map(|(at, exposure)| ((exposure.source.as_str(), exposure.version.as_str()), at))
+        .collect();
+
+    // The best place of each exposure among those of any node, by its position in `all`.
+    let mut places = BTreeMap::new();
+    for node in input.nodes {
+        let mut own = BTreeSet::new();
+        for lack in lacks(node, spec, &refused) {
+            let position =
+                |version: &String| positions.get(&(lack.source, version.as_str())).copied();
+            own.extend(lack.versions.iter().filter_map(position));
+        }
+
+        for (place, at) in own.into_iter().take(MAX_NODE_EXPOSURES).enumerate() {
+            let best = places.entry(at).or_insert(place);
+            *best = place.min(*best);
+        }
+    }
+
+    let mut current = Vec::from_iter(places);
+    current.sort_by_key(|(_, place)| *place);
+    let ended = positions.len()..all.len();
+    let kept: BTreeSet<_> = current
+        .into_iter()
+        .map(|(at, _)| at)
+        .chain(ended)
+        .take(MAX_EXPOSURES)
+        .collect();
+
+    all.into_iter()
+        .enumerate()
+        .filter_map(|(at, exposure)| kept.contains(&at).then_some(exposure))
+        .collect()
 }
 
 /// Returns the time from which a fix that has been due since `due` is overdue.

@@ -8,6 +8,7 @@ use updates_api::api::{BlockCause, Drain, Reason};
 use super::{Assessor, PackageBuilds};
 use crate::due::recall::Recall;
 use crate::node_status::Cause;
+use crate::report::stalled;
 use crate::start::gates;
 use crate::wait::{GRACE_PERIOD, OPERATION_GRACE_PERIOD, Wait};
 
@@ -23,6 +24,7 @@ impl Assessor<'_> {
         causes.extend(gates::describe_suspension(goal));
         causes.extend(gates::unready(goal).as_ref().and_then(Wait::finding));
 
+        causes.extend(stalled::find(node, self.rules.now));
         causes.extend(self.overdue.cloned());
         if gates::recovery_time(goal).is_none() {
             causes.extend(self.overdue_recovery());

@@ -460,6 +460,61 @@ fn the_printed_ban_ends_the_alarm_for_a_held_kernel_with_headers() {
 }
 
 #[test]
+fn long_listings_do_not_displace_the_age_of_another_nodes_fix() {
+    let flood = |name: &str| {
+        let sources = (0..600).map(|number| format!("{name}-{number}"));
+        lacking(name, &sources.map(|s| fix(&s, &s, NOW)).collect::<Vec<_>>())
+    };
+    let mut rollout_statuses = RolloutStatuses::default();
+    let mut sources_on = |day: i64, nodes: &[SimulatedNode]| {
+        pass(json!({}), nodes, &[], day * 24 * 60, &mut rollout_statuses);
+        rollout_statuses
+            .exposures
+            .iter()
+            .map(|e| e.source.clone())
+            .collect::<Vec<_>>()
+    };
+
+    assert_eq!(sources_on(0, &[flood("a1")]).len(), 512);
+    let honest = lacking("h1", &[fix("sudo", "sudo", NOW)]);
+    let nodes = [flood("a1"), flood("a2"), flood("a3"), honest];
+    let sources = sources_on(1, &nodes);
+    assert_eq!(sources.len(), 1024);
+    assert!(sources.contains(&"sudo".to_owned()));
+
+    let findings = pass(json!({}), &nodes, &[], 20 * 24 * 60, &mut rollout_statuses).findings;
+    let overdue = findings.iter().find(|f| f.reason == Some(Reason::Overdue));
+    assert!(overdue.unwrap().nodes.contains(&"h1".to_owned()));
+}
+
+#[test]
+fn an_update_that_stays_in_its_phase_for_hours_needs_action() {
+    let start: Timestamp = NOW.parse().unwrap();
+    let hours = |hours| start + SignedDuration::from_hours(hours);
+    let alarm = |timeout: i64, watched_since: i64, now: i64| {
+        let transaction = json!({
+            "id": "0123456789abcdef", "reboot": "never", "startedAt": NOW, "phase": "Installing",
+            "since": NOW, "deadline": hours(timeout),
+        });
+        let mut node = lacking("h1", &[fix("sudo", "sudo", OLD)]);
+        node.update.as_mut().unwrap().spec.transaction = Some(from_value(transaction).unwrap());
+        let input = NodeInput {
+            watched_since: Some(hours(watched_since)),
+            ..NodeInput::from(&node)
+        };
+        crate::report::stalled::find(&input, hours(now)).map(|cause| cause.message)
+    };
+
+    assert_eq!(alarm(1, 0, 3), None);
+    assert_eq!(
+        alarm(1, 0, 4).unwrap(),
+        "the phase Installing has lasted more than 3 hours"
+    );
+    assert_eq!(alarm(8, 0, 8), None, "the settings allow a long phase");
+    assert_eq!(alarm(1, 9, 10), None, "no controller has run");
+}
+
+#[test]
 fn a_fix_is_not_overdue_before_the_turn_of_its_group() {
     let listing = json!({ "available": [fix("sudo", "sudo", NOW)] });
 
