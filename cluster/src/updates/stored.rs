@@ -29,7 +29,10 @@ impl StoredManager {
         let status = Option::deserialize(&json["status"]).map_err(|e| {
             Error::failed("cannot parse the status of the UpdateManager")
                 .because(e)
-                .hint("use the same smartup version as the operator")
+                .hint(
+                    "use the same smartup version as the operator. `kubectl -n vz-maintenance-operator \
+                     describe updatemanager` shows the operator's own verdict",
+                )
         });
 
         Self {

@@ -106,6 +106,8 @@ words! {
         ManuallySuspended,
         /// A setting or a stage label is invalid.
         InvalidSpec,
+        /// The operator cannot read its stored state.
+        UnreadableState,
         /// The update waits for the next maintenance window.
         WindowClosed,
         /// The update is still within its delay.
@@ -194,6 +196,9 @@ impl Reason {
             Self::InvalidSpec => {
                 format!("Run `kubectl -n {NAMESPACE} edit updatemanager {INSTANCE}`.")
             }
+            Self::UnreadableState => {
+                "Install the version of the operator that has written the state.".into()
+            }
             Self::WindowClosed => "To update now, run `smartup updates run --all`.".into(),
             Self::WaitingForStageDelay => {
                 "To install a package now, run `smartup updates run --all --package NAME`.".into()
@@ -202,8 +207,7 @@ impl Reason {
                 "To follow the progress, run `smartup updates status --watch`.".into()
             }
             Self::Stalled => format!(
-                "Check the host with `journalctl -u smartup-update` on {node}. To continue without \
-                 the node, power it off."
+                "Run `journalctl -u smartup-update` on {node}, and end the process that does not finish."
             ),
             Self::NotApproved => {
                 "Run `smartup updates plan`, then `smartup updates approve PLAN`.".into()

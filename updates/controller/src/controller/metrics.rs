@@ -250,14 +250,22 @@ impl ControllerMetrics {
     /// Updates the metrics for missing security fixes and for the webhook. Any pod can read the
     /// metrics, so the metrics do not reveal which node lacks which fix.
     pub(super) fn record_patching(&self, decided: &NodeDecisions) {
-        let summary = summarize_nodes(decided.assessments.values());
+        self.record_summary(&summarize_nodes(decided.assessments.values()));
+        self.webhook_failing
+            .set(decided.webhook.failure().is_some().into());
+    }
+
+    /// Updates the metrics for the missing fixes and for the nodes without a recent check.
+    pub(super) fn record_summary(&self, summary: &updates_api::api::NodeSummary) {
         self.unfixed_nodes
             .set((summary.nodes - summary.with_all_fixes).into());
         self.unchecked_nodes.set(summary.unchecked.into());
-        self.oldest_fix
-            .set(summary.oldest_missing_fix.map_or(0, |at| at.0.as_second()));
-        self.webhook_failing
-            .set(decided.webhook.failure().is_some().into());
+        self.oldest_fix.set(
+            summary
+                .oldest_missing_fix
+                .as_ref()
+                .map_or(0, |at| at.0.as_second()),
+        );
     }
 
     /// Updates the metrics for certificate expiry, overdue snapshots and failed nodes.

@@ -132,7 +132,7 @@ impl Controller {
 
         let channels = ChannelWatch::new(self.channels_url, &leader.changed);
         let upstream = UpstreamClusters::new(clients, &leader.changed);
-        let page = status_page::serve_page(clients, || leader.watched_cluster());
+        let page = status_page::serve_page(clients, || Some(leader.watched_cluster()?.0));
         let result = tokio::select! {
             biased;
             () = lease.until_lost() => Err(Error::failed(

@@ -192,13 +192,14 @@ pub(super) fn node_views(clock: Clock) -> impl FnMut(&PartialNode) -> NodeView {
     }
 }
 
-/// A `NodeUpdate` as the controller reads it. Each node writes its own status, and one invalid status
-/// must not fail the list of all objects.
+/// A `NodeUpdate` as the controller reads it. Each node writes its own status, and another version of the
+/// operator can have written the spec. Neither may fail the list of all objects.
 #[derive(Debug, Clone, Deserialize, kube::Resource)]
 #[resource(inherit = NodeUpdate)]
 pub(super) struct StoredUpdate {
     metadata: ObjectMeta,
-    spec: NodeUpdateSpec,
+    #[serde(deserialize_with = "keep_error")]
+    spec: Result<NodeUpdateSpec, String>,
     /// `None` if the status is missing or invalid. The state of the node is then unknown.
     #[serde(default, deserialize_with = "lenient")]
     status: Option<NodeUpdateStatus>,
@@ -215,20 +216,32 @@ impl StoredUpdate {
     }
 }
 
-impl From<StoredUpdate> for NodeUpdate {
-    fn from(stored: StoredUpdate) -> Self {
-        Self {
+impl TryFrom<StoredUpdate> for NodeUpdate {
+    type Error = String;
+
+    fn try_from(stored: StoredUpdate) -> Result<Self, String> {
+        Ok(Self {
             metadata: stored.metadata,
-            spec: stored.spec,
+            spec: stored.spec?,
             status: stored.status,
-        }
+        })
     }
 }
+
+fn keep_error<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Result<NodeUpdateSpec, String>, D::Error> {
+    let spec = serde_json::Value::deserialize(deserializer)?;
+    Ok(serde_json::from_value(spec).map_err(|e| e.to_string()))
+}
+
+/// A cached `NodeUpdate`, or the reason why its spec is unreadable.
+pub(super) type CachedUpdate = Result<Arc<NodeUpdate>, String>;
 
 /// Returns a function that reduces a `NodeUpdate` to the fields that the controller uses. The
 /// function also converts the times of the host to the controller's clock, and replaces the publication
 /// dates of builds with the dates known across all nodes.
-pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpdate {
+pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> CachedUpdate {
     let (mut builds, mut times) = (PublicationDates::default(), ReportTimes::default());
     move |object| {
         let ObjectMeta {
@@ -257,12 +270,12 @@ pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpd
             }
         }
 
-        let mut spec = object.spec.clone();
+        let mut spec = object.spec.clone()?;
         if let Some(download) = &mut spec.download {
             builds.share_names(&mut download.packages);
         }
 
-        NodeUpdate {
+        Ok(Arc::new(NodeUpdate {
             metadata: ObjectMeta {
                 name,
                 owner_references,
@@ -271,7 +284,7 @@ pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpd
             },
             spec,
             status,
-        }
+        }))
     }
 }
 
@@ -292,7 +305,10 @@ pub(super) struct ManagerView {
     pub(super) test_requested: Option<String>,
     /// The value of [`names::CLUSTER_NAME_ANNOTATION`].
     pub(super) cluster_name: Option<String>,
+    /// The readable fields of the status.
     pub(super) status: UpdateManagerStatus,
+    /// The name of a field of the status that this version cannot read, with the reason.
+    pub(super) unreadable: Option<(String, String)>,
 }
 
 impl ManagerView {
@@ -305,6 +321,7 @@ impl ManagerView {
             Restrictions::of(object.annotations()).add_to(&mut spec)?;
             Ok(spec)
         });
+        let (status, unreadable) = read_status(object);
 
         Self {
             cluster_name: object
@@ -321,12 +338,29 @@ impl ManagerView {
                 .annotations()
                 .get(names::TEST_NOTIFICATION_ANNOTATION)
                 .cloned(),
-            // An invalid status is treated as empty and is rewritten.
-            status: object_field(object, "status")
-                .and_then(|status| UpdateManagerStatus::deserialize(status).ok())
-                .unwrap_or_default(),
+            status,
+            unreadable,
         }
     }
+}
+
+/// Returns the readable fields of the status, and the name and the error of the first other field.
+fn read_status(object: &DynamicObject) -> (UpdateManagerStatus, Option<(String, String)>) {
+    let Some(stored) = object_field(object, "status") else {
+        return Default::default();
+    };
+    if let Ok(status) = UpdateManagerStatus::deserialize(stored) {
+        return (status, None);
+    }
+
+    let (mut readable, mut unreadable) = (serde_json::Map::new(), None);
+    for (field, value) in stored.as_object().into_iter().flatten() {
+        match UpdateManagerStatus::deserialize(serde_json::json!({ field: value })) {
+            Ok(_) => drop(readable.insert(field.clone(), value.clone())),
+            Err(error) => unreadable = unreadable.or(Some((field.clone(), error.to_string()))),
+        }
+    }
+    (config::json::read_or_default(&readable.into()), unreadable)
 }
 
 /// Returns a top-level field of an object, or `None` if the field is missing or null.
@@ -522,7 +556,8 @@ mod tests {
         assert!(serde_json::from_value::<NodeUpdate>(object.clone()).is_err());
 
         let cached = node_updates(Clock::default())(&serde_json::from_value(object).unwrap());
-        assert_eq!((cached.spec, cached.status), (spec, None));
+        let cached = cached.unwrap();
+        assert_eq!((&cached.spec, &cached.status), (&spec, &None));
     }
 
     #[test]
@@ -551,6 +586,7 @@ mod tests {
             "the error names the invalid value"
         );
         assert_eq!(view.status, UpdateManagerStatus::default());
+        assert_eq!(view.unreadable.unwrap().0, "nodes");
     }
 
     #[test]

@@ -68,6 +68,18 @@ pub(super) struct StatusWrite {
     pub(super) new_suspects: Vec<UpdateEvent>,
 }
 
+impl StatusWrite {
+    pub(super) fn new(before: &UpdateManagerStatus, status: UpdateManagerStatus) -> Self {
+        Self {
+            spec_changed: status.observed_generation != before.observed_generation
+                || status.suspended != before.suspended,
+            events: status_events(before, &status),
+            new_suspects: new_suspects(before, &status),
+            status,
+        }
+    }
+}
+
 /// The contents of an Event for a node, or for the `UpdateManager` if `node` is `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct EventRecord {
@@ -224,14 +236,7 @@ pub(super) fn plan_writes(
         status.overview = Some(overview_of(cluster, manager, decided, now));
 
         if status != *before {
-            let spec_changed = status.observed_generation != before.observed_generation
-                || status.suspended != before.suspended;
-            plan.status_write = Some(StatusWrite {
-                spec_changed,
-                events: status_events(before, &status),
-                new_suspects: new_suspects(before, &status),
-                status,
-            });
+            plan.status_write = Some(StatusWrite::new(before, status));
         }
     }
 

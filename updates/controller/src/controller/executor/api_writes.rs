@@ -76,7 +76,7 @@ pub(super) async fn write_spec(
         .get_opt(decided.node)
         .await
         .map_err(|e| write_error(&error_context, &e))?
-        .map(NodeUpdate::from);
+        .and_then(|stored| NodeUpdate::try_from(stored).ok());
     let Some(found) = found.filter(|f| f.spec == *decided.spec && f.belongs_to(decided.uid)) else {
         return Ok(WriteResult::Stale);
     };
@@ -151,10 +151,12 @@ pub(super) async fn release_slot(client: &Client, number: u32) -> Result<WriteRe
 /// Returns true if the node that holds a slot is not being updated, or also holds another slot.
 async fn is_spare_slot(client: &Client, slot: &UpdateSlot) -> kube::Result<bool> {
     let updates = Api::<StoredUpdate>::namespaced(client.clone(), names::NAMESPACE);
-    let update = updates.get_opt(&slot.node).await?.map(NodeUpdate::from);
-    if !update.is_some_and(|u| u.belongs_to(&slot.uid) && u.spec.transaction.is_some()) {
-        return Ok(true);
+    match updates.get_opt(&slot.node).await?.map(NodeUpdate::try_from) {
+        Some(Ok(u)) if u.belongs_to(&slot.uid) && u.spec.transaction.is_some() => {}
+        Some(Err(_)) => return Ok(false),
+        Some(Ok(_)) | None => return Ok(true),
     }
+
     // A node that is being updated needs only one slot.
     let all = slot_leases::taken_slots(client).await?;
     Ok(all.iter().any(|other| {

@@ -110,7 +110,7 @@ impl Notifier {
         }
     }
 
-    pub(super) fn status(&self) -> WebhookStatus {
+    pub(in super::super) fn status(&self) -> WebhookStatus {
         self.status.clone().unwrap_or_default()
     }
 

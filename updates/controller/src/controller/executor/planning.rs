@@ -186,6 +186,11 @@ impl Executor {
         self.plan_nodes(cluster, slots, (etcd, &operation, alerts), now)
     }
 
+    /// Restarts the timeouts of all updates, after a time in which no update could advance.
+    pub(in crate::controller) fn restart_timeouts(&mut self) {
+        self.stalls = super::stall_detector::StallDetector::default();
+    }
+
     /// Discards the observations of each node whose update has left the observed phase. The planner
     /// compares timestamps, but the API stores the start of a phase in whole seconds, and several
     /// phases can start within one second. The Job of one phase would then count for the next.

@@ -1,5 +1,6 @@
 //! The leader's watches and reconcile loop.
 
+mod unreadable;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -22,6 +23,7 @@ use updates_api::{UpdateSlot, names};
 use updates_runtime::health_server::Heartbeat;
 use updates_runtime::{ClusterClients, PodContext, slot_leases};
 
+use self::unreadable::Unreadable;
 use super::alert_silences::SilenceKeeper;
 use super::channel_watch::ChannelWatch;
 use super::executor::{Executor, Recoveries};
@@ -29,7 +31,7 @@ use super::k3s_rollout::{KnownChannels, RolloutPlan, plan_rollout};
 use super::metrics::ControllerMetrics;
 use super::notices::cluster_notices;
 use super::observed::{
-    ManagerView, NodeView, ObservedCluster, PartialNode, StoredUpdate, node_updates,
+    CachedUpdate, ManagerView, NodeView, ObservedCluster, PartialNode, StoredUpdate, node_updates,
 };
 use super::other_tools::OtherTools;
 use super::pacing::{NodeStep, Pace, PassSummary};
@@ -45,7 +47,7 @@ use super::{WATCH_TIMEOUT_SECONDS, executor, observed, shutdown};
 /// The state of the controller after acquiring the leader Lease.
 pub(super) struct LeadingController {
     nodes: ObjectStore<NodeView>,
-    updates: ObjectStore<NodeUpdate>,
+    updates: ObjectStore<CachedUpdate>,
     managers: ObjectStore<ManagerView>,
     slots: ObjectStore<Option<UpdateSlot>>,
     other_tools: OtherTools,
@@ -199,14 +201,28 @@ impl LeadingController {
 
     /// Returns the cluster state from the watch caches, without upgrade Plans and upstream
     /// clusters. Returns `None` until all watches have listed their objects.
-    pub(super) fn watched_cluster(&self) -> Option<ObservedCluster> {
-        self.other_tools.mark_nodes(ObservedCluster {
-            manager: self.managers.current_objects()?.remove(names::INSTANCE),
+    ///
+    /// If the second value is set, the state is incomplete, and nothing may be decided from it.
+    pub(super) fn watched_cluster(&self) -> Option<(ObservedCluster, Option<Unreadable>)> {
+        let manager = self.managers.current_objects()?.remove(names::INSTANCE);
+        let mut unreadable = manager.as_deref().and_then(Unreadable::in_status);
+
+        let mut updates = BTreeMap::new();
+        for (name, cached) in self.updates.current_objects()? {
+            match cached.as_ref() {
+                Ok(update) => drop(updates.insert(name, Arc::clone(update))),
+                Err(error) => unreadable = unreadable.or(Some(Unreadable::of_node(&name, error))),
+            }
+        }
+
+        let cluster = self.other_tools.mark_nodes(ObservedCluster {
+            manager,
             nodes: self.nodes.current_objects()?,
-            updates: self.updates.current_objects()?,
+            updates,
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
-        })
+        })?;
+        Some((cluster, unreadable))
     }
 
     /// Returns the watched cluster state, including the upgrade Plans and the reports of upstream
@@ -215,35 +231,40 @@ impl LeadingController {
         &self,
         plans: Option<&mut PlanWatch>,
         upstream: &mut UpstreamClusters,
-    ) -> Option<ObservedCluster> {
-        let cluster = self.watched_cluster()?;
+    ) -> Option<(ObservedCluster, Option<Unreadable>)> {
+        let (cluster, unreadable) = self.watched_cluster()?;
         let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
         let ca_bundle = spec.and_then(|spec| spec.ca_bundle.as_ref());
         let plans = plans.map_or_else(BTreeMap::new, |plans| plans.current(ca_bundle));
         let cluster_reports = spec.map_or_else(Vec::new, |spec| {
             upstream.current(&spec.rollout.upstream_clusters)
         });
-        Some(ObservedCluster {
+        let cluster = ObservedCluster {
             plans,
             cluster_reports,
             ..cluster
-        })
+        };
+        Some((cluster, unreadable))
     }
 
     /// Runs one reconcile pass, which decides the next step of each node, executes the steps and
     /// writes the changed objects. Returns the delays before the next pass.
     async fn reconcile_once(
         &self,
-        cluster: Option<ObservedCluster>,
+        observed: Option<(ObservedCluster, Option<Unreadable>)>,
         lease: &ClusterLease,
         executor: &mut Executor,
         (channels, publisher): (&mut ChannelWatch, &mut RolloutStatusPublisher),
         throttle: &mut StatusThrottle,
         kured: &mut KuredBlocker,
     ) -> Result<Pace> {
-        let Some((cluster, slots)) = cluster.zip(self.slots.current_objects()) else {
+        let Some(((cluster, unreadable), slots)) = observed.zip(self.slots.current_objects())
+        else {
             return Ok(Pace::STARTING);
         };
+        if let Some(state) = unreadable {
+            return self.halt(&cluster, &state, lease, executor, throttle).await;
+        }
 
         // kured is blocked before the first step of an update, which checks its lock before the cordon.
         kured.follow(&self.client, &cluster, self.clock.now()).await;

@@ -101,7 +101,7 @@ impl LeadingController {
         status_result.and(others.and_then(|result| result))
     }
 
-    async fn write_status(
+    pub(super) async fn write_status(
         &self,
         cluster: &ObservedCluster,
         write: &StatusWrite,

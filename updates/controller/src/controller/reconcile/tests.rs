@@ -51,6 +51,7 @@ fn cluster(nodes: &[&str]) -> ObservedCluster {
         test_requested: None,
         cluster_name: None,
         status: UpdateManagerStatus::default(),
+        unreadable: None,
     };
     ObservedCluster {
         manager: Some(Arc::new(manager)),
