@@ -1,10 +1,19 @@
 //! Applies the emergency stop for the commands that must not meet a running update.
 
-use kube::Client;
+use std::path::Path;
+use std::time::Duration;
+
+use k3s::K3sHost;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams};
+use kube::{Client, CustomResourceExt as _};
 use serde_json::json;
-use updates_api::api::UpdateManager;
+use system::{Result, RetryPolicy};
+use updates_api::api::{NodeUpdate, UpdateManager};
 use updates_api::{Suspension, names};
+
+/// The time for which a restored API server may fail the requests.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Does what `smartup updates suspend --abort` does. Returns false if no `UpdateManager` exists.
 pub(super) async fn stop_updates(client: &Client) -> kube::Result<bool> {
@@ -20,5 +29,71 @@ pub(super) async fn stop_updates(client: &Client) -> kube::Result<bool> {
     match api.patch(names::INSTANCE, &params, &patch).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(false),
         other => other.map(|_| true),
+    }
+}
+
+/// Stops updates in a restored cluster, which has lost the bans and the suspensions since the snapshot.
+/// Returns the message for the user, or `None` if the cluster has no operator.
+///
+/// A failure is only reported, because it must not keep the other servers from rejoining.
+pub(crate) async fn stop_after_restore(k3s: &K3sHost) -> Option<String> {
+    let attempt = || async {
+        let client = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await?;
+        stop_own_operator(&client).await
+    };
+    let result = RetryPolicy::every(Duration::from_secs(1))
+        .with_timeout(RESTORE_TIMEOUT)
+        .run(attempt, |_| true)
+        .await;
+
+    match result {
+        Ok(false) => None,
+        Ok(true) => Some(
+            "suspended updates, because the snapshot lacks later bans and suspensions. Check \
+             `smartup updates bans`, and then run `smartup updates resume`"
+                .into(),
+        ),
+        Err(error) => Some(format!(
+            "{}. The snapshot lacks later bans and suspensions, so run `smartup updates suspend \
+             --abort` now",
+            error.chain()
+        )),
+    }
+}
+
+/// Returns false without smartup's operator. A vendor's operator would ignore the annotation.
+async fn stop_own_operator(client: &Client) -> Result<bool> {
+    let failure = |error| k3s::api_failure("cannot suspend updates", &error);
+    let crds = Api::<CustomResourceDefinition>::all(client.clone());
+    let crd = crds.get_metadata_opt(NodeUpdate::crd_name()).await;
+
+    Ok(crd.map_err(failure)?.is_some() && stop_updates(client).await.map_err(failure)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_fake_api::FakeApi;
+    use updates_api::StoredSpec;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_smartups_own_operator_is_stopped() {
+        let api = FakeApi::default();
+        let manager = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/updatemanagers/default";
+        api.put(manager, json!({ "spec": { "suspend": false } }));
+        assert!(!stop_own_operator(&api.client()).await.unwrap());
+
+        let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+        api.put(&format!("{crds}/{}", NodeUpdate::crd_name()), json!({}));
+        assert!(stop_own_operator(&api.client()).await.unwrap());
+
+        let stored = api.get(manager).unwrap();
+        let spec = StoredSpec::in_force(&stored).valid;
+        assert!(spec.suspend && spec.suspension.abort);
+        assert_eq!(stored["spec"], json!({ "suspend": false }));
+
+        api.fail("PATCH", manager, 500);
+        assert!(stop_own_operator(&api.client()).await.is_err());
     }
 }

@@ -18,6 +18,7 @@ pub(crate) mod pilot;
 mod plans;
 
 pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates};
+pub(crate) use emergency_stop::stop_after_restore;
 pub use enable::enable_updates;
 pub use enable_result::EnableResult;
 pub(crate) use first_verdict::await_verdict;

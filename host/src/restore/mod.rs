@@ -20,6 +20,7 @@ use system::{Error, ErrorReason, Host, HostLock, Machine, Result, StepPlan, run_
 use crate::disruption::acquire_cluster_lease;
 use crate::lock::lock_for_changes;
 use crate::membership::Membership;
+use crate::operator_install::stop_after_restore;
 use crate::secrets::join_token::issue_tokens_for_all_roles;
 use crate::setup::{HostSetup, SetupParts, SetupRequest, VrrpChoice};
 use crate::snapshot::{
@@ -374,20 +375,20 @@ pub async fn restore_snapshot(
         node,
         ..
     } = setup.plan_parts(host).await?;
-    run_plans(host, &[&prepare, &start, &api, &node]).await?;
+    run_plans(host, &[&prepare, &start, &api]).await?;
+    let suspension = stop_after_restore(k3s).await;
+    run_plans(host, &[&node]).await?;
 
     start_new_lineage(k3s).await?;
 
     let name = k3s.node_name()?;
+    let change = if is_restored {
+        format!("{name}: resumed and completed the interrupted restore from {path}")
+    } else {
+        format!("{name}: restored from {path}")
+    };
     Ok(Some(RestoreResult {
-        changes: vec![if is_restored {
-            format!(
-                "{name}: resumed and completed the interrupted restore from {}",
-                found.path.display()
-            )
-        } else {
-            format!("{name}: restored from {}", found.path.display())
-        }],
+        changes: [change].into_iter().chain(suspension).collect(),
         old_data_dirs: old_data(k3s, started_at)?,
         join_tokens: issue_tokens_for_all_roles(k3s, &setup.membership, servers).await?,
     }))

@@ -63,7 +63,8 @@ pub fn upgrade(admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
 }
 
 /// Checks that restoring an etcd snapshot brings back a `ConfigMap` that was deleted after the
-/// snapshot, and removes a `ConfigMap` that was created after the snapshot.
+/// snapshot, and removes a `ConfigMap` that was created after the snapshot. The restore must also stop
+/// updates.
 pub fn snapshot_and_restore(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     let snapshot = |args: &[&str]| {
         smartup_ok(
@@ -85,6 +86,10 @@ pub fn snapshot_and_restore(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> 
         names.contains(&"saved") && !names.contains(&"later"),
         "{names:?}"
     );
+    let manager = admin.get(&format!("-n {NAMESPACE} updatemanager default"))?;
+    let settings = updates_api::StoredSpec::in_force(&manager).valid;
+    ensure!(settings.suspend && settings.suspension.abort, "{manager}");
+
     wait_for_application(lab)?;
     admin.control.ensure_converged()
 }
