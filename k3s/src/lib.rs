@@ -90,6 +90,7 @@ pub use kubernetes::node_attributes::{changes_of_a_new_node, set_attributes};
 pub use kubernetes::node_info::{NodeInfo, Readiness, list_nodes};
 pub use kubernetes::node_patch::patch_node;
 pub use kubernetes::node_settings::reported_settings;
+pub use kubernetes::pods::{list_pods, select_pods, summarize_pods};
 pub use kubernetes::probe::ApiProbe;
 pub use kubernetes::volumes::volumes_on;
 pub use removal::credentials::{erase_credentials, known_tokens, stop_all_units};

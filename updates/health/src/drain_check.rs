@@ -119,9 +119,7 @@ pub async fn session_rules(
     }
 
     let params = ListParams::default().labels(CONTROLLER_SELECTOR);
-    let pods = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE)
-        .list(&params)
-        .await?;
+    let pods = k3s::list_pods(Api::namespaced(client.clone(), names::NAMESPACE), params).await?;
     let has_standby = pods
         .iter()
         .any(|pod| !is_on_node(pod, node) && is_pod_ready(pod));
@@ -347,9 +345,8 @@ pub async fn observe_pods(
         let on_node = ListParams::default()
             .fields(&format!("spec.nodeName={node}"))
             .labels(selector.as_str());
-        let pods = Api::<Pod>::all(client.clone()).list(&on_node).await?;
+        let pods = k3s::list_pods(Api::all(client.clone()), on_node).await?;
         let running = pods
-            .items
             .iter()
             .find(|pod| !k3s::is_pod_finished(pod) && !k3s::is_probe_pod(pod));
         blockers.extend(running.map(|pod| {

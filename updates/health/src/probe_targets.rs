@@ -51,10 +51,9 @@ pub(super) async fn local_agent(client: &Client, node: &str) -> kube::Result<Opt
         .labels(LABELS)
         .fields(&format!("spec.nodeName={node}"));
 
-    let pods = api.list(&on_node).await?;
-    Ok(pods
-        .iter()
-        .filter_map(AgentPod::of)
+    let agents = k3s::summarize_pods(api, on_node, AgentPod::of).await?;
+    Ok(agents
+        .into_iter()
         .max_by_key(|agent| (agent.address, agent.pod_ip)))
 }
 
@@ -89,16 +88,14 @@ pub(super) struct DnsPods {
 
 pub(super) async fn dns_pods(client: &Client, node: &str) -> kube::Result<DnsPods> {
     let api = Api::<Pod>::namespaced(client.clone(), "kube-system");
-    let pods = api
-        .list(&ListParams::default().labels("k8s-app=kube-dns"))
-        .await?;
+    let pods = k3s::list_pods(api, ListParams::default().labels("k8s-app=kube-dns")).await?;
 
     let is_local = |pod: &Pod| {
         pod.metadata.deletion_timestamp.is_none()
             && pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node)
     };
     Ok(DnsPods {
-        are_down: !pods.items.is_empty() && !pods.iter().any(is_pod_ready),
+        are_down: !pods.is_empty() && !pods.iter().any(is_pod_ready),
         has_local_pod: pods.iter().any(is_local),
     })
 }

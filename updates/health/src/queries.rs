@@ -22,8 +22,6 @@ use updates_api::{CheckPattern, names};
 
 use crate::probe_policy;
 
-/// The number of pods per response. The controller has little memory.
-const PAGE_SIZE: u32 = 200;
 const MAX_CONCURRENT_QUERIES: usize = 4;
 
 /// The fields that all workload kinds of `apps/v1` share.
@@ -181,10 +179,8 @@ async fn workload(
 /// Returns true if a workload has any pod on `node`, including a failed or terminating pod.
 async fn has_local_pod(api: &Api<Pod>, name: &WorkloadName, node: &str) -> kube::Result<bool> {
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    let pods = api.list(&on_node).await?;
-    Ok(pods
-        .iter()
-        .any(|pod| workload_of(pod).as_ref() == Some(name)))
+    let owners = k3s::summarize_pods(api.clone(), on_node, workload_of).await?;
+    Ok(owners.contains(name))
 }
 
 async fn get_owner(
@@ -202,18 +198,7 @@ async fn list_pods(
     params: ListParams,
     state: impl Fn(&Pod) -> Option<PodState>,
 ) -> kube::Result<Vec<(WorkloadName, PodState)>> {
-    let mut params = params.limit(PAGE_SIZE);
-    let mut pods = Vec::new();
-    loop {
-        let page = api.list(&params).await?;
-        let reduce = |pod| workload_of(pod).zip(state(pod));
-        pods.extend(page.iter().filter_map(reduce));
-
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-        if params.continue_token.is_none() {
-            return Ok(pods);
-        }
-    }
+    k3s::summarize_pods(api.clone(), params, |pod| workload_of(pod).zip(state(pod))).await
 }
 
 /// Returns a digest of the `NetworkPolicies` in the namespaces of the probe pods and their targets.

@@ -8,7 +8,7 @@ use kube::{Client, ResourceExt as _};
 
 pub(crate) async fn pods_on(client: &Client, node: &str) -> kube::Result<Vec<Pod>> {
     let params = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    Ok(Api::all(client.clone()).list(&params).await?.items)
+    k3s::list_pods(Api::all(client.clone()), params).await
 }
 
 /// Checks whether the API would admit the replacements of the running pods on a node, which include

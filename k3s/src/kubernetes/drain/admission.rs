@@ -9,17 +9,23 @@ use k8s_openapi::api::authorization::v1::{
 use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Client;
-use kube::api::{Api, ApiResource, GroupVersionKind, PostParams};
+use kube::api::{Api, ApiResource, GroupVersionKind, ListParams, PostParams};
 use kube::core::{Object, Status};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use tokio::sync::Semaphore;
 
-use super::pod_filter::{PodName, bypasses_scheduler, controller_of};
+use super::pod_filter::{PodName, controller_of, node_of};
 use super::quota::is_freed_by_eviction;
 use crate::kubernetes::api_error::describe_api_error;
+use crate::kubernetes::pods::{bypasses_scheduler, summarize_pods};
 
 /// The maximum number of concurrent dry runs. An admission webhook may take seconds per request.
 const MAX_CONCURRENT_DRY_RUNS: usize = 8;
+/// The size in JSON above which a pod counts as large. A tenant decides that size.
+const LARGE_POD_BYTES: usize = 64 << 10;
+/// The maximum number of pods that are large or of unknown size, and in memory at the same time.
+const MAX_LARGE_PODS: usize = 2;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Admission {
@@ -47,9 +53,10 @@ pub async fn check_replacements(client: &Client, pods: &[&Pod]) -> kube::Result<
         .filter(|(owner, _)| owner.kind != "Node")
         .map(|(owner, pod)| (&owner.uid, (pod, owner)))
         .collect();
+    let large_pods = Semaphore::new(MAX_LARGE_PODS);
     let checks: Vec<_> = workloads
         .into_values()
-        .map(|(pod, owner)| check_replacement(client, pod, owner))
+        .map(|(pod, owner)| check_replacement(client, pod, owner, &large_pods))
         .collect();
     let outcomes = futures::stream::iter(checks).buffered(MAX_CONCURRENT_DRY_RUNS);
 
@@ -68,12 +75,14 @@ pub async fn check_replacements(client: &Client, pods: &[&Pod]) -> kube::Result<
 /// Returns the pods of a faulty node whose replacement a policy denies, each with a message.
 ///
 /// A webhook that fails or hangs denies nothing, because the webhook can run on that node, and only the
-/// drain then ends its outage. All dry runs are concurrent, so that such a webhook costs one timeout.
+/// drain then ends its outage. The dry runs of all but large pods are concurrent, so that such a webhook
+/// costs one timeout.
 pub async fn denied_replacements(client: &Client, pods: &[Pod]) -> BTreeMap<PodName, String> {
+    let large_pods = &Semaphore::new(MAX_LARGE_PODS);
     let mut checks = Vec::new();
     for pod in pods {
         checks.push(async move {
-            match check_replacement(client, pod, controller_of(pod)?).await {
+            match check_replacement(client, pod, controller_of(pod)?, large_pods).await {
                 Ok(DryRunOutcome::Rejected(..500, message)) => {
                     Some((PodName::of_pod(pod), message))
                 }
@@ -98,19 +107,28 @@ async fn check_replacement(
     client: &Client,
     pod: &Pod,
     owner: &OwnerReference,
+    large_pods: &Semaphore,
 ) -> kube::Result<DryRunOutcome> {
     let name = PodName::of_pod(pod);
-    let template = template_of(client, &name.namespace, owner).await?;
+    let permit = large_pods.acquire().await;
+    let new = match template_of(client, &name.namespace, owner).await? {
+        Some(template) => Some(replacement(pod, owner, Some(template))),
+        None => complete_copy(client, pod, owner).await?,
+    };
+    let Some(new) = new else {
+        return Ok(DryRunOutcome::Admitted);
+    };
+    if serde_json::to_vec(&new).is_ok_and(|json| json.len() <= LARGE_POD_BYTES) {
+        drop(permit);
+    }
+
     let dry_run = PostParams {
         dry_run: true,
         ..PostParams::default()
     };
 
     let pods = Api::<Pod>::namespaced(client.clone(), &name.namespace);
-    let status = match pods
-        .create(&dry_run, &replacement(pod, owner, template))
-        .await
-    {
+    let status = match pods.create(&dry_run, &new).await {
         Ok(_) => return Ok(DryRunOutcome::Admitted),
         // An unreachable webhook gives the status 500.
         Err(kube::Error::Api(status)) if !matches!(status.code, 401 | 429 | 501..) => status,
@@ -128,6 +146,23 @@ async fn check_replacement(
         );
         DryRunOutcome::Rejected(status.code, message)
     })
+}
+
+/// Returns the replacement of a pod without a template, or `None` if the pod is gone. A policy can check the
+/// fields that a listed pod lacks, so the pod is read again. The controller may only list pods.
+async fn complete_copy(
+    client: &Client,
+    pod: &Pod,
+    owner: &OwnerReference,
+) -> kube::Result<Option<Pod>> {
+    let PodName { namespace, name } = PodName::of_pod(pod);
+    let node = node_of(pod).map(|node| format!(",spec.nodeName={node}"));
+    let fields = format!("metadata.name={name}{}", node.unwrap_or_default());
+
+    let api = Api::namespaced(client.clone(), &namespace);
+    let copy = |complete: &Pod| Some(replacement(complete, owner, None));
+    let mut copies = summarize_pods(api, ListParams::default().fields(&fields), copy).await?;
+    Ok(copies.pop())
 }
 
 /// Returns true if the real replacement does not meet this error, or is not needed.

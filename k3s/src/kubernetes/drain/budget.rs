@@ -12,6 +12,7 @@ use kube::core::{Selector, SelectorExt as _};
 use kube::{Client, ResourceExt as _};
 
 use super::pod_filter::{PodName, has_custom_owner, may_serve_other_pods, pod_reports_ready};
+use crate::kubernetes::listing::visit_objects;
 
 /// A `PodDisruptionBudget` (PDB) with its current status.
 #[derive(Debug, Clone)]
@@ -230,10 +231,15 @@ async fn list_in_namespace(
     client: &Client,
     namespace: &str,
 ) -> kube::Result<Vec<DisruptionBudget>> {
-    let found = Api::<PodDisruptionBudget>::namespaced(client.clone(), namespace)
-        .list(&ListParams::default())
-        .await?;
-    Ok(found.into_iter().map(DisruptionBudget::from_pdb).collect())
+    let api = Api::<PodDisruptionBudget>::namespaced(client.clone(), namespace);
+    let mut budgets = Vec::new();
+    let collect = |pdb| {
+        budgets.push(DisruptionBudget::from_pdb(pdb));
+        Ok(())
+    };
+
+    visit_objects(api, ListParams::default(), collect).await?;
+    Ok(budgets)
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use super::pod_filter::{
 };
 use super::session::{DrainSession, PodSource};
 use super::surge::{PodOwner, Surge};
+use crate::kubernetes::pods::list_pods;
 
 const MAX_CONCURRENT_NODES: usize = 8;
 
@@ -77,10 +78,8 @@ pub async fn forecast_outages(
     rules: &DrainRules,
     nodes: &[&str],
 ) -> kube::Result<Vec<Outage>> {
-    let pods = Api::<Pod>::all(client.clone())
-        .list(&ListParams::default())
-        .await?;
-    let workloads = serving_pods(&pods.items);
+    let pods = list_pods(Api::all(client.clone()), ListParams::default()).await?;
+    let workloads = serving_pods(&pods);
 
     let mut outages = Vec::new();
     for node in nodes {
@@ -102,8 +101,8 @@ pub async fn forecast_drains(
 ) -> kube::Result<Vec<DrainForecast>> {
     let all = ListParams::default();
     let nodes = Api::<Node>::all(client.clone()).list(&all).await?;
-    let pods = Api::<Pod>::all(client.clone()).list(&all).await?;
-    let workloads = serving_pods(&pods.items);
+    let pods = list_pods(Api::all(client.clone()), all).await?;
+    let workloads = serving_pods(&pods);
 
     let forecasts: Vec<_> = nodes
         .iter()

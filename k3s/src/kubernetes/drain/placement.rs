@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 
-use super::pod_filter::{PodName, bypasses_scheduler, tolerates};
+use super::pod_filter::{PodName, tolerates};
+use crate::kubernetes::pods::bypasses_scheduler;
 use crate::kubernetes::volumes::{is_selected, required_nodes};
 
 /// The number of Nodes per response. The first page usually has a node for every replacement.

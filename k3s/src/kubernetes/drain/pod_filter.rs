@@ -10,6 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::ResourceExt as _;
 use system::Clock;
 
+use crate::kubernetes::pods::{MIRROR_ANNOTATION, bypasses_scheduler};
+
 /// The annotation on a pod that a drain has released from its `ReplicaSet`, so that the replacement
 /// starts first. The value is the name of the `ReplicaSet`.
 pub(super) const RELEASED_FROM: &str = "smartup/released-from";
@@ -190,6 +192,8 @@ pub(super) struct DrainPlan<'a> {
     pub(super) blocked: Vec<(PodName, DrainBlocker)>,
 }
 
+/// The maximum length of the name of an object.
+const MAX_NAME_BYTES: usize = 253;
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 
 impl<'a> DrainPlan<'a> {
@@ -280,7 +284,7 @@ fn skip_reason(
         Some(SkipReason::Needed)
     } else if is_probe_pod(pod) {
         Some(SkipReason::Probe)
-    } else if annotations.is_some_and(|a| a.contains_key("kubernetes.io/config.mirror")) {
+    } else if annotations.is_some_and(|a| a.contains_key(MIRROR_ANNOTATION)) {
         Some(SkipReason::Static)
     } else if controller_kind(pod) == Some("DaemonSet") {
         Some(SkipReason::DaemonSet)
@@ -315,21 +319,13 @@ pub(super) fn workload_uid(pod: &Pod) -> &str {
     controller_of(pod).map_or(own, |owner| &owner.uid)
 }
 
-/// Returns true if the pod was created with `nodeName`. The scheduler sets that field through the
-/// subresource `binding`, which the managed fields do not record.
-pub(super) fn bypasses_scheduler(pod: &Pod) -> bool {
-    pod.managed_fields()
-        .iter()
-        .filter_map(|manager| manager.fields_v1.as_ref())
-        .any(|fields| fields.0.pointer("/f:spec/f:nodeName").is_some())
-}
-
 /// Returns the name of the `ReplicaSet` from which a drain has released `pod`.
 pub(super) fn released_from(pod: &Pod) -> Option<&str> {
     // Anyone who can create a pod can set the annotation.
     let name = pod.annotations().get(RELEASED_FROM)?;
     let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c);
-    (name.contains('-') && name.chars().all(is_valid)).then_some(name)
+    (name.len() <= MAX_NAME_BYTES && name.contains('-') && name.chars().all(is_valid))
+        .then_some(name)
 }
 
 fn has_label(pod: &Pod, key: &str, value: &str) -> bool {

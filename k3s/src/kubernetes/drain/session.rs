@@ -21,6 +21,7 @@ use super::progress::{DrainProgress, describe_blocking_budgets, describe_jobs, r
 use super::surge::{SurgeStep, Surges};
 use super::{budget, placement, pod_filter};
 use crate::kubernetes::api_error::{describe_api_error, is_transient};
+use crate::kubernetes::pods::list_pods;
 
 /// The interval between two checks of the pods on a node during a drain.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -406,7 +407,7 @@ impl DrainSession {
             params = params.match_any();
         }
         params.label_selector.clone_from(&self.rules.pod_selector);
-        Ok(Api::all(self.client.clone()).list(&params).await?.items)
+        list_pods(Api::all(self.client.clone()), params).await
     }
 
     /// Evicts the pods that can be evicted now, and returns the remaining work.

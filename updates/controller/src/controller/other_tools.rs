@@ -22,6 +22,8 @@ const UPGRADED_NODE: &str = "upgrade.cattle.io/node";
 /// The namespaces in which the two tools usually run. Any tenant can imitate a tool in another
 /// namespace, so a claim from there counts only for a cordoned node.
 const TOOL_NAMESPACES: [&str; 4] = ["kube-system", "kured", "system-upgrade", "cattle-system"];
+/// The number of objects per response. A tenant can create both kinds, with a megabyte of metadata each.
+const PAGE_SIZE: u32 = 10;
 
 /// The statement of an object that a tool maintains a node.
 #[derive(Debug, PartialEq)]
@@ -38,6 +40,7 @@ impl OtherTools {
     /// Starts the watches. `changed` is notified after each change.
     pub(super) fn watch(client: &Client, config: &watcher::Config, changed: &Arc<Notify>) -> Self {
         let (locks, upgrades) = (ObjectStore::new(), ObjectStore::new());
+        let config = config.clone().page_size(PAGE_SIZE);
 
         let api = Api::<PartialObjectMeta<DaemonSet>>::all(client.clone());
         let watch = watcher::watcher(api, config.clone())

@@ -145,11 +145,9 @@ impl KuredBlocker {
 
 async fn label_agents(client: &Client, blocked: &BTreeSet<String>) -> kube::Result<()> {
     let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
-    let agents = api
-        .list(&ListParams::default().labels(AGENT_SELECTOR))
-        .await?;
+    let agents = k3s::list_pods(api.clone(), ListParams::default().labels(AGENT_SELECTOR)).await?;
 
-    for pod in &agents.items {
+    for pod in &agents {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
         let blocks = node.is_some_and(|node| blocked.contains(node));
         if blocks == pod.labels().contains_key(Kured::BLOCKING_LABEL) {

@@ -252,7 +252,7 @@ async fn pods_on(
 ) -> kube::Result<Vec<Pod>> {
     let mut params = ListParams::default().fields(&format!("spec.nodeName={node}"));
     params.label_selector = selector.map(ToString::to_string);
-    Ok(Api::all(check.client.clone()).list(&params).await?.items)
+    k3s::list_pods(Api::all(check.client.clone()), params).await
 }
 
 async fn workloads_on(check: RecoveryCheck<'_>, node: &str) -> kube::Result<Vec<Workload>> {

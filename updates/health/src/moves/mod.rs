@@ -223,12 +223,9 @@ async fn find_pod(
     uid: &str,
 ) -> kube::Result<Option<Pod>> {
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    let pods = Api::<Pod>::namespaced(client.clone(), &owner.namespace)
-        .list(&on_node)
-        .await?;
-    Ok(pods
-        .into_iter()
-        .find(|pod| pod.metadata.uid.as_deref() == Some(uid)))
+    let api = Api::namespaced(client.clone(), &owner.namespace);
+    let is_same = |pod: &Pod| pod.metadata.uid.as_deref() == Some(uid);
+    Ok(k3s::select_pods(api, on_node, is_same).await?.pop())
 }
 
 async fn query(

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::Pod;
-use kube::api::{Api, ListParams, Patch, PatchParams};
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use kube::api::{Api, ListParams, ObjectMeta, Patch, PatchParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 use system::{Result, RetryPolicy};
@@ -23,8 +23,9 @@ use system::{Result, RetryPolicy};
 use crate::kubernetes::api_error::{api_failure, is_transient};
 use crate::kubernetes::drain::eviction::request_eviction;
 use crate::kubernetes::drain::pod_filter::{
-    PodName, RELEASED_FROM, controller_of, pod_reports_ready, released_from,
+    PodName, RELEASED_FROM, controller_of, pod_ready_condition, pod_reports_ready, released_from,
 };
+use crate::kubernetes::pods::{select_pods, summarize_pods};
 
 /// The label by which the `ReplicaSet` of a Deployment selects its pods.
 pub(super) const TEMPLATE_HASH: &str = "pod-template-hash";
@@ -45,8 +46,6 @@ pub(super) const ENDPOINT_DELAY: Duration = Duration::from_secs(3);
 /// The number of attempts to return the released pods of a node if the API is unavailable.
 const RESTORE_ATTEMPTS: u32 = 10;
 const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The number of pods per response. The controller has little memory.
-const PAGE_SIZE: u32 = 50;
 
 /// The namespace and name of a Deployment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,12 +99,11 @@ impl PodOwner {
         let api = Api::<Pod>::namespaced(client.clone(), &self.deployment.namespace);
         let name = self.name();
 
-        let mut pods = api.list(&params).await?.items;
-        pods.retain(|pod| {
+        select_pods(api, params, |pod| {
             controller_of(pod).is_some_and(|owner| owner.name == name)
                 && pod.metadata.deletion_timestamp.is_none()
-        });
-        Ok(pods)
+        })
+        .await
     }
 
     /// Releases `pod`, or renews its release if that is due. A single patch changes the label and the
@@ -184,11 +182,12 @@ impl ReleasedPods {
     ) -> kube::Result<Self> {
         let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
         let api = Api::<Pod>::namespaced(client.clone(), &deployment.namespace);
-        let pods = api.list(&on_node).await?.into_iter().filter(is_released);
+        let pods = select_pods(api, on_node, is_released).await?;
 
         Ok(Self {
             client: client.clone(),
             pods: pods
+                .into_iter()
                 .filter_map(|pod| Some((PodOwner::of(&pod)?, pod)))
                 .filter(|(owner, _)| owner.deployment == *deployment)
                 .collect(),
@@ -232,8 +231,8 @@ impl ReleasedPods {
 pub async fn restore_pods(client: &Client, node: &str) -> Result<()> {
     let attempt = || async {
         let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-        let pods = Api::<Pod>::all(client.clone()).list(&on_node).await?;
-        restore_all(client, pods.items).await
+        let pods = summarize_pods(Api::all(client.clone()), on_node, to_restore).await?;
+        restore_all(client, pods).await
     };
 
     let action = format!("cannot return the pods on {node} to their ReplicaSets");
@@ -251,26 +250,43 @@ pub async fn restore_abandoned_pods(client: &Client, now: Timestamp) -> Result<(
     // The selector omits the pods of Deployments, StatefulSets, DaemonSets and Jobs.
     let selector =
         format!("!{TEMPLATE_HASH},!controller-revision-hash,!batch.kubernetes.io/job-name");
-    let mut params = ListParams::default().labels(&selector).limit(PAGE_SIZE);
+    let params = ListParams::default().labels(&selector);
+    let abandoned = |pod: &Pod| match released_until(pod) {
+        Some(until) if now < until => None,
+        _ => to_restore(pod),
+    };
     let failure = |e| api_failure("cannot return abandoned pods to their ReplicaSets", &e);
 
-    loop {
-        let page = Api::<Pod>::all(client.clone()).list(&params).await;
-        let mut page = page.map_err(failure)?;
-        page.items
-            .retain(|pod| released_until(pod).is_none_or(|until| until <= now));
-        restore_all(client, page.items).await.map_err(failure)?;
-
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-        if params.continue_token.is_none() {
-            return Ok(());
-        }
-    }
+    let pods = summarize_pods(Api::all(client.clone()), params, abandoned).await;
+    restore_all(client, pods.map_err(failure)?)
+        .await
+        .map_err(failure)
 }
 
-async fn restore_all(client: &Client, mut pods: Vec<Pod>) -> kube::Result<()> {
-    pods.retain(is_released);
+/// Returns the few fields of a released pod that [`restore_pod`] reads, so that no pod is too large to be
+/// returned. Returns `None` for any other pod.
+fn to_restore(pod: &Pod) -> Option<Pod> {
+    if !is_released(pod) {
+        return None;
+    }
 
+    Some(Pod {
+        metadata: ObjectMeta {
+            name: pod.metadata.name.clone(),
+            namespace: pod.namespace(),
+            uid: pod.uid(),
+            annotations: Some([(RELEASED_FROM.into(), released_from(pod)?.into())].into()),
+            ..ObjectMeta::default()
+        },
+        spec: None,
+        status: Some(PodStatus {
+            conditions: pod_ready_condition(pod).map(|ready| vec![ready.clone()]),
+            ..PodStatus::default()
+        }),
+    })
+}
+
+async fn restore_all(client: &Client, pods: Vec<Pod>) -> kube::Result<()> {
     let requests: Vec<_> = pods.iter().map(|pod| restore_pod(client, pod)).collect();
     for (pod, result) in pods.iter().zip(futures::future::join_all(requests).await) {
         match result {

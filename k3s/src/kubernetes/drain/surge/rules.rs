@@ -14,6 +14,7 @@ use crate::kubernetes::drain::placement::{exclusive_claim, pinned_pods};
 use crate::kubernetes::drain::pod_filter::{
     PodName, node_of, pod_reports_ready, released_from, tolerates_cordon,
 };
+use crate::kubernetes::listing::visit_objects;
 
 /// The annotation with which a Deployment opts in (`true`) or out (`false`).
 const SURGE: &str = "smartup/surge";
@@ -136,9 +137,7 @@ async fn obstacle(
         return Ok(Some(obstacle));
     }
 
-    let services = Api::<Service>::namespaced(client.clone(), &PodName::of_pod(pod).namespace);
-    let services = services.list(&ListParams::default()).await?;
-    if let Some(obstacle) = service_obstacle(pod, &services.items) {
+    if let Some(obstacle) = service_obstacle(client, pod).await? {
         return Ok(Some(obstacle));
     }
 
@@ -226,19 +225,22 @@ fn uses_device(spec: &PodSpec) -> bool {
     mounts_device || is_privileged || has_extended_resource || has_claim
 }
 
-fn service_obstacle(pod: &Pod, services: &[Service]) -> Option<String> {
-    let selectors: Vec<_> = services
-        .iter()
-        .filter_map(|service| service.spec.as_ref()?.selector.as_ref())
-        .filter(|selector| !selector.is_empty())
-        .filter(|selector| selector.iter().all(|(k, v)| pod.labels().get(k) == Some(v)))
-        .collect();
+async fn service_obstacle(client: &Client, pod: &Pod) -> kube::Result<Option<String>> {
+    let (mut is_selected, mut is_selected_by_hash) = (false, false);
+    let visit = |service: Service| {
+        let selector = service.spec.and_then(|s| s.selector).unwrap_or_default();
+        if !selector.is_empty() && selector.iter().all(|(k, v)| pod.labels().get(k) == Some(v)) {
+            is_selected = true;
+            is_selected_by_hash |= selector.contains_key(TEMPLATE_HASH);
+        }
+        Ok(())
+    };
+    let services = Api::namespaced(client.clone(), &PodName::of_pod(pod).namespace);
+    visit_objects(services, ListParams::default(), visit).await?;
 
-    if selectors.is_empty() {
-        Some("no Service selects the pod".into())
-    } else if selectors.iter().any(|s| s.contains_key(TEMPLATE_HASH)) {
-        Some(format!("a Service selects the pod by {TEMPLATE_HASH}"))
+    Ok(if is_selected {
+        is_selected_by_hash.then(|| format!("a Service selects the pod by {TEMPLATE_HASH}"))
     } else {
-        None
-    }
+        Some("no Service selects the pod".into())
+    })
 }
