@@ -245,6 +245,7 @@ fn plan(update: &NodeUpdate) {
     let spec = UpdateManagerSpec::default();
     let input = PlanInput {
         spec: Some(&spec),
+        is_stopped: spec.is_stopped(),
         rollout_statuses: &RolloutStatuses::default(),
         cluster_reports: &[],
         nodes: &nodes,

@@ -32,8 +32,7 @@ pub enum ManagerEdit {
     Suspend,
     /// Suspends the cluster until the given time. Replaces any other suspension of the cluster.
     SuspendUntil(Timestamp),
-    /// Suspends updates for the cluster, and aborts the updates that have not modified their host
-    /// yet.
+    /// The emergency stop, which also ends or holds the updates in progress.
     SuspendAndAbort,
     /// Resumes updates for the cluster, whether the spec or an annotation suspends them.
     Resume,
@@ -232,11 +231,10 @@ impl Editor<'_> {
     fn abort(&mut self) -> String {
         let before = self.restrictions.suspension.replace(Suspension::Abort);
 
-        if before == Some(Suspension::Abort) || self.spec.suspend && self.spec.suspension.abort {
+        if before == Some(Suspension::Abort) || self.spec.is_stopped() {
             "the emergency stop is already in force".into()
         } else {
-            "updates suspended for the cluster; aborting updates that have not modified their host"
-                .into()
+            "updates stopped; no eviction, installation, rollback or reboot starts".into()
         }
     }
 

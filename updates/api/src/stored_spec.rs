@@ -30,6 +30,11 @@ impl StoredSpec {
         spec
     }
 
+    /// Returns true if the emergency stop of `manager` is in force, also if another setting is invalid.
+    pub fn is_stopped(manager: &kube::api::DynamicObject) -> bool {
+        Self::in_force(&json!(manager)).valid.is_stopped()
+    }
+
     /// Parses the `spec` field of an `UpdateManager`. Null is an empty spec.
     pub fn parse(stored: &Value) -> Self {
         let error = match Option::<UpdateManagerSpec>::deserialize(stored) {

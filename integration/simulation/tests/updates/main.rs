@@ -280,6 +280,7 @@ scenarios! {
         stated_date_fits_the_window,
         stop_during_a_trial,
         stop_during_an_installation,
+        stop_with_an_invalid_setting,
         store_is_moved_once_after_a_rollback,
         successor_is_a_trial,
         surge_after_a_repair,

@@ -22,8 +22,7 @@ impl NodeAgent {
             &ApiResource::erase::<UpdateManager>(&()),
         );
         let manager = api.get_opt(names::INSTANCE).await?;
-        Ok(manager
-            .is_some_and(|manager| StoredSpec::parse(&manager.data["spec"]).valid.is_stopped()))
+        Ok(manager.as_ref().is_some_and(StoredSpec::is_stopped))
     }
 
     /// Returns the report for a change that must not start, because the stop is in force or is unknown.

@@ -18,7 +18,7 @@ use updates_api::api::{
     StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates_api::{
-    NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, Restrictions, names,
+    NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, Restrictions, StoredSpec, names,
 };
 
 use super::maintenance_conditions::MaintenanceConditions;
@@ -296,6 +296,8 @@ pub(super) struct ManagerView {
     pub(super) generation: Option<i64>,
     /// The settings in force, including the suspension and the bans of the commands.
     pub(super) spec: Result<UpdateManagerSpec, String>,
+    /// True during the emergency stop, which an invalid setting does not end.
+    pub(super) is_stopped: bool,
     pub(super) check_requested: Option<String>,
     /// The value of [`names::FIX_ANNOTATION`].
     pub(super) fix: Option<FixRollout>,
@@ -330,6 +332,10 @@ impl ManagerView {
                 .cloned(),
             uid: object.uid(),
             generation: object.metadata.generation,
+            is_stopped: spec.as_ref().map_or_else(
+                |_| StoredSpec::is_stopped(object),
+                UpdateManagerSpec::is_stopped,
+            ),
             spec,
             check_requested: object.annotations().get(names::CHECK_ANNOTATION).cloned(),
             fix: FixRollout::from_annotations(object.annotations()),
@@ -383,6 +389,12 @@ pub(super) struct ObservedCluster {
 }
 
 impl ObservedCluster {
+    pub(super) fn is_stopped(&self) -> bool {
+        self.manager
+            .as_ref()
+            .is_some_and(|manager| manager.is_stopped)
+    }
+
     /// Returns the `NodeUpdate` of the node with this name and UID. A recreated node has no
     /// `NodeUpdate` until the object of the deleted node with the same name is garbage-collected.
     pub(super) fn node_update_of(&self, name: &str, uid: &str) -> Option<&NodeUpdate> {

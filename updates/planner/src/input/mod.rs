@@ -38,6 +38,8 @@ pub struct PlanInput<'a> {
     /// starts, updates that have not modified their host are aborted, and the other updates
     /// continue with the default settings.
     pub spec: Option<&'a UpdateManagerSpec>,
+    /// True during the emergency stop, also if the spec is invalid.
+    pub is_stopped: bool,
     /// Rollout status of groups and clusters from the `UpdateManager` status.
     pub rollout_statuses: &'a RolloutStatuses,
     /// Latest report from each upstream cluster. Clusters that have not been queried yet have no

@@ -87,6 +87,7 @@ fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus
 
     let input = PlanInput {
         spec,
+        is_stopped: spec.is_some_and(UpdateManagerSpec::is_stopped),
         rollout_statuses: &RolloutStatuses::default(),
         cluster_reports: &[],
         nodes: &simulated.iter().map(NodeInput::from).collect::<Vec<_>>(),

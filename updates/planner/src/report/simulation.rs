@@ -158,6 +158,7 @@ pub fn current_fixes(
         .collect();
     let input = PlanInput {
         spec: Some(spec),
+        is_stopped: spec.is_stopped(),
         rollout_statuses: &stored.rollout_statuses,
         cluster_reports: &[],
         nodes: &inputs,
@@ -299,6 +300,7 @@ impl Simulation<'_> {
 
         let input = PlanInput {
             spec: Some(self.spec),
+            is_stopped: self.spec.is_stopped(),
             rollout_statuses: &self.rollout_statuses,
             cluster_reports: &[],
             nodes: &nodes,

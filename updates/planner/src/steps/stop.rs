@@ -3,9 +3,7 @@
 //! The update agent also reads the stop before it changes its host, because the controller can be down.
 
 use jiff::SignedDuration;
-use updates_api::api::{
-    DrainMode, FailureCause, Phase, Reason, Step, UpdateManagerSpec, UpdateTransaction, Work,
-};
+use updates_api::api::{DrainMode, FailureCause, Phase, Reason, Step, UpdateTransaction, Work};
 
 use super::ActiveUpdate;
 use crate::plan::NextStep;
@@ -68,8 +66,7 @@ impl ActiveUpdate<'_, '_> {
 
     /// An administrator typically stops all updates first, and then requests a rollback.
     fn is_stopped(&self, t: &UpdateTransaction) -> bool {
-        let spec = self.ctx.input.spec;
-        spec.is_some_and(UpdateManagerSpec::is_stopped) && t.rollback_request().is_none()
+        self.ctx.input.is_stopped && t.rollback_request().is_none()
     }
 
     fn wait_for_resume(&self) -> Wait {

@@ -264,6 +264,7 @@ fn with_stored_plan<T>(
     let decision = plan_updates(
         &PlanInput {
             spec: Some(spec),
+            is_stopped: spec.is_stopped(),
             rollout_statuses,
             cluster_reports: &[],
             nodes: &nodes,

@@ -155,6 +155,7 @@ fn follows_upstream(updates: Result<Value, String>) -> bool {
     let run_planner = |rollout_statuses: &RolloutStatuses| {
         let input = PlanInput {
             spec: Some(&spec),
+            is_stopped: spec.is_stopped(),
             rollout_statuses,
             cluster_reports: &reports,
             nodes: &nodes,
@@ -287,6 +288,7 @@ fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
     let inputs: Vec<_> = nodes.iter().map(NodeInput::from).collect();
     let input = PlanInput {
         spec: Some(&spec),
+        is_stopped: spec.is_stopped(),
         rollout_statuses: &rollout_statuses,
         cluster_reports: &[],
         nodes: &inputs,

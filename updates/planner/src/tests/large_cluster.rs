@@ -128,6 +128,7 @@ impl Cluster {
         let nodes: Vec<_> = self.nodes.iter().map(NodeInput::from).collect();
         let input = PlanInput {
             spec,
+            is_stopped: spec.is_some_and(UpdateManagerSpec::is_stopped),
             rollout_statuses: &self.rollout_statuses,
             cluster_reports: &[],
             nodes: &nodes,

@@ -270,6 +270,7 @@ impl Executor {
         let locks: Vec<_> = slots.iter().map(UpdateSlot::lock).collect();
         let input = PlanInput {
             spec: spec_of(cluster),
+            is_stopped: cluster.is_stopped(),
             rollout_statuses: &rollout_statuses,
             cluster_reports: &cluster.cluster_reports,
             nodes: &nodes,

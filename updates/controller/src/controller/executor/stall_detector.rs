@@ -27,8 +27,7 @@ impl StallDetector {
     /// Records the readiness and progress of each node that is being updated, and resets the stall
     /// timer of each node whose readiness or progress has changed.
     pub(super) fn observe_nodes(&mut self, cluster: &ObservedCluster, now: Instant) {
-        let spec = cluster.manager.as_ref().map(|manager| &manager.spec);
-        let is_stopped = matches!(spec, Some(Ok(spec)) if spec.is_stopped());
+        let is_stopped = cluster.is_stopped();
         self.0.retain(|_, seen| is_stopped || !seen.is_stopped);
 
         let updating = cluster

@@ -45,6 +45,7 @@ fn cluster(nodes: &[&str]) -> ObservedCluster {
         uid: Some("uid".into()),
         generation: Some(3),
         spec: Ok(UpdateManagerSpec::default()),
+        is_stopped: false,
         check_requested: None,
         fix: None,
         release_requested: None,

@@ -86,6 +86,7 @@ fn pass(
 
     let input = PlanInput {
         spec: Some(&spec),
+        is_stopped: spec.is_stopped(),
         rollout_statuses,
         cluster_reports: &[],
         nodes: &nodes.iter().map(NodeInput::from).collect::<Vec<_>>(),

@@ -228,6 +228,7 @@ impl<'a> Cluster<'a> {
         let nodes: Vec<_> = simulation.nodes.iter().map(NodeInput::from).collect();
         let input = PlanInput {
             spec: Some(simulation.spec),
+            is_stopped: simulation.spec.is_stopped(),
             rollout_statuses: &simulation.rollout_statuses,
             cluster_reports: &[],
             nodes: &nodes,
