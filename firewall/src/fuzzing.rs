@@ -14,10 +14,10 @@ pub fn read_output(text: &str) {
     nft_filters(text);
     iptables_filters(text);
     is_yes(text, "ENABLED");
-    AddedRules::parse(text);
+    let _ = AddedRules::parse(text);
     of_rich_rule(text, &Services::new());
     of_ufw_rules(text);
-    configured_ports(text);
+    let _ = configured_ports(text);
     xml_tags(text.as_bytes());
     if let Ok(ports) = text.parse::<PortRange>() {
         assert_eq!(ports.to_string().parse(), Ok(ports));

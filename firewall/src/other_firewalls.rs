@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use config::json::{lenient, lenient_list, read_or_default};
+use config::json::{lenient, read_or_default};
 use serde::Deserialize;
 use serde_json::Value;
 use system::Machine;
@@ -34,11 +34,16 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn active_firewalls(machine: &Machine) -> Vec<String> {
     let mut found = Vec::new();
     if let Some(json) = command_output(machine, "nft", &["-j", "list", "ruleset"]).await {
-        found.extend(
-            nft_filters(&json)
-                .into_iter()
-                .map(|table| format!("nftables table '{table}' filters incoming traffic")),
-        );
+        match nft_filters(&json) {
+            Some(tables) => found.extend(
+                tables
+                    .iter()
+                    .map(|table| format!("nftables table '{table}' filters incoming traffic")),
+            ),
+            None => found.push(
+                "nftables may filter incoming traffic (cannot parse `nft -j list ruleset`)".into(),
+            ),
+        }
     }
 
     // `nft` may be missing, or the rules may be in the legacy iptables tables.
@@ -100,10 +105,8 @@ fn may_refuse(chains: &BTreeMap<String, NftChain>, from: &str) -> bool {
 }
 
 /// The output of `nft -j list ruleset` (libnftables-json(5)).
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 struct Ruleset {
-    #[serde(deserialize_with = "lenient_list")]
     nftables: Vec<RulesetEntry>,
 }
 
@@ -157,11 +160,12 @@ struct XtExtension {
 }
 
 /// Returns the tables that filter incoming traffic, such as `inet filter`, from the output of
-/// `nft -j list ruleset`.
-pub(crate) fn nft_filters(json: &str) -> BTreeSet<String> {
-    let Ok(all) = serde_json::from_str::<Ruleset>(json) else {
-        return BTreeSet::new();
-    };
+/// `nft -j list ruleset`. Returns `None` if the output is not a ruleset.
+pub(crate) fn nft_filters(json: &str) -> Option<BTreeSet<String>> {
+    if json.trim().is_empty() {
+        return Some(BTreeSet::new());
+    }
+    let all: Ruleset = serde_json::from_str(json).ok()?;
 
     let mut tables: BTreeMap<String, BTreeMap<String, NftChain>> = BTreeMap::new();
     let mut input_chains: Vec<(String, String)> = Vec::new();
@@ -192,11 +196,8 @@ pub(crate) fn nft_filters(json: &str) -> BTreeSet<String> {
         collect_verdicts(&o.expr, entry);
     }
 
-    input_chains
-        .into_iter()
-        .filter(|(table, chain)| may_refuse(&tables[table], chain))
-        .map(|(table, _)| table)
-        .collect()
+    input_chains.retain(|(table, chain)| may_refuse(&tables[table], chain));
+    Some(input_chains.into_iter().map(|(table, _)| table).collect())
 }
 
 /// Records all verdicts of a rule expression in `chain`, including verdicts in maps and iptables
@@ -255,6 +256,7 @@ mod tests {
         nft_filters(&format!(
             r#"{{"nftables": [{{"metainfo": {{"version": "1.0.6"}}}}, {objects}]}}"#
         ))
+        .unwrap()
     }
 
     const ACCEPTING: &str = r#"{"table": {"family": "inet", "name": "filter", "handle": 1}},
@@ -263,7 +265,14 @@ mod tests {
     #[test]
     fn a_table_with_nothing_but_empty_chains_is_no_firewall() {
         assert!(nft(ACCEPTING).is_empty());
-        assert!(nft_filters("").is_empty() && nft_filters("{}").is_empty());
+        assert!(nft_filters("").unwrap().is_empty());
+    }
+
+    #[test]
+    fn an_unrecognized_ruleset_is_not_empty() {
+        for text in ["{}", r#"{"nftables": {}}"#, "table inet filter {\n}"] {
+            assert_eq!(nft_filters(text), None, "{text}");
+        }
     }
 
     #[test]

@@ -31,6 +31,10 @@ async fn examine(host: &Host, rules: &FirewallRules) -> Result<PreflightFinding>
 
     let firewalld = FirewalldStatus::of(host).await?;
     let ufw = ufw::is_active(host).await?;
+    if rules.settings.mode() == FirewallMode::Firewalld && firewalld != FirewalldStatus::Running {
+        // The step that starts firewalld would refuse only after other steps have changed the host.
+        ssh::ssh_ports(host).await?;
+    }
     let mut others = Vec::new();
     // The rules of firewalld and ufw would look like the administrator's own rules.
     if firewalld != FirewalldStatus::Running {

@@ -3,43 +3,87 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use system::{Machine, Result};
+use system::{Error, Machine, Result};
 
 use crate::binaries::find_binary;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the ports in the configuration of sshd, and the server port of the current SSH session.
 /// The port of the session can differ if sshd uses a socket unit, or if the configuration has
 /// changed since the login.
 ///
 /// # Errors
-/// Fails if sshd is installed but cannot be run. A firewall must not start with unknown SSH ports.
+/// Refuses if sshd is installed but reports no port, unless this process runs in an SSH session. A
+/// firewall must not start with unknown SSH ports.
 pub(crate) async fn ssh_ports(machine: &Machine) -> Result<BTreeSet<u16>> {
-    let mut ports = BTreeSet::from_iter(session_port(machine));
+    let session = session_port(machine);
     let in_path = || machine.which("sshd").map(|_| "sshd".to_owned());
     let Some(sshd) = find_binary(machine, "sshd")?.or_else(in_path) else {
-        return Ok(ports);
+        return Ok(session.into_iter().collect());
     };
 
-    let output = machine.run(&sshd, &["-T"], Duration::from_secs(10)).await?;
-    if output.success() {
-        ports.extend(configured_ports(&output.stdout));
-    } else {
-        // `sshd -T` can fail, for example without host keys. Assume the default port.
-        ports.insert(22);
+    match (query_sshd(machine, &sshd).await, session) {
+        (Ok(ports), _) => Ok(ports.into_iter().chain(session).collect()),
+        (Err(error), Some(port)) => {
+            tracing::warn!(
+                "{}; assuming port 22 and the port of this session",
+                error.chain()
+            );
+            Ok(BTreeSet::from([22, port]))
+        }
+        (Err(error), None) => Err(error),
     }
-    Ok(ports)
 }
 
-/// Parses the ports from the `port` and `listenaddress` lines in the output of `sshd -T`.
-pub(crate) fn configured_ports(text: &str) -> BTreeSet<u16> {
-    text.lines()
-        .filter_map(|line| match line.split_once(' ')? {
-            ("port", port) => port.trim().parse().ok(),
+async fn query_sshd(machine: &Machine, sshd: &str) -> Result<BTreeSet<u16>> {
+    let mut output = machine.run(sshd, &["-T"], TIMEOUT).await?;
+    if !output.success() {
+        // `-G` requires neither host keys nor /run/sshd, but exists only since OpenSSH 9.3.
+        let unchecked = machine.run(sshd, &["-G"], TIMEOUT).await?;
+        if !unchecked.success() {
+            return Err(unknown_ports(&format!("failed: {}", output.last_lines(2))));
+        }
+        output = unchecked;
+    }
+
+    configured_ports(&output.stdout)
+}
+
+fn unknown_ports(problem: &str) -> Error {
+    Error::refused(format!(
+        "cannot determine the SSH ports, which the firewall must not block: `sshd -T` {problem}"
+    ))
+    .hint("check the output of `sshd -T`, or run smartup in an SSH session")
+}
+
+/// Parses the ports from the `Port` and `ListenAddress` lines in the output of `sshd -T`. Before
+/// OpenSSH 10.4, the keywords are in lowercase.
+///
+/// # Errors
+/// Refuses an output without a port, and such a line without a valid port.
+pub(crate) fn configured_ports(text: &str) -> Result<BTreeSet<u16>> {
+    let mut ports = BTreeSet::new();
+    for line in text.lines() {
+        let mut words = line.split_whitespace();
+        let keyword = words.next().unwrap_or_default().to_ascii_lowercase();
+        let port = match keyword.as_str() {
+            "port" => words.next(),
             // `ListenAddress HOST:PORT` can set a port that no `Port` line has.
-            ("listenaddress", rest) => rest.split(' ').next()?.rsplit_once(':')?.1.parse().ok(),
-            _ => None,
-        })
-        .collect()
+            "listenaddress" => words
+                .next()
+                .and_then(|value| Some(value.rsplit_once(':')?.1)),
+            _ => continue,
+        };
+
+        let port = port.and_then(|port| port.parse::<u16>().ok());
+        ports.insert(port.ok_or_else(|| unknown_ports(&format!("printed '{line}'")))?);
+    }
+
+    if ports.is_empty() {
+        return Err(unknown_ports("printed no port"));
+    }
+    Ok(ports)
 }
 
 /// Returns the server port of the current SSH session, if any. Also searches the environments of
@@ -94,9 +138,9 @@ mod tests {
     fn parses_every_configured_ssh_port() {
         let text =
             "port 22\nport 2222\naddressfamily any\nlistenaddress [::]:2222\ngatewayports no\n";
-        assert_eq!(configured_ports(text), BTreeSet::from([22, 2222]));
+        assert_eq!(configured_ports(text).unwrap(), BTreeSet::from([22, 2222]));
         let text = "port 22\nlistenaddress 10.0.0.2:2200 rdomain mgmt\n";
-        assert_eq!(configured_ports(text), BTreeSet::from([22, 2200]));
+        assert_eq!(configured_ports(text).unwrap(), BTreeSet::from([22, 2200]));
     }
 
     #[test]
@@ -111,5 +155,30 @@ mod tests {
             Some(22)
         );
         assert_eq!(parent_pid("Name:\tbash\nPid:\t7\nPPid:\t3\n"), Some(3));
+    }
+
+    /// OpenSSH 10.4 and later print the keywords in mixed case (release notes of 10.4). The text is
+    /// from OpenSSH 10.6.
+    #[test]
+    fn keywords_are_case_insensitive() {
+        let text =
+            "Port 2222\nAddressFamily any\nListenAddress [::]:2222\nListenAddress 0.0.0.0:2200\n";
+        assert_eq!(
+            configured_ports(text).unwrap(),
+            BTreeSet::from([2200, 2222])
+        );
+    }
+
+    #[test]
+    fn unrecognized_output_is_refused() {
+        for text in [
+            "",
+            "ports=2222\n",
+            "port 22\nport ssh\n",
+            "port 22\nlistenaddress any\n",
+        ] {
+            let error = configured_ports(text).unwrap_err();
+            assert_eq!(error.kind, system::ErrorKind::Refused, "{text}");
+        }
     }
 }

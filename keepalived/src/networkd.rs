@@ -43,8 +43,10 @@ pub async fn networkd_plan(host: &Host, interface: &InterfaceName) -> Result<Ste
         return Ok(plan);
     }
 
-    let status = match link_status(host, interface).await {
-        Ok(status) => status,
+    let status = link_status(host, interface).await;
+    let network_file = match status.and_then(|status| network_file_in(&status)) {
+        Ok(Some(file)) => file,
+        Ok(None) => return Ok(plan),
         Err(error) => {
             let message = format!(
                 "cannot determine whether systemd-networkd manages {interface}: {}",
@@ -58,12 +60,8 @@ pub async fn networkd_plan(host: &Host, interface: &InterfaceName) -> Result<Ste
             return Ok(plan);
         }
     };
-    let Some(network_file) = network_file_in(&status) else {
-        return Ok(plan);
-    };
-
-    let drop_in = drop_in_directory(CONFIG_DIRECTORY, network_file).join(DROP_IN);
-    match decide(&read_config(host, network_file)?, &drop_in) {
+    let drop_in = drop_in_directory(CONFIG_DIRECTORY, &network_file).join(DROP_IN);
+    match decide(&read_config(host, &network_file)?, &drop_in) {
         Decision::WriteDropIn => {
             plan.push(FileStep::new(drop_in, NetworkdDropIn {}.render()?).read_by(UNIT));
             plan.push(ReloadUnitStep { unit: UNIT.into() });
@@ -101,12 +99,15 @@ async fn link_status(machine: &Machine, interface: &InterfaceName) -> Result<Str
 
 /// Returns the network file from the output of `networkctl status`, which prints `n/a` for an
 /// unmanaged link.
-fn network_file_in(status: &str) -> Option<&Path> {
-    status
+fn network_file_in(status: &str) -> Result<Option<PathBuf>> {
+    let value = status
         .lines()
-        .find_map(|line| line.trim_start().strip_prefix("Network File:"))
-        .map(|value| Path::new(value.trim()))
-        .filter(|path| path.is_absolute())
+        .find_map(|line| line.trim_start().strip_prefix("Network File:"));
+    match value.map(str::trim) {
+        Some("n/a") => Ok(None),
+        Some(path) if path.starts_with('/') => Ok(Some(path.into())),
+        _ => Err(Error::failed("`networkctl status` printed no network file")),
+    }
 }
 
 fn drop_in_directory(parent: &str, network_file: &Path) -> PathBuf {
@@ -209,10 +210,11 @@ mod tests {
     #[test]
     fn the_drop_in_is_in_etc_and_named_after_the_network_file() {
         let status = format!("  Link File: n/a\n  Network File: {NETWORK_FILE}\n  State: routable");
-        let file = network_file_in(&status).unwrap();
+        let file = &network_file_in(&status).unwrap().unwrap();
         let directory = drop_in_directory(CONFIG_DIRECTORY, file);
         assert_eq!(directory.join(DROP_IN), Path::new(OWN));
-        assert_eq!(network_file_in("  Network File: n/a\n"), None);
+        assert_eq!(network_file_in("  Network File: n/a\n").unwrap(), None);
+        assert!(network_file_in("  Network: /etc/a.network\n").is_err());
     }
 
     #[test]

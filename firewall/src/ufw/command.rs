@@ -3,6 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use config::FirewallMode;
+use system::{Error, Result};
+
+use crate::hints::mode_option;
 use crate::{FirewallRule, FirewallRules};
 
 /// The multicast groups of VRRP for IPv4 and IPv6 (RFC 5798, section 5.1).
@@ -105,18 +109,37 @@ pub(crate) fn delete_line(line: &str) -> String {
 pub(crate) struct AddedRules(BTreeSet<String>);
 
 impl AddedRules {
-    /// Parses the output of `ufw show added`.
-    pub fn parse(output: &str) -> Self {
-        let rules = output.lines().filter_map(|line| {
-            let words: Vec<&str> = line
-                .strip_prefix("ufw ")?
-                .split_whitespace()
-                .take_while(|word| *word != "comment")
-                .filter(|word| !matches!(*word, "log" | "log-all"))
-                .collect();
-            Some(words.join(" "))
-        });
-        Self(rules.collect())
+    /// Parses the output of `ufw show added`, which is a heading followed by the rules or by `(None)`.
+    ///
+    /// # Errors
+    /// Fails for any other output. smartup would otherwise replace rules of the administrator.
+    pub fn parse(output: &str) -> Result<Self> {
+        let rules: BTreeSet<_> = output
+            .lines()
+            .filter_map(|line| line.strip_prefix("ufw "))
+            .map(|rule| {
+                let words: Vec<&str> = rule
+                    .split_whitespace()
+                    .take_while(|word| *word != "comment")
+                    .filter(|word| !matches!(*word, "log" | "log-all"))
+                    .collect();
+                words.join(" ")
+            })
+            .collect();
+
+        // ufw translates the word.
+        let says_none = |line: &str| line.starts_with('(') && line.ends_with(')');
+        if rules.is_empty() && !output.lines().any(says_none) {
+            let last = output.lines().last().unwrap_or_default();
+            return Err(Error::failed(format!(
+                "cannot parse the output of `ufw show added`: '{last}'"
+            ))
+            .hint(format!(
+                "use {} to manage the rules yourself",
+                mode_option(FirewallMode::None)
+            )));
+        }
+        Ok(Self(rules))
     }
 
     pub fn contains(&self, line: &str) -> bool {
@@ -203,7 +226,8 @@ mod tests {
              ufw allow 9443/tcp comment 'the API'\n\
              ufw allow log 10250/tcp\n\
              ufw route deny to 10.42.0.0/16\n",
-        );
+        )
+        .unwrap();
         assert!(added.contains("allow 9443/tcp") && added.contains("allow 10250/tcp"));
         assert!(!added.contains("allow 22/tcp") && !added.contains("allow 443/tcp"));
         assert_eq!(added.conflict("allow 9443/tcp"), None);
@@ -214,8 +238,16 @@ mod tests {
         assert!(added.conflict("route allow to 10.42.0.0/16").is_some());
         assert!(
             AddedRules::parse("Added user rules:\n(None)\n")
+                .unwrap()
                 .0
                 .is_empty()
         );
+    }
+
+    #[test]
+    fn unrecognized_output_is_not_an_empty_list_of_rules() {
+        for output in ["", "Added user rules:\n1: limit 22/tcp\n"] {
+            assert!(AddedRules::parse(output).is_err(), "{output}");
+        }
     }
 }

@@ -83,7 +83,7 @@ pub(crate) async fn run_ufw(machine: &Machine, line: &str) -> Result<String> {
 }
 
 async fn added_rules(machine: &Machine) -> Result<AddedRules> {
-    Ok(AddedRules::parse(&run_ufw(machine, "show added").await?))
+    AddedRules::parse(&run_ufw(machine, "show added").await?)
 }
 
 fn iptables_name(ipv6: bool) -> &'static str {
@@ -277,7 +277,7 @@ mod tests {
     use crate::requirements::tests::{port, rules};
 
     fn state(added: &str, loaded: bool, runtime: bool) -> UfwState {
-        let (added, rule) = (AddedRules::parse(added), port("9443/tcp"));
+        let (added, rule) = (AddedRules::parse(added).unwrap(), port("9443/tcp"));
         let command = UfwCommand::for_rule(&rule, &rules(Role::Server)).remove(0);
         UfwState {
             loaded,
@@ -325,9 +325,9 @@ mod tests {
     #[test]
     fn only_a_flush_requires_a_reload() {
         assert!(!state("ufw allow 9443/tcp", true, true).needs_reload());
-        assert!(!state("", true, false).needs_reload());
+        assert!(!state("(None)", true, false).needs_reload());
         assert!(state("ufw allow 9443/tcp", true, false).needs_reload());
-        assert!(state("", false, false).needs_reload());
+        assert!(state("(None)", false, false).needs_reload());
     }
 
     #[test]

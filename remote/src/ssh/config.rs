@@ -58,14 +58,16 @@ impl SshSettings {
     /// Parses the output of `ssh -G`, and ignores the keywords that smartup does not use.
     ///
     /// # Errors
-    /// Fails with `Invalid` if the port is not a number from 1 to 65535.
+    /// Fails with `Invalid` if the port is not a number from 1 to 65535, or if the output has text
+    /// but no known setting.
     fn parse(output: &str) -> Result<Self> {
         let mut settings = Self::default();
+        let mut is_recognized = false;
 
         for (keyword, value) in entries(output) {
             let text = Some(value.to_owned());
             let unless_none = if is_none(value) { None } else { text.clone() };
-            match keyword {
+            match keyword.to_ascii_lowercase().as_str() {
                 "hostname" => settings.host_name = text,
                 "user" => settings.user = text,
                 "port" => settings.port = Some(parse_port(value)?),
@@ -75,20 +77,27 @@ impl SshSettings {
                     .extend(unless_none),
                 "identitiesonly" => settings.identities_only = value == "yes",
                 "identityagent" => settings.identity_agent = text,
-                "proxyjump" if !is_none(value) => settings.proxy = text.map(ProxySetting::Jump),
-                "proxycommand" if !is_none(value) => {
-                    settings.proxy = text.map(ProxySetting::Command);
-                }
+                "proxyjump" | "proxycommand" if is_none(value) => {}
+                "proxyjump" => settings.proxy = text.map(ProxySetting::Jump),
+                "proxycommand" => settings.proxy = text.map(ProxySetting::Command),
                 "proxyusefdpass" => settings.proxy_uses_fdpass = value == "yes",
                 "userknownhostsfile" => settings.user_known_hosts = Some(split_paths(value)),
                 "globalknownhostsfile" => settings.global_known_hosts = Some(split_paths(value)),
                 "hostkeyalias" => settings.host_key_alias = text,
                 "revokedhostkeys" => settings.revoked_host_keys = unless_none,
                 "hashknownhosts" => settings.hash_known_hosts = value == "yes",
-                _ => {}
+                _ => continue,
             }
+            is_recognized = true;
         }
 
+        if let Some(line) = output.lines().next()
+            && !is_recognized
+        {
+            return Err(Error::invalid(format!(
+                "cannot parse the output of `ssh -G`: '{line}'"
+            )));
+        }
         Ok(settings)
     }
 }
@@ -144,7 +153,7 @@ impl HostConfig<'_> {
     fn read_back(&self, keyword: &str, value: &str) -> Result<String> {
         let output = (self.query)(&self.request, Some(&format!("{keyword}={value}")))?;
         entries(&output)
-            .find(|(printed, _)| *printed == keyword)
+            .find(|(printed, _)| printed.eq_ignore_ascii_case(keyword))
             .map(|(_, text)| text.to_owned())
             .ok_or_else(|| {
                 Error::invalid(format!(
@@ -312,5 +321,12 @@ mod tests {
         fn parsing_ssh_output_never_panics(output in "([ /~%\n0-9a-zé]|port |userknownhostsfile |none){0,40}") {
             let _ = SshSettings::parse(&output);
         }
+    }
+
+    #[test]
+    fn keywords_are_case_insensitive_and_another_format_is_an_error() {
+        let settings = SshSettings::parse("HostName h1\nPort 2222\n").unwrap();
+        assert_eq!(settings.port, Some(2222));
+        assert!(SshSettings::parse("hostname=h1\nport=2222\n").is_err());
     }
 }

@@ -14,8 +14,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(50);
 /// kernel `release` lacks.
 pub async fn missing_dkms_modules(machine: &Machine, release: &str) -> Result<Vec<BootProblem>> {
     let status = status(machine).await?;
-    let before = installed_modules(&status, &machine.kernel_release());
-    let after = installed_modules(&status, release);
+    let before = installed_modules(&status, &machine.kernel_release())?;
+    let after = installed_modules(&status, release)?;
 
     let finding = |module| BootProblem {
         problem: format!("the DKMS module {module} is not installed for the kernel {release}"),
@@ -36,7 +36,7 @@ pub async fn missing_headers(machine: &Machine, release: &str) -> Result<Vec<Boo
         problem: format!("the DKMS module {module} cannot be built without headers for {release}"),
         remedy: "install the metapackage for the kernel's headers".into(),
     };
-    let modules = installed_modules(&status, &machine.kernel_release());
+    let modules = installed_modules(&status, &machine.kernel_release())?;
     Ok(modules.iter().map(finding).collect())
 }
 
@@ -56,11 +56,28 @@ async fn status(machine: &Machine) -> Result<String> {
 
 /// Returns the modules of a kernel. A line is `NAME/VERSION, KERNEL, ARCH: STATE`. DKMS 2 has a
 /// comma instead of the slash.
-pub(super) fn installed_modules<'a>(status: &'a str, release: &str) -> BTreeSet<&'a str> {
-    status
-        .lines()
-        .filter_map(|line| line.split_once(": installed"))
-        .filter(|(build, _)| build.split(", ").any(|field| field == release))
-        .filter_map(|(build, _)| build.split(['/', ',']).next())
-        .collect()
+///
+/// # Errors
+/// Fails if a line names the kernel, but has no known state.
+pub(super) fn installed_modules<'a>(status: &'a str, release: &str) -> Result<BTreeSet<&'a str>> {
+    let names_kernel = |line: &&str| line.split([' ', ',', ':']).any(|word| word == release);
+
+    let mut modules = BTreeSet::new();
+    for line in status.lines().filter(names_kernel) {
+        match line.split_once(": ") {
+            // The state `installed-weak` names the kernel for which the module was built.
+            Some((build, state)) if state.starts_with("installed") => {
+                if names_kernel(&build) {
+                    modules.extend(build.split(['/', ',']).next());
+                }
+            }
+            Some((_, state)) if state.starts_with("built") => {}
+            _ => {
+                return Err(Error::failed(format!(
+                    "cannot parse the output of `dkms status`: '{line}'"
+                )));
+            }
+        }
+    }
+    Ok(modules)
 }

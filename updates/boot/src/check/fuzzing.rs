@@ -8,5 +8,5 @@ pub fn read_output(text: &str) {
         fstab::FstabEntry::parse(&row).and_then(|entry| entry.required_device());
     }
     crypttab::unlocks_unattended(text);
-    dkms::installed_modules(text, "6.1.0-9");
+    let _ = dkms::installed_modules(text, "6.1.0-9");
 }

@@ -175,7 +175,7 @@ fn a_dkms_module_counts_only_if_it_is_installed_for_the_kernel() {
                   added/1: added\n";
 
     assert_eq!(
-        dkms::installed_modules(status, "6.1.0-9"),
+        dkms::installed_modules(status, "6.1.0-9").unwrap(),
         ["drbd", "zfs"].into()
     );
 }
@@ -253,4 +253,10 @@ fn a_module_that_k3s_uses_must_be_loadable_or_built_in() {
                 .is_empty()
         );
     }
+}
+
+#[test]
+fn an_unknown_state_of_a_dkms_module_is_an_error() {
+    let status = "zfs/2.3, 6.1.0-9, x86_64: Active\n";
+    assert!(dkms::installed_modules(status, "6.1.0-9").is_err());
 }
