@@ -15,7 +15,9 @@ use crate::backend::{FirewalldStatus, RULES_STEP, masked_error};
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::closing_ports::closing_ports;
 use crate::firewalld::verified::Fingerprint;
-use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT, kernel_rules, was_flushed};
+use crate::firewalld::{
+    ConfigTarget, Firewalld, RuleAction, UNIT, is_registered, kernel_rules, was_flushed,
+};
 use crate::hints::{mode_option, suggest_no_firewall};
 use crate::requirements::subtract;
 use crate::state::{node_subnets, required_states};
@@ -146,6 +148,9 @@ impl StartStep {
         host.wait_for(&self.name(), UNIT, async || {
             let unit = host.systemd.unit_state(UNIT).await?;
             match unit.active {
+                ActiveState::Active if !is_registered(host).await? => {
+                    Ok(ProbeResult::still_missing("firewalld is not on D-Bus yet"))
+                }
                 // firewalld can still fail after systemd reports the unit as active. Only the state
                 // that firewalld reports is reliable.
                 ActiveState::Active => match Firewalld::connect(host)

@@ -11,6 +11,7 @@ use std::time::Duration;
 use config::FirewallMode;
 use ipnet::IpNet;
 use system::{Error, Host, Machine, Result};
+use tokio::time::{Instant, sleep};
 use zbus::proxy::CacheProperties;
 use zbus::{Connection, OwnedObjectPath, proxy};
 
@@ -29,6 +30,19 @@ pub(crate) const TRUSTED: &str = "trusted";
 /// The timeout for a D-Bus call to firewalld. A call normally takes milliseconds. A change takes 1
 /// to 2 s if netfilter is busy.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time that a started firewalld has to register its D-Bus name. An idle host needs about 2 s.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
+const REGISTRATION_INTERVAL: Duration = Duration::from_millis(200);
+const BUS_NAME: &str = "org.fedoraproject.FirewallD1";
+
+#[proxy(
+    interface = "org.freedesktop.DBus",
+    default_service = "org.freedesktop.DBus",
+    default_path = "/org/freedesktop/DBus"
+)]
+trait Bus {
+    fn name_has_owner(&self, name: &str) -> zbus::Result<bool>;
+}
 
 #[proxy(
     interface = "org.fedoraproject.FirewallD1",
@@ -148,8 +162,32 @@ impl ZoneState {
     }
 }
 
+/// Returns true if firewalld has registered its D-Bus name. Since firewalld 2.5.0, systemd reports
+/// the unit as active before that.
+pub(crate) async fn is_registered(host: &Host) -> Result<bool> {
+    let bus = host.systemd.bus().await?;
+    let query = async {
+        let builder = BusProxy::builder(bus).cache_properties(CacheProperties::No);
+        builder.build().await?.name_has_owner(BUS_NAME).await
+    };
+    call_firewalld("cannot look up firewalld on D-Bus", query).await
+}
+
 impl<'a> Firewalld<'a> {
+    /// Connects to firewalld. Waits up to 60 s if firewalld is still starting.
+    ///
+    /// # Errors
+    /// Fails if firewalld is not running, or does not register its D-Bus name in that time.
     pub async fn connect(host: &'a Host) -> Result<Self> {
+        let deadline = Instant::now() + REGISTRATION_TIMEOUT;
+        while !is_registered(host).await? {
+            if Instant::now() >= deadline || !host.systemd.is_running(UNIT).await? {
+                return Err(Error::failed("firewalld is not available on D-Bus")
+                    .hint("check /var/log/firewalld and `journalctl -u firewalld`"));
+            }
+            sleep(REGISTRATION_INTERVAL).await;
+        }
+
         let bus = host.systemd.bus().await?;
         let message = "cannot connect to firewalld over D-Bus";
         Ok(Self {
