@@ -9,7 +9,7 @@ use std::path::Path;
 use system::{Error, Machine, Result};
 use updates_api::PatchName;
 
-use crate::output::{check_output, command_error};
+use crate::output::{check_output, command_error, unexpected_output};
 
 /// The installer for Virtuozzo live patches. Patches are named X-Y-rZ, and each patch includes all
 /// earlier patches.
@@ -39,9 +39,15 @@ impl ReadyKernel {
         if !matches!(out.code, Some(0 | 100)) {
             return Err(command_error("check for live patches", &out));
         }
+        let offered = parse_patches(&out.stdout);
+        if offered.is_empty() && out.code == Some(100) {
+            let subject = "the output of `readykernel check-update`";
+            return Err(unexpected_output(subject, &out.last_lines(2)));
+        }
+
         let loaded = loaded_patches(host).await?;
         let newest = loaded.last().copied();
-        Ok(parse_patches(&out.stdout)
+        Ok(offered
             .into_iter()
             .filter(|patch| newest.is_none_or(|newest| *patch > newest))
             .collect())
@@ -168,5 +174,13 @@ mod tests {
         );
         ready.install(&host, patch).await.unwrap();
         assert!(ready.available(&host).await.unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn an_update_without_a_recognized_patch_is_an_error() {
+        let root = tempfile::tempdir().unwrap();
+        let scripts = [("readykernel", "echo 'patch 7 is available'; exit 100")];
+        let host = crate::scripted::scripted(root.path(), &scripts);
+        assert!(ReadyKernel.available(&host).await.is_err());
     }
 }

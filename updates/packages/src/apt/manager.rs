@@ -7,8 +7,10 @@ use system::{Error, ErrorKind, Machine, Result};
 use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageId};
 
-use super::{Apt, LISTS_LOCK, changelogs, kernels, listing, policy, query, refresh, triggers};
-use crate::output::{command_error, query_owners};
+use super::{
+    Apt, LISTS_LOCK, changelogs, files, kernels, listing, policy, query, refresh, triggers,
+};
+use crate::output::query_owners;
 use crate::prepare::cache::cached_paths;
 use crate::prepare::locks::first_locked;
 use crate::{
@@ -103,15 +105,8 @@ impl PackageManager for Apt {
     }
 
     async fn cache_directories(&self, host: &Machine) -> Result<Vec<CacheDirectory>> {
-        let argv = ["apt-config", "shell", "DIRECTORY", "Dir::Cache::Archives/d"];
-        let out = host.run_monitored(&argv).await?;
-        let directory = out
-            .stdout
-            .split('\'')
-            .nth(1)
-            .ok_or_else(|| command_error("locate the package cache", &out))?;
-
-        let paths = [directory.to_owned(), format!("{directory}partial")];
+        let directory = super::cache_directory(host).await?;
+        let paths = [directory.clone(), format!("{directory}partial")];
         Ok(paths.map(|path| CacheDirectory { path, depth: 0 }).into())
     }
 
@@ -207,7 +202,10 @@ impl PackageManager for Apt {
         transaction: &PackageTransaction,
     ) -> Result<bool> {
         let builds = transaction.packages().cloned().collect();
-        let files = cached_paths(self, self, host, &builds).await?;
+        let mut files = cached_paths(self, self, host, &builds).await?;
+        if files.len() < builds.len() {
+            files.extend(files::in_local_repositories(host, &transaction.wanted).await?);
+        }
         triggers::is_activated(host, transaction, &files).await
     }
 

@@ -6,6 +6,7 @@ mod changelogs;
 mod conffiles;
 mod control;
 mod deb822;
+mod files;
 mod fixes;
 mod kernels;
 mod listing;
@@ -140,16 +141,52 @@ fn parse_simulated_change(line: &str) -> Option<PackageChange> {
     })
 }
 
-/// Parses `name=version` and the size in bytes from a line of `apt-get --print-uris`.
-fn parse_download_size(line: &str) -> Option<(String, u64)> {
-    let mut words = line.rsplitn(4, ' ');
-    let size = words.nth(1)?;
-    let file = words.next()?;
+/// A file that apt must fetch for an installation.
+#[derive(Debug)]
+struct Download {
+    uri: String,
+    /// The build as `name=version`, without an architecture.
+    build: String,
+    /// The size in bytes.
+    size: u64,
+}
 
-    let mut parts = file.splitn(3, '_');
-    let name = parts.next()?;
-    let version = parts.next()?.replace("%3a", ":");
-    Some((format!("{name}={version}"), size.parse().ok()?))
+/// Parses the output of `apt-get --print-uris`. A file is a line `'URI' FILE SIZE HASH`.
+fn parse_downloads(output: &str) -> Result<Vec<Download>> {
+    let parse = |line: &str| {
+        let (uri, rest) = line.strip_prefix('\'')?.rsplit_once("' ")?;
+        let mut words = rest.split(' ');
+        let mut parts = words.next()?.split('_');
+        Some(Download {
+            uri: uri.to_owned(),
+            build: format!("{}={}", parts.next()?, parts.next()?.replace("%3a", ":")),
+            size: words.next()?.parse().ok()?,
+        })
+    };
+
+    output
+        .lines()
+        .filter(|line| line.starts_with('\''))
+        .map(|line| {
+            parse(line)
+                .ok_or_else(|| unexpected_output("the output of `apt-get --print-uris`", line))
+        })
+        .collect()
+}
+
+/// Returns the files that the installation of `requested` needs. apt omits cached files, and
+/// includes new dependencies such as a kernel.
+async fn pending_downloads(
+    host: &Machine,
+    requested: &BTreeSet<PackageId>,
+) -> Result<Vec<Download>> {
+    let argv = apt_command(
+        &["--print-uris", "install"],
+        version_arguments(requested).iter().map(String::as_str),
+    );
+    let out = host.run_monitored(&argv).await?;
+    check_output("list the missing package files", &out)?;
+    parse_downloads(&out.stdout)
 }
 
 async fn dry_run(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<DryRun> {
@@ -231,21 +268,12 @@ fn rejection_reason(stdout: &str, stderr: &str) -> String {
     all.join("; ")
 }
 
-/// Returns the number of bytes that the installation of `requested` must download. apt omits cached
-/// files, and includes new dependencies such as a kernel.
+/// Returns the number of bytes that the installation of `requested` must download.
 async fn download_size(host: &Machine, requested: &BTreeSet<PackageId>) -> Result<u64> {
-    let argv = apt_command(
-        &["--print-uris", "install"],
-        version_arguments(requested).iter().map(String::as_str),
-    );
-    let out = host.run_monitored(&argv).await?;
-    check_output("determine the download size", &out)?;
-    Ok(out
-        .stdout
-        .lines()
-        .filter(|line| line.starts_with('\''))
-        .filter_map(parse_download_size)
-        .map(|(_, size)| size)
+    let downloads = pending_downloads(host, requested).await?;
+    Ok(downloads
+        .iter()
+        .map(|d| d.size)
         .fold(0, u64::saturating_add))
 }
 
@@ -287,20 +315,14 @@ async fn uncached_builds(
     host: &Machine,
     transaction: &PackageTransaction,
 ) -> Result<BTreeSet<PackageId>> {
-    let requested = version_arguments(&transaction.wanted);
-    let argv = apt_command(
-        &["--print-uris", "install"],
-        requested.iter().map(String::as_str),
-    );
-    let out = host.run_monitored(&argv).await?;
-    check_output("list the missing package files", &out)?;
-
     // apt does not cache the files of a local repository.
-    let remote = out.stdout.lines().filter(|l| !l.starts_with("'file:"));
-    let files: BTreeMap<_, _> = remote.filter_map(parse_download_size).collect();
+    let mut downloads = pending_downloads(host, &transaction.wanted).await?;
+    downloads.retain(|download| !download.uri.starts_with("file:"));
+
+    let builds: BTreeSet<_> = downloads.into_iter().map(|d| d.build).collect();
     let missing = transaction
         .packages()
-        .filter(|p| files.contains_key(&format!("{}={}", p.name(), p.version())));
+        .filter(|p| builds.contains(&format!("{}={}", p.name(), p.version())));
     Ok(missing.cloned().collect())
 }
 
@@ -424,7 +446,7 @@ async fn unclean_packages(host: &Machine) -> Result<Vec<String>> {
     let complete = ["ok installed", "ok config-files", "ok not-installed"];
     let names: BTreeSet<_> = states
         .lines()
-        .filter_map(|line| line.split_once(' '))
+        .map(|line| line.split_once(' ').unwrap_or((line, "")))
         .filter(|(_, state)| !complete.contains(state))
         .map(|(name, _)| name)
         .collect();
@@ -497,18 +519,17 @@ async fn recover_dpkg(host: &Machine, interrupted: Option<&PackageTransaction>) 
 /// insufficient.
 async fn finish_from_cache(host: &Machine, transaction: &PackageTransaction) -> Result<bool> {
     let installed = installed_packages(host).await?;
-    let remaining: Vec<String> = transaction
-        .packages()
-        .filter(|package| !installed.contains(package))
-        .map(ToString::to_string)
-        .collect();
-    let files = cached_files(host, &remaining).await?;
+    let remaining = &transaction.packages().cloned().collect::<BTreeSet<_>>() - &installed;
+    let cached = host.fs.entries(cache_directory(host).await?)?;
+    let files = files::identify(host, cached, &remaining).await?;
     if files.is_empty() {
         return Ok(false);
     }
 
     // If the arguments are only files, apt first attempts the repair without the files, and apt 3
     // aborts at that point. The package names prevent this.
+    let files: Vec<_> = files.values().map(|f| f.display().to_string()).collect();
+    let remaining = version_arguments(&remaining);
     let arguments = files.iter().chain(&remaining).map(String::as_str);
     let simulation = apt_command(&["-s", "--fix-broken", "install"], arguments.clone());
     let simulated = host.run_monitored(&simulation).await?;
@@ -527,44 +548,13 @@ async fn finish_from_cache(host: &Machine, transaction: &PackageTransaction) -> 
     }
 }
 
-/// Returns the paths of the files in the apt cache that contain the given builds.
-async fn cached_files(host: &Machine, builds: &[String]) -> Result<Vec<String>> {
-    let query = [
-        "apt-config",
-        "shell",
-        "DIRECTORY",
-        "Dir::Cache::Archives/d",
-        "ARCH",
-        "APT::Architecture",
-    ];
-    let out = host.run_monitored(&query).await?;
+/// Returns the directory of apt's downloads, with a final slash.
+async fn cache_directory(host: &Machine) -> Result<String> {
+    let argv = ["apt-config", "shell", "DIRECTORY", "Dir::Cache::Archives/d"];
+    let out = host.run_monitored(&argv).await?;
 
-    let values: Vec<&str> = out.stdout.split('\'').collect();
-    let [_, directory, _, native, _] = values.as_slice() else {
-        return Err(command_error("locate the apt cache", &out));
-    };
-
-    Ok(host
-        .fs
-        .entries(directory)?
-        .iter()
-        .filter_map(|entry| entry.file_name()?.to_str())
-        .filter(|file| build_of_file(file, native).is_some_and(|build| builds.contains(&build)))
-        .map(|file| format!("{directory}{file}"))
-        .collect())
-}
-
-/// Converts a file name such as `vim_2%3a9.0-1_amd64.deb` to the name that apt uses for the build.
-/// `native` is the architecture of the host.
-fn build_of_file(file: &str, native: &str) -> Option<String> {
-    let (name, rest) = file.strip_suffix(".deb")?.split_once('_')?;
-    let (version, arch) = rest.split_once('_')?;
-    let version = version.replace("%3a", ":");
-    Some(if ["all", native].contains(&arch) {
-        format!("{name}={version}")
-    } else {
-        format!("{name}:{arch}={version}")
-    })
+    let directory = out.stdout.split('\'').nth(1).map(str::to_owned);
+    directory.ok_or_else(|| command_error("locate the package cache", &out))
 }
 
 /// Returns the error for a dpkg state that an administrator must repair manually.
@@ -604,19 +594,25 @@ async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageId>> {
         ])
         .await?;
     check_output("list installed packages", &out)?;
-    Ok(parse_installed(&out.stdout))
+    parse_installed(&out.stdout)
 }
 
 /// Parses the installed packages from the output of `dpkg-query`. dpkg appends the architecture to
 /// some names for which apt omits the architecture, so the result contains both spellings.
-fn parse_installed(query: &str) -> BTreeSet<PackageId> {
-    query
-        .lines()
-        .filter_map(|line| line.strip_suffix("\tinstalled"))
-        .filter_map(with_and_without_arch)
-        .flatten()
-        .filter_map(|name| name.parse().ok())
-        .collect()
+fn parse_installed(query: &str) -> Result<BTreeSet<PackageId>> {
+    let mut installed = BTreeSet::new();
+    for line in query.lines() {
+        let parsed = line.split_once('\t');
+        let (names, state) = parsed
+            .and_then(|(build, state)| Some((with_and_without_arch(build)?, state)))
+            .ok_or_else(|| unexpected_output("the output of `dpkg-query`", line))?;
+
+        // dpkg accepts some names that violate Debian's policy. The listing reports their updates.
+        if state == "installed" {
+            installed.extend(names.iter().filter_map(|n| n.parse::<PackageId>().ok()));
+        }
+    }
+    Ok(installed)
 }
 
 /// Returns both spellings of a build: `name:arch=version` and `name=version`.
@@ -637,18 +633,6 @@ mod tests {
             changes,
             ..PackageTransaction::default()
         })
-    }
-
-    #[test]
-    fn parses_builds_from_cache_file_names() {
-        for (file, build) in [
-            ("vim_2%3a9.0-1_amd64.deb", Some("vim=2:9.0-1")),
-            ("tzdata_2026a-1_all.deb", Some("tzdata=2026a-1")),
-            ("libc6_2.36-9_i386.deb", Some("libc6:i386=2.36-9")),
-            ("lock", None),
-        ] {
-            assert_eq!(build_of_file(file, "amd64").as_deref(), build);
-        }
     }
 
     #[test]
@@ -699,10 +683,10 @@ mod tests {
 
     #[test]
     fn parses_download_sizes() {
-        let sizes: std::collections::BTreeMap<_, _> = include_str!("../../fixtures/apt-uris.txt")
-            .lines()
-            .filter_map(parse_download_size)
-            .collect();
+        assert!(parse_downloads("'http://mirror/a_1_all.deb' size=7").is_err());
+
+        let downloads = parse_downloads(include_str!("../../fixtures/apt-uris.txt")).unwrap();
+        let sizes: BTreeMap<_, _> = downloads.into_iter().map(|d| (d.build, d.size)).collect();
         insta::assert_debug_snapshot!(sizes, @r#"
         {
             "lab-base=2-1": 796,
@@ -733,7 +717,7 @@ mod tests {
 
     #[test]
     fn parses_installed_packages() {
-        let listed = parse_installed(include_str!("../../fixtures/apt-installed.txt"));
+        let listed = parse_installed(include_str!("../../fixtures/apt-installed.txt")).unwrap();
         let listed: Vec<_> = listed.iter().map(ToString::to_string).collect();
         insta::assert_snapshot!(listed.join("\n"), @r"
         iputils-ping=3:20221126-1+deb12u1
@@ -748,7 +732,8 @@ mod tests {
         libc6:amd64=2.36-9+deb12u14
         ");
         let half = "lab-half=2-1\thalf-configured\n";
-        assert!(super::parse_installed(half).is_empty());
+        assert!(parse_installed(half).unwrap().is_empty());
+        assert!(parse_installed("bash 5.2-1 installed\n").is_err());
     }
 
     #[test]

@@ -14,9 +14,12 @@ use crate::apt::versions::Source;
 const INVALID_POLICY_HINT: &str = "correct the configuration of unattended-upgrades in \
                                    /etc/apt/apt.conf.d, or set host.packages.ignoreHostPolicy";
 
-/// Prints the distribution's ID and codename. unattended-upgrades gets both from `lsb_release`.
-const PRINT_DISTRIBUTION: &str = r#"lsb_release -is && lsb_release -cs ||
-    { . /etc/os-release && printf '%s\n' "${NAME%% *}" "$VERSION_CODENAME"; }"#;
+/// The variables in an allowed origin. `distro_release` exists since unattended-upgrades 2.13.
+const VARIABLES: [&str; 3] = ["distro_id", "distro_codename", "distro_release"];
+
+/// Prints the values of [`VARIABLES`]. unattended-upgrades gets the values from `lsb_release`.
+const PRINT_DISTRIBUTION: &str = r#"lsb_release -is && lsb_release -cs && lsb_release -rs ||
+    { . /etc/os-release && printf '%s\n' "${NAME%% *}" "$VERSION_CODENAME" "$VERSION_ID"; }"#;
 
 /// Prints each argument that starts with a match of a line of the first argument.
 const PRINT_MATCHES: &str =
@@ -65,7 +68,8 @@ impl Policy {
                 [PRINT_DISTRIBUTION],
             )
             .await?;
-            for (name, value) in ["distro_id", "distro_codename"].iter().zip(values.lines()) {
+            let known = VARIABLES.iter().zip(values.lines());
+            for (name, value) in known.filter(|(_, value)| !value.is_empty()) {
                 config = config
                     .replace(&format!("${{{name}}}"), value)
                     .replace(&format!("${name}"), value);
@@ -102,7 +106,9 @@ impl Policy {
         let origins = allowed.iter().map(|entry| pattern_of_allowed_origin(entry));
 
         let origins = origins.chain(list("origins-pattern")).map(|text| {
-            OriginPattern::parse(&text).ok_or_else(|| {
+            // An origin with an unknown variable would match no repository.
+            let pattern = OriginPattern::parse(&text).filter(|_| !text.contains('$'));
+            pattern.ok_or_else(|| {
                 Error::failed(format!(
                     "cannot parse the allowed origin '{text}' of unattended-upgrades"
                 ))
@@ -295,5 +301,29 @@ mod tests {
         for disabled in ["", "APT::Periodic::Unattended-Upgrade=0\n", &all_disabled] {
             assert!(parse(disabled).unwrap().is_none(), "{disabled}");
         }
+    }
+
+    /// unattended-upgrades 2.13 has added `${distro_release}` (`substitute` in its script).
+    #[tokio::test]
+    async fn a_variable_in_an_origin_is_replaced_or_is_an_error() {
+        let root = tempfile::tempdir().unwrap();
+        let origin = async |origin: &str, values: &str| {
+            let config = format!("echo '{ENABLED}Unattended-Upgrade::Allowed-Origins::={origin}'");
+            let values = format!("printf '%s\\n' {values}");
+            let scripts = [("apt-config", config.as_str()), ("sh", &values)];
+            let policy = Policy::of_host(&crate::scripted::scripted(root.path(), &scripts)).await;
+            Some(policy.ok()??.origins.remove(0).text)
+        };
+
+        let known = origin("${distro_id}:$distro_release", "Debian trixie 13").await;
+        assert_eq!(known.as_deref(), Some("o=Debian,a=13"));
+        assert_eq!(
+            origin("Vendor:${distro_flavor}", "Debian trixie 13").await,
+            None
+        );
+        assert_eq!(
+            origin("Vendor:${distro_release}", "Debian forky ''").await,
+            None
+        );
     }
 }

@@ -7,11 +7,11 @@ use async_trait::async_trait;
 use system::{Error, Machine, Result};
 use updates_api::PackageId;
 
-use super::{certificates, conffiles, rebuild};
+use super::{certificates, conffiles, files, rebuild};
 use crate::apt::kernels::removed_names;
 use crate::apt::{
-    Apt, build_of_file, native_architecture, offered_sizes, query, rejection_reason,
-    removal_command, run_keeping_marks, without_version,
+    Apt, native_architecture, offered_sizes, query, rejection_reason, removal_command,
+    run_keeping_marks, without_version,
 };
 use crate::output::check_output;
 use crate::prepare::store;
@@ -63,14 +63,7 @@ impl Downgrader for Apt {
         files: Vec<PathBuf>,
         builds: &BTreeSet<PackageId>,
     ) -> Result<BTreeMap<PackageId, PathBuf>> {
-        let native = native_architecture(host).await?;
-        let identify = |file: PathBuf| {
-            let build: PackageId = build_of_file(file.file_name()?.to_str()?, &native)?
-                .parse()
-                .ok()?;
-            builds.contains(&build).then_some((build, file))
-        };
-        Ok(files.into_iter().filter_map(identify).collect())
+        files::identify(host, files, builds).await
     }
 
     async fn is_original(&self, host: &Machine, _build: &PackageId, file: &Path) -> Result<bool> {

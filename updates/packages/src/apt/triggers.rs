@@ -141,13 +141,17 @@ pub(super) async fn mark_upgrades(host: &Machine, upgrades: &mut [PackageUpgrade
 }
 
 /// Returns true if an old or a new version in `transaction` activates a disruptive trigger. `files`
-/// has the downloaded packages.
+/// has the downloaded packages. A new version without a file counts as disruptive.
 pub(super) async fn is_activated(
     host: &Machine,
     transaction: &PackageTransaction,
     files: &BTreeMap<PackageId, PathBuf>,
 ) -> Result<bool> {
     let triggers = Triggers::of_host(host).await?;
+    if triggers.handlers.is_empty() {
+        return Ok(false);
+    }
+
     for old in transaction.changes.iter().filter_map(|c| c.from.as_ref()) {
         if triggers.is_activated_by_installed(host, old)? {
             return Ok(true);
@@ -155,8 +159,13 @@ pub(super) async fn is_activated(
     }
 
     // A kernel takes long to decompress, and has its own rules for drains.
-    let is_other = |build: &PackageId| UpdateImpact::of_package(build.name()).is_none();
-    for (build, file) in files.iter().filter(|(build, _)| is_other(build)) {
+    let is_other = |build: &&PackageId| UpdateImpact::of_package(build.name()).is_none();
+    for build in transaction.packages().filter(is_other) {
+        let Some(file) = files.get(build) else {
+            tracing::warn!("treating {build} as disruptive, because its file was not found");
+            return Ok(true);
+        };
+
         let command = ["bash", "-o", "pipefail", "-c", DESCRIBE_DEB, "bash"];
         let action = format!("read the triggers of {build}");
         let text = query(host, &action, &command, [file.to_string_lossy()]).await?;
@@ -194,5 +203,28 @@ mod tests {
         ] {
             assert!(!triggers.is_activated_by("tool", text), "{text}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_build_without_a_file_is_disruptive() {
+        let root = tempfile::tempdir().unwrap();
+        let host = crate::scripted::scripted(root.path(), &[("dpkg", "echo amd64"), ("bash", "")]);
+        host.fs.create_dir_all(TRIGGERS).unwrap();
+        let handlers = format!("{SYSCTL} procps\n");
+        host.fs.write(format!("{TRIGGERS}/File"), handlers).unwrap();
+
+        let to: PackageId = "tool=2".parse().unwrap();
+        let files = [(to.clone(), "tool_2_all.deb".into())].into();
+        let transaction = PackageTransaction {
+            changes: [crate::PackageChange { from: None, to }].into(),
+            ..PackageTransaction::default()
+        };
+
+        assert!(!is_activated(&host, &transaction, &files).await.unwrap());
+        assert!(
+            is_activated(&host, &transaction, &BTreeMap::new())
+                .await
+                .unwrap()
+        );
     }
 }

@@ -146,7 +146,10 @@ impl<'a> VersionTable<'a> {
             "Candidate:" => self.candidate = value(),
             "Version" => {}
             _ if line.starts_with("      ") => {
-                self.versions.last_mut()?.sources.extend(sources.get(rest));
+                // Only a path, which is the status file of dpkg, has no repository.
+                if !rest.starts_with('/') {
+                    self.versions.last_mut()?.sources.push(sources.get(rest)?);
+                }
             }
             _ => {
                 let priority = rest.split(' ').next()?.parse().ok()?;
@@ -180,5 +183,28 @@ impl<'a> VersionTable<'a> {
             let priorities = version.sources.iter().map(|source| source.priority);
             priorities.chain(status).max() != Some(version.priority)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_from_an_unknown_repository_is_an_error() {
+        let sources = parse_sources(" 500 http://mirror trixie/main amd64 Packages\n");
+        let parse = |index: &str| {
+            let output = format!(
+                "bash:\n  Installed: 1\n  Candidate: 2\n  Version table:\n     2 500\n        \
+                 500 {index}\n *** 1 100\n        100 /var/lib/dpkg/status\n"
+            );
+            VersionTable::parse_all(&output, &sources).map(|tables| tables[0].newer().count())
+        };
+
+        assert_eq!(
+            parse("http://mirror trixie/main amd64 Packages").unwrap(),
+            1
+        );
+        assert!(parse("http://mirror trixie/main amd64v3 Packages").is_err());
     }
 }

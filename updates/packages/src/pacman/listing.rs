@@ -12,7 +12,9 @@ use super::{
     upgrade_of,
 };
 use crate::fix_sources::KernelPackages;
-use crate::{AvailableUpgrades, BlockedUpgrade, PackageTransaction, PackageUpgrade};
+use crate::{
+    AvailableUpgrades, BlockedUpgrade, PackageTransaction, PackageUpgrade, UnreachableRepository,
+};
 
 /// Refreshes the repositories, and lists the updates that the host lacks.
 pub(crate) async fn available(
@@ -31,7 +33,10 @@ pub(crate) async fn available(
         let newer = parse_newer(ignored.unwrap_or(line));
         let Some(mut upgrade) = newer.and_then(|(name, _, new)| upgrade_of(all.get(&(name, new))?))
         else {
-            tracing::warn!("skipping a package with unrecognized metadata: {line}");
+            found.unreachable.push(UnreachableRepository {
+                name: "pacman".to_owned(),
+                reason: format!("cannot read the metadata of '{line}'; run `pacman -Syu`"),
+            });
             continue;
         };
 

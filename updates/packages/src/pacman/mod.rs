@@ -127,6 +127,12 @@ async fn read_repositories(host: &Machine) -> Result<String> {
 async fn read_installed(host: &Machine) -> Result<String> {
     let out = host.run_monitored(&pacman_command(&["-Qi"])).await?;
     check_output("list installed packages", &out)?;
+
+    if let Some(line) = out.stdout.lines().next()
+        && parse_infos(&out.stdout).is_empty()
+    {
+        return Err(unexpected_output("the output of `pacman -Qi`", line));
+    }
     Ok(out.stdout)
 }
 
@@ -194,6 +200,12 @@ async fn read_upgrades(host: &Machine) -> Result<String> {
     let has_error = out.stderr.lines().any(|line| line.starts_with("error:"));
     if out.code != Some(1) || !out.stdout.trim().is_empty() || has_error {
         check_output("list available updates", &out)?;
+    }
+
+    // An overlooked upgrade would be missing from the listing, and would cause a partial upgrade.
+    let is_known = |line: &&str| parse_newer(line.trim_end_matches("[ignored]")).is_some();
+    if let Some(line) = out.stdout.lines().find(|line| !is_known(line)) {
+        return Err(unexpected_output("the output of `pacman -Qu`", line));
     }
     Ok(out.stdout)
 }
@@ -836,5 +848,13 @@ mod tests {
             let host = scripted(root.path(), &[("pacman", script.as_str())]);
             assert_eq!(read_upgrades(&host).await.is_ok(), is_ok, "{level}");
         }
+    }
+
+    #[tokio::test]
+    async fn unrecognized_packages_and_upgrades_are_errors() {
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &[("pacman", "echo 'bash: 5.1-1 to 5.2-1'")]);
+        assert!(read_installed(&host).await.is_err());
+        assert!(read_upgrades(&host).await.is_err());
     }
 }

@@ -14,7 +14,7 @@ use std::path::Path;
 use system::{Context as _, Error, Machine, Result};
 use updates_api::PackageId;
 
-use crate::output::{by_name, check_output, query_owners, split_build};
+use crate::output::{by_name, check_output, query_owners, split_build, unexpected_output};
 use crate::prepare::locks::first_locked;
 use crate::prepare::store::{link_or_copy, rpm_file_name};
 use crate::{CacheDirectory, PackageChange, PackageTransaction};
@@ -84,8 +84,19 @@ pub(crate) async fn installed_packages(host: &Machine) -> Result<BTreeSet<Packag
         ])
         .await?;
     check_output("list installed packages", &out)?;
-    // rpm lists signing keys as packages without an architecture. `parse_line` skips such lines.
-    Ok(out.stdout.lines().filter_map(parse_line).collect())
+    parse_installed(&out.stdout)
+}
+
+fn parse_installed(output: &str) -> Result<BTreeSet<PackageId>> {
+    let mut installed = BTreeSet::new();
+    for line in output.lines() {
+        let [name, version, arch] = line.split('\t').collect::<Vec<_>>()[..] else {
+            return Err(unexpected_output("the output of `rpm -qa`", line));
+        };
+        // rpm lists signing keys as packages without a valid architecture.
+        installed.extend(package_name(name, version, arch));
+    }
+    Ok(installed)
 }
 
 /// Returns the name of the source package for the name of each installed package.
@@ -100,11 +111,6 @@ pub(crate) async fn source_names(host: &Machine) -> Result<BTreeMap<String, Stri
         Some((name.to_owned(), file.rsplitn(3, '-').nth(2)?.to_owned()))
     };
     Ok(out.stdout.lines().filter_map(parse).collect())
-}
-
-fn parse_line(line: &str) -> Option<PackageId> {
-    let mut fields = line.split('\t');
-    package_name(fields.next()?, fields.next()?, fields.next()?)
 }
 
 pub(crate) fn arch_of(package: &PackageId) -> String {
@@ -407,12 +413,11 @@ mod tests {
 
     #[test]
     fn parses_installed_packages() {
-        let all: Vec<_> = include_str!("../../fixtures/rpm-installed.txt")
-            .lines()
-            .filter_map(parse_line)
+        let all: Vec<_> = parse_installed(include_str!("../../fixtures/rpm-installed.txt")).unwrap().into_iter()
             .map(|p| p.to_string())
             .collect();
         insta::assert_snapshot!(all.join(" "), @r"lab-stuck-1-1.noarch lab-shell-1-1.noarch lab-needy-1-1.noarch lab-lost-1-1.noarch lab-good-1-1.noarch lab-broken-1-1.noarch lab-base-1-1.noarch");
+        let parse_line = |line| parse_installed(line).unwrap().pop_first();
         assert_eq!(parse_line("gpg-pubkey\t0:fd431d51-4ae0493b\t(none)"), None);
         assert_eq!(
             parse_line("vim\t2:8.0-1\tx86_64").unwrap().to_string(),
@@ -503,5 +508,10 @@ mod tests {
             [&name("b-2-1.noarch"), &name("new-1-1.noarch")].into(),
             "a new kernel must not replace the installed kernels"
         );
+    }
+
+    #[test]
+    fn an_unrecognized_installed_package_is_an_error() {
+        assert!(parse_installed("bash-5.2-1.x86_64\n").is_err());
     }
 }

@@ -7,7 +7,7 @@ use updates_api::api::BlockCause;
 use updates_api::{CveId, PackageId};
 
 use crate::PackageTransaction;
-use crate::output::{check_output, command_error};
+use crate::output::{check_output, command_error, unexpected_output};
 use crate::rpm::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use crate::rpm::{arch_of, package_name};
 use crate::zypper::{
@@ -106,14 +106,26 @@ pub(super) async fn has_advisories(host: &Machine) -> Result<bool> {
 /// Returns the alias and the priority of each enabled repository.
 async fn enabled_repositories(host: &Machine) -> Result<BTreeMap<String, i32>> {
     let xml = query(host, &["repos"]).await?;
-    Ok(parse_xml(&xml)?
-        .descendants()
-        .filter(|node| node.has_tag_name("repo") && node.attribute("enabled") == Some("1"))
-        .filter_map(|node| {
-            let priority = node.attribute("priority")?.parse().ok()?;
-            Some((node.attribute("alias")?.to_owned(), priority))
-        })
-        .collect())
+    parse_repositories(&xml)
+}
+
+fn parse_repositories(xml: &str) -> Result<BTreeMap<String, i32>> {
+    let document = parse_xml(xml)?;
+    let mut enabled = BTreeMap::new();
+    for node in document.descendants().filter(|n| n.has_tag_name("repo")) {
+        let priority = node.attribute("priority").and_then(|p| p.parse().ok());
+        match (node.attribute("enabled"), node.attribute("alias"), priority) {
+            (Some("0"), ..) => {}
+            (Some("1"), Some(alias), Some(priority)) => {
+                enabled.insert(alias.to_owned(), priority);
+            }
+            (_, alias, _) => {
+                let subject = "a repository in the output of `zypper repos`";
+                return Err(unexpected_output(subject, alias.unwrap_or_default()));
+            }
+        }
+    }
+    Ok(enabled)
 }
 
 /// Returns the builds in the output of a subcommand. The only metadata is the repository, if any.
@@ -221,5 +233,17 @@ mod tests {
             assert!(base.provides.iter().eq(["lab-base = 2-1"]));
             assert!(needy.requires.iter().eq(["lab-base >= 2"]));
         }
+    }
+
+    #[test]
+    fn an_unrecognized_repository_is_an_error() {
+        let parse = |enabled| {
+            parse_repositories(&format!(
+                r#"<repo alias="a" priority="99" enabled="{enabled}"/>"#
+            ))
+        };
+        assert_eq!(parse("1").unwrap().len(), 1);
+        assert_eq!(parse("0").unwrap().len(), 0);
+        assert!(parse("true").is_err());
     }
 }

@@ -23,7 +23,8 @@ pub(crate) struct Zypper;
 const UNRESOLVABLE_EXIT_CODES: [i32; 2] = [4, 104];
 /// The zypper exit codes that indicate success: 0, reboot needed (102), zypper restart needed
 /// (103), and unreachable repositories skipped (106). See zypper(8), EXIT CODES.
-const SUCCESS_EXIT_CODES: [i32; 4] = [0, 102, 103, 106];
+const SUCCESS_EXIT_CODES: [i32; 4] = [0, 102, 103, REPOSITORIES_SKIPPED];
+const REPOSITORIES_SKIPPED: i32 = 106;
 
 /// A shell script that runs its arguments and keeps the list of automatically installed packages.
 /// `zypper install` removes each named package from that list. After an interruption, the next run
@@ -104,7 +105,14 @@ fn parse_xml(xml: &str) -> Result<Document<'_>> {
 /// Refreshes the metadata of all repositories, and returns the unreachable repositories.
 async fn refresh_repositories(host: &Machine) -> Result<Vec<UnreachableRepository>> {
     let out = host.run_monitored(&zypper_command(&["refresh"])).await?;
-    let unreachable = parse_unreachable(&out.stdout).unwrap_or_default();
+    let mut unreachable = parse_unreachable(&out.stdout).unwrap_or_default();
+    if unreachable.is_empty() && out.code == Some(REPOSITORIES_SKIPPED) {
+        unreachable.push(UnreachableRepository {
+            name: "zypper refresh".to_owned(),
+            reason: "a repository was skipped; to investigate, run `zypper refresh`".to_owned(),
+        });
+    }
+
     if is_success(&out) {
         Ok(unreachable)
     } else if unreachable.is_empty() {
@@ -191,11 +199,17 @@ async fn list_security_fixes(host: &Machine) -> Result<Fixes> {
         .collect();
     let out = host.run_monitored(&argv).await?;
 
-    if is_success(&out) {
-        Ok(patched_packages(&out.stdout, &patches))
-    } else {
-        Err(command_error("read the details of security patches", &out))
+    if !is_success(&out) {
+        return Err(command_error("read the details of security patches", &out));
     }
+
+    // A patch is needed only because of an outdated package.
+    let fixes = patched_packages(&out.stdout, &patches);
+    if fixes.is_empty() {
+        let subject = "the packages in the output of `zypper info -t patch`";
+        return Err(unexpected_output(subject, &out.last_lines(3)));
+    }
+    Ok(fixes)
 }
 
 /// Returns the CVE IDs and the rating of each needed security patch, by name. A patch of another
@@ -610,5 +624,20 @@ mod tests {
             capability(&name),
             "vim-minimal.x86_64=2:8.0.1763-19.el8_6.4"
         );
+    }
+
+    #[tokio::test]
+    async fn unrecognized_output_hides_neither_a_fix_nor_a_skipped_repository() {
+        let root = tempfile::tempdir().unwrap();
+        let script = r#"case $* in
+            *refresh) echo '<stream/>'; exit 106 ;;
+            *list-patches) echo '<update name="p" status="needed" category="security"/>' ;;
+            *) printf 'Name : p\nFixes : bash before 5.2-1\n' ;;
+        esac"#;
+        let host = crate::scripted::scripted(root.path(), &[("zypper", script)]);
+
+        assert_eq!(refresh_repositories(&host).await.unwrap().len(), 1);
+        let error = list_security_fixes(&host).await.unwrap_err();
+        assert!(error.message.contains("bash before 5.2-1"), "{error}");
     }
 }
