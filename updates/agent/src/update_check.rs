@@ -298,6 +298,16 @@ pub(super) async fn find_packages(
         }
     }
 
+    match manager.failed_scripts(host).await {
+        Ok(builds) => unreachable.extend(builds.iter().map(|build| {
+            format!("the post-install script of {build} has failed; reinstall the package")
+        })),
+        Err(e) => {
+            let e = e.within("cannot check for failed package scripts");
+            unreachable.push(shorten_text(&e.chain()));
+        }
+    }
+
     let mut found: Vec<_> = available.upgrades.into_iter().map(found_update).collect();
     if !manager.supports_partial_upgrades() {
         require_each_other(&mut found);

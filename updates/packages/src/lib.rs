@@ -28,6 +28,7 @@ mod distribution;
 mod dnf;
 mod downgrader;
 mod download_space;
+mod failed_scripts;
 mod fix_lookup;
 mod fix_sources;
 mod kernel_names;

@@ -157,6 +157,12 @@ pub trait PackageManager {
         Ok(BTreeSet::new())
     }
 
+    /// Returns the builds that the tool lists as installed, although their post-install script failed
+    /// in an installation by smartup. A reinstallation clears that state.
+    async fn failed_scripts(&self, _host: &Machine) -> Result<Vec<PackageId>> {
+        Ok(Vec::new())
+    }
+
     /// Ensures that an earlier interruption cannot make the installation of `requested` fail. Returns
     /// `Refused` if the host needs a manual repair.
     async fn ensure_consistent(

@@ -84,6 +84,10 @@ impl PackageManager for Dnf {
         rpm::unclean_packages(host).await
     }
 
+    async fn failed_scripts(&self, host: &Machine) -> Result<Vec<PackageId>> {
+        rpm::scripts::failed_builds(host).await
+    }
+
     async fn recover(
         &self,
         host: &Machine,

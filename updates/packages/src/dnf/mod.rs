@@ -18,9 +18,9 @@ use crate::binaries::has_binary;
 use crate::dnf::config::local_key_options;
 use crate::dnf::rejection::require_rejection;
 use crate::dnf::table::TransactionTable;
-use crate::output::{check_output, check_scriptlets, command_error};
+use crate::output::{check_output, command_error};
 use crate::resolve::DryRun;
-use crate::rpm::{changes_architecture, installed_packages, with_epoch};
+use crate::rpm::{changes_architecture, installed_packages, scripts, with_epoch};
 use crate::{PackageTransaction, UnreachableRepository};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -425,7 +425,7 @@ async fn install_transaction(
     argv.splice(1..1, local_key_options(host)?);
     argv.splice(1..1, words(&["-C", "-y"]));
     let out = host.run_recorded(&argv).await?;
-    check_scriptlets(&out)?;
+    scripts::check(host, &out, transaction).await?;
     check_output("install packages", &out)
 }
 

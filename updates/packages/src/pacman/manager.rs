@@ -88,6 +88,10 @@ impl PackageManager for Pacman {
         super::unclean_packages(host)
     }
 
+    async fn failed_scripts(&self, host: &Machine) -> Result<Vec<PackageId>> {
+        super::scripts::failed_builds(host).await
+    }
+
     async fn recover(
         &self,
         host: &Machine,

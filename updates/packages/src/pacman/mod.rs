@@ -5,6 +5,7 @@
 mod listing;
 mod manager;
 mod relations;
+mod scripts;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +20,6 @@ use updates_api::{PackageId, UpdateImpact};
 use crate::output::{by_name, check_output, command_error, unexpected_output};
 use crate::pacman::relations::PackageRelations;
 use crate::prepare::failure_cause::LockHeld;
-use crate::prepare::first_cause::script_failure;
 use crate::prepare::locks::is_open;
 use crate::resolve::DryRun;
 use crate::rpm::package_name;
@@ -488,14 +488,14 @@ async fn install_with_options(
     options: &[&str],
     transaction: &PackageTransaction,
 ) -> Result<()> {
-    let files = cached_files(host, transaction.packages()).await?;
+    let builds: Vec<_> = transaction.packages().collect();
     // `--ask 4` confirms the prompt to remove a conflicting package.
     let remove: &[&str] = if transaction.removed.is_empty() {
         &[]
     } else {
         &["--ask", "4"]
     };
-    install_files(host, &[options, remove].concat(), files).await?;
+    install_builds(host, &[options, remove].concat(), &builds).await?;
 
     let new: Vec<String> = transaction
         .changes
@@ -517,7 +517,10 @@ async fn install_with_options(
     )
 }
 
-async fn install_files(host: &Machine, options: &[&str], files: Vec<String>) -> Result<()> {
+/// Installs `builds` from the pacman cache.
+async fn install_builds(host: &Machine, options: &[&str], builds: &[&PackageId]) -> Result<()> {
+    let files = cached_files(host, builds.iter().copied()).await?;
+
     // stderr is merged into stdout, because only the order of the lines shows which package's
     // script failed.
     let argv: Vec<String> = ["sh", "-c", "exec \"$@\" 2>&1", "sh"]
@@ -530,51 +533,7 @@ async fn install_files(host: &Machine, options: &[&str], files: Vec<String>) -> 
     let out = host.run_recorded(&argv).await?;
     check_output("install packages", &out)?;
 
-    let failures = script_failures(&out.stdout);
-    if failures.is_empty() {
-        return Ok(());
-    }
-    Err(script_failure(&out, &failures.join("; ")))
-}
-
-/// Returns the script failures in the output of pacman. Each entry starts with the package step or
-/// hook that was running.
-fn script_failures(output: &str) -> Vec<String> {
-    let mut step = "pacman";
-    let mut failures = Vec::new();
-    for line in output.lines() {
-        if is_script_failure(line) {
-            failures.push(format!("{step}: {}", line.trim_start_matches("error: ")));
-        } else if let Some(next) = parse_step(line) {
-            step = next;
-        }
-    }
-    failures
-}
-
-/// Parses the name of the step that a line of pacman output starts, for example `upgrading bash...`
-/// or the hook `( 1/12) Reloading units...`.
-fn parse_step(line: &str) -> Option<&str> {
-    if let Some(hook) = line.strip_prefix('(') {
-        let (count, name) = hook.split_once(") ")?;
-        return count.contains('/').then(|| name.trim_end_matches('.'));
-    }
-    let step = line.strip_suffix("...")?;
-    let (verb, name) = step.split_once(' ')?;
-    let verbs = [
-        "installing",
-        "upgrading",
-        "reinstalling",
-        "downgrading",
-        "removing",
-    ];
-    (verbs.contains(&verb) && !name.contains(' ')).then_some(step)
-}
-
-/// Returns true if the line contains the alpm message for a failed script. alpm continues after
-/// such a failure.
-fn is_script_failure(line: &str) -> bool {
-    line.contains("command failed to execute correctly") || line.contains("scriptlet failed")
+    scripts::check(host, &out, builds).await
 }
 
 /// Removes a pacman lock file that no process has open. Returns true if a stale lock was removed,
@@ -620,11 +579,11 @@ async fn recover_database(host: &Machine, interrupted: Option<&PackageTransactio
 
     // The repair uses the cached files, because the repositories may offer a different build by
     // now.
-    let files = cached_files(host, changes).await?;
-    if files.is_empty() {
+    let builds: Vec<_> = changes.collect();
+    if builds.is_empty() {
         return Ok(());
     }
-    install_files(host, &["--overwrite", "*"], files).await
+    install_builds(host, &["--overwrite", "*"], &builds).await
 }
 
 /// Removes the entries of a transaction from [`LOCAL`] that have no `desc` file. Returns true if
@@ -765,7 +724,7 @@ mod tests {
              upgrading c...\n(1/1) Reloading units...\nerror: {failed}\n"
         );
         assert_eq!(
-            script_failures(&output),
+            scripts::script_failures(&output),
             ["upgrading b", "Reloading units"].map(|step| format!("{step}: {failed}"))
         );
     }

@@ -16,7 +16,7 @@ pub(super) fn source_names(host: &Machine) -> Result<BTreeMap<String, String>> {
     Ok(names)
 }
 
-fn field(description: &str, heading: &str) -> Option<String> {
+pub(super) fn field(description: &str, heading: &str) -> Option<String> {
     description
         .lines()
         .skip_while(|line| *line != heading)

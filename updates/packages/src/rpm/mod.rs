@@ -7,6 +7,7 @@ pub(crate) mod catalog;
 pub(crate) mod frontend;
 pub(crate) mod listing;
 mod rollback;
+pub(crate) mod scripts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -293,6 +294,11 @@ pub(crate) async fn recover_transaction(
                 out.last_lines(3)
             );
         }
+        if let Some(transaction) = interrupted
+            && let Err(e) = scripts::check(host, &out, transaction).await
+        {
+            tracing::warn!("{}", e.chain());
+        }
     }
 
     let installed = installed_packages(host).await?;
@@ -413,10 +419,12 @@ mod tests {
 
     #[test]
     fn parses_installed_packages() {
-        let all: Vec<_> = parse_installed(include_str!("../../fixtures/rpm-installed.txt")).unwrap().into_iter()
+        let all: Vec<_> = parse_installed(include_str!("../../fixtures/rpm-installed.txt"))
+            .unwrap()
+            .into_iter()
             .map(|p| p.to_string())
             .collect();
-        insta::assert_snapshot!(all.join(" "), @r"lab-stuck-1-1.noarch lab-shell-1-1.noarch lab-needy-1-1.noarch lab-lost-1-1.noarch lab-good-1-1.noarch lab-broken-1-1.noarch lab-base-1-1.noarch");
+        insta::assert_snapshot!(all.join(" "), @r"lab-base-1-1.noarch lab-broken-1-1.noarch lab-good-1-1.noarch lab-lost-1-1.noarch lab-needy-1-1.noarch lab-shell-1-1.noarch lab-stuck-1-1.noarch");
         let parse_line = |line| parse_installed(line).unwrap().pop_first();
         assert_eq!(parse_line("gpg-pubkey\t0:fd431d51-4ae0493b\t(none)"), None);
         assert_eq!(

@@ -13,7 +13,7 @@ use updates_api::PackageId;
 
 use super::frontend::Frontend;
 use super::listing;
-use crate::output::{check_output, check_scriptlets, command_error};
+use crate::output::{check_output, command_error};
 use crate::prepare::store;
 use crate::rollback::rules::{is_rpm_kernel, outgoing_builds};
 use crate::rpm::{installed_packages, remove_recovery_files, with_epoch};
@@ -174,7 +174,7 @@ async fn apply(host: &Machine, changes: &PackageTransaction) -> Result<()> {
         if !changes.wanted.is_subset(&installed_packages(host).await?) {
             check_output(ACTION, &out)?;
         }
-        if let Err(e) = check_scriptlets(&out) {
+        if let Err(e) = super::scripts::check(host, &out, changes).await {
             tracing::warn!("{}", e.chain());
         }
     }

@@ -10,10 +10,10 @@ use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageId;
 use updates_api::api::Severity;
 
-use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
+use crate::output::{check_output, command_error, unexpected_output};
 use crate::resolve::DryRun;
 use crate::rpm::catalog::{Advisories, Fixes};
-use crate::rpm::{package_name, remove_recovery_files, save_recovery_files};
+use crate::rpm::{package_name, remove_recovery_files, save_recovery_files, scripts};
 use crate::{PackageChange, PackageTransaction, RebootStatus, UnreachableRepository};
 
 pub(crate) struct Zypper;
@@ -496,7 +496,7 @@ async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -
     let out = host
         .run_recorded(&install_command(&transaction.wanted))
         .await?;
-    check_scriptlets(&out)?;
+    scripts::check(host, &out, transaction).await?;
     if is_success(&out) {
         remove_recovery_files(host).await
     } else {

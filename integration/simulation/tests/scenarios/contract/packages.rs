@@ -231,6 +231,14 @@ impl Contract<'_> {
             "{error}"
         );
 
+        // rpm and pacman list the build as installed, and their recovery runs no script again.
+        let is_listed = self
+            .installed()
+            .await?
+            .contains(&fixture.id("lab-flaky", 2));
+        let failed = manager.failed_scripts(host).await?;
+        assert_eq!(failed.len(), usize::from(is_listed), "{failed:?}");
+
         manager.recover(host, Some(&transaction)).await?;
         assert_eq!(manager.unclean_packages(host).await?, [""; 0]);
         assert!(
