@@ -319,6 +319,9 @@ pub(super) struct CheckResult {
     /// The reason why the host must install no package, although the check has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
+    /// True if the listing of the packages failed because another process held a lock.
+    #[serde(default)]
+    pub is_busy: bool,
     /// The available live patches, or the error from ReadyKernel. `None` if the check did not list
     /// updates, or if ReadyKernel is not installed.
     pub patches: Option<Result<BTreeSet<PatchName>, String>>,
@@ -350,6 +353,7 @@ impl CheckResult {
             replaced_updater: None,
             unclassified: false,
             refusal: None,
+            is_busy: false,
             patches: None,
             certificates: None,
             fix: None,

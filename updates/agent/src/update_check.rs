@@ -7,8 +7,8 @@ use jiff::{SignedDuration, Timestamp};
 use k3s::K3sHost;
 use system::Machine;
 use updates_api::api::{
-    FixBuilds, FixRequest, HostRules, K3sRequest, PackageSelection, Phase, UpdateListing,
-    UpdateTransaction, WithheldKernels,
+    FailureCause, FixBuilds, FixRequest, HostRules, K3sRequest, PackageSelection, Phase,
+    UpdateListing, UpdateTransaction, WithheldKernels,
 };
 use updates_api::{
     CveId, FoundUpdate, HostPath, K3sUpdate, PackageId, TransactionId, UpdateImpact,
@@ -34,6 +34,9 @@ const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
 const DEBOUNCE_DELAY: SignedDuration = SignedDuration::from_mins(2);
 /// The time without a write to the package database after which an installation counts as finished.
 const QUIET_PERIOD: SignedDuration = SignedDuration::from_secs(30);
+/// The time for which checks wait for a busy package manager before they report its lock. The value
+/// covers a long manual upgrade, but not a forgotten prompt.
+const BUSY_TIMEOUT: SignedDuration = SignedDuration::from_hours(1);
 /// The time after which a running update check counts as hung.
 pub(super) const CHECK_TIMEOUT: SignedDuration = SignedDuration::from_mins(15);
 
@@ -98,6 +101,10 @@ pub(super) struct CheckHistory {
     pub expired_for: Option<TransactionId>,
     /// The withheld kernels that a check has passed to the host since the last transaction.
     pub withheld: Option<WithheldKernels>,
+    /// The time since which all listings have found the package manager busy.
+    pub busy_since: Option<Timestamp>,
+    /// True if the last listing was discarded because the package manager was busy.
+    pub is_postponed: bool,
 }
 
 impl CheckHistory {
@@ -110,6 +117,20 @@ impl CheckHistory {
             started.fingerprint.packages = last.fingerprint.packages;
         }
         self.last = Some(started);
+    }
+
+    /// Records whether a listing that ended at `now` has found the package manager busy. Returns true
+    /// if the listing is postponed, so that its result must be discarded.
+    pub(super) fn postpone_if_busy(&mut self, is_busy: bool, now: Timestamp) -> bool {
+        self.busy_since = is_busy.then(|| self.busy_since.unwrap_or(now));
+        self.is_postponed = self
+            .busy_since
+            .is_some_and(|since| now.duration_since(since).abs() < BUSY_TIMEOUT);
+
+        if self.is_postponed {
+            self.listed = None;
+        }
+        self.is_postponed
     }
 
     /// Returns true if a check must pass `withheld` to the host. `holds_kernel` is true if smartup
@@ -178,11 +199,15 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
         return None;
     }
 
-    let (Some(last), Some((listed, before))) = (&history.last, history.listed) else {
-        return Some(true);
+    let since = |at: Timestamp| now.duration_since(at).abs();
+    let (last, (listed, before)) = match (&history.last, history.listed) {
+        (Some(last), Some(listed)) => (last, listed),
+        (Some(last), None) if history.is_postponed && since(last.at) < DEBOUNCE_DELAY => {
+            return None;
+        }
+        _ => return Some(true),
     };
 
-    let since = |at: Timestamp| now.duration_since(at).abs();
     let is_installing = fingerprint
         .packages
         .iter()
@@ -257,6 +282,11 @@ pub(super) fn failed_listing<T: Clone>(
     }
 }
 
+/// Returns true if `error` only means that another process is using the package manager.
+pub(super) fn is_locked(error: &system::Error) -> bool {
+    updates_packages::failure_cause(error) == Some(FailureCause::Locked)
+}
+
 /// Refreshes the repository metadata, and returns the upgrades that the package manager offers.
 pub(super) async fn query_upgrades(
     host: &Machine,
@@ -292,6 +322,7 @@ pub(super) async fn find_packages(
             let message = format!("partially installed packages: {}", names.join(", "));
             unreachable.push(shorten_text(&message));
         }
+        Err(e) if is_locked(&e) => return Err(e),
         Err(e) => {
             let e = e.within("cannot check for partially installed packages");
             unreachable.push(shorten_text(&e.chain()));

@@ -43,10 +43,13 @@ impl NodeAgent {
             return Ok(());
         };
 
+        let is_finished = matches!(
+            state,
+            TaskState::Ended(TaskResult::Done(TaskOutput::Checked(_)))
+        );
         let mut result = match state {
             TaskState::Running => return Ok(()),
             TaskState::Ended(TaskResult::Done(TaskOutput::Checked(result))) => {
-                self.reboot = Some((boot.clone(), task.uptime, result.reboot.clone()));
                 result.as_ref().clone()
             }
             TaskState::Ended(TaskResult::Failed { reason, .. }) => {
@@ -65,10 +68,21 @@ impl NodeAgent {
         }
 
         started.result_read = true;
-        if !started.listing {
+        let (check, is_listing) = (started.check.clone(), started.listing);
+
+        // The lookup of a fix and the phases of an update have their own deadlines.
+        let may_wait = result.is_busy && result.fix.is_none() && object.spec.transaction.is_none();
+        if is_listing && self.checks.postpone_if_busy(may_wait, now) {
+            tracing::info!("postponing the check for updates, because the package manager is busy");
             return Ok(());
         }
-        let check = started.check.clone();
+
+        if is_finished {
+            self.reboot = Some((boot.clone(), task.uptime, result.reboot.clone()));
+        }
+        if !is_listing {
+            return Ok(());
+        }
         self.report_check(host, object, check, result, now)
     }
 

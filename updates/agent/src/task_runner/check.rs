@@ -14,7 +14,7 @@ use crate::host_command::find_host_command;
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::recovery::{kernel, rollback};
 use crate::task::{CheckResult, RecoveryOutlook, reboot_need, shorten_text};
-use crate::update_check::{find_packages, query_upgrades};
+use crate::update_check::{find_packages, is_locked, query_upgrades};
 
 /// The timeout for checking whether a reboot is needed or blocked. An installation does not finish
 /// until these checks return.
@@ -63,6 +63,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         let mut forecast = None;
         let mut unclassified = false;
         let mut refusal = None;
+        let mut is_busy = false;
         let manager = self.manager().ok();
 
         let (packages, patches) = if listing {
@@ -75,14 +76,15 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                         );
                         unclassified = available.unclassified;
                         refusal.clone_from(&available.refusal);
-                        let found =
-                            find_packages(&self.host, manager, available, &mut unreachable).await;
-                        Some(found.map_err(|e| shorten_text(&e.chain())))
+                        Some(find_packages(&self.host, manager, available, &mut unreachable).await)
                     }
-                    Err(e) => Some(Err(shorten_text(&e.chain()))),
+                    Err(e) => Some(Err(e)),
                 },
                 None => None,
             };
+            is_busy = matches!(&packages, Some(Err(e)) if is_locked(e));
+            let packages = packages.map(|found| found.map_err(|e| shorten_text(&e.chain())));
+
             let patches = match ReadyKernel::detect(&self.host) {
                 Some(live) => Some(
                     live.available(&self.host)
@@ -115,6 +117,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             replaced_updater: replaced_updater.as_deref().map(shorten_text),
             unclassified,
             refusal,
+            is_busy,
             packages,
             unreachable,
             patches,

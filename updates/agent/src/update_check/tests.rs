@@ -93,6 +93,8 @@ fn checks_at_startup_daily_on_request_and_after_changes() {
         failed: false,
         expired_for: None,
         withheld: None,
+        busy_since: None,
+        is_postponed: false,
     };
     assert_eq!(due(&history, "a", fingerprint(1, false), 24 * 60 - 1), None);
     assert_eq!(
@@ -151,6 +153,31 @@ fn checks_at_startup_daily_on_request_and_after_changes() {
     };
     assert_eq!(due(&failed, "a", fingerprint(1, false), 59), None);
     assert_eq!(due(&failed, "a", fingerprint(1, false), 60), Some(true));
+
+    let mut busy = history.clone();
+    assert!(busy.postpone_if_busy(true, at(0)));
+    assert_eq!(due(&busy, "a", fingerprint(1, false), 1), None);
+    assert_eq!(due(&busy, "a", fingerprint(1, false), 2), Some(true));
+}
+
+#[test]
+fn a_busy_package_manager_is_reported_only_after_an_hour() {
+    let mut history = CheckHistory::default();
+    for (minute, is_busy, is_postponed) in [
+        (0, true, true),
+        (59, true, true),
+        (60, true, false),
+        (120, true, false),
+        (180, false, false),
+        (240, true, true),
+    ] {
+        let now = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(minute);
+        assert_eq!(
+            history.postpone_if_busy(is_busy, now),
+            is_postponed,
+            "{minute}"
+        );
+    }
 }
 
 #[test]
@@ -183,6 +210,8 @@ fn the_listing_is_stale_until_the_check_after_an_installation_is_read() {
         failed: false,
         expired_for: None,
         withheld: None,
+        busy_since: None,
+        is_postponed: false,
     };
     assert!(!history.may_lag(None), "nothing was installed");
     assert!(
@@ -286,6 +315,8 @@ fn runs_the_sentinel_command_hourly_but_not_during_an_update() {
         failed: false,
         expired_for: None,
         withheld: None,
+        busy_since: None,
+        is_postponed: false,
     };
     let in_phase = |history: &CheckHistory, phase, minutes| {
         check_due(
