@@ -24,6 +24,7 @@ const PROGRESS_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HostObservation {
     pub kernel: String,
+    pub kernel_build: String,
     pub distribution: Option<Distribution>,
     pub storage_services: Vec<String>,
     pub is_image_based: bool,
@@ -116,6 +117,9 @@ pub(super) fn status_due(
         .reboot_inhibitor
         .clone_from(&input.observation.reboot_inhibitor);
     status.kernel.clone_from(&input.observation.kernel);
+    status
+        .kernel_build
+        .clone_from(&input.observation.kernel_build);
     status
         .distribution
         .clone_from(&input.observation.distribution);

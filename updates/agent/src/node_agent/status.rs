@@ -69,6 +69,7 @@ impl NodeAgent {
         let [update, _] = reading.tasks();
         let observation = HostObservation {
             kernel: reading.k3s.kernel_release(),
+            kernel_build: reading.k3s.kernel_build(),
             distribution: reading.inventory.distribution.clone(),
             storage_services: reading.storage_services.clone(),
             is_image_based: ImageTool::detect(&self.host)?.is_some(),

@@ -12,6 +12,7 @@ fn at(minutes: i64) -> Timestamp {
 fn observation(kernel: &str, boot: u8) -> HostObservation {
     HostObservation {
         kernel: kernel.into(),
+        kernel_build: String::new(),
         distribution: None,
         storage_services: vec![],
         is_image_based: false,

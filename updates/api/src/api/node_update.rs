@@ -328,6 +328,9 @@ pub struct NodeUpdateStatus {
     pub reported_at: Time,
     /// Version of the running kernel, as printed by `uname -r`.
     pub kernel: String,
+    /// Build of the running kernel, as printed by `uname -v`. A fix can keep the kernel's version.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub kernel_build: String,
     /// Release of the Linux distribution. Unset for a rolling release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Distribution")]
@@ -428,6 +431,7 @@ impl NodeUpdateStatus {
             agent_version: String::new(),
             reported_at,
             kernel: String::new(),
+            kernel_build: String::new(),
             distribution: None,
             check: String::new(),
             packages: None,

@@ -26,8 +26,6 @@ const MISSED_WINDOWS: usize = 2;
 const MIN_AGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The time for which a rollback continues an exposure that has ended.
 const RETENTION: SignedDuration = SignedDuration::from_hours(35 * 24);
-/// The prefix of the versions whose exposure never continues after its end.
-const UNTIL_REBOOT: &str = "awaiting reboot from ";
 /// Limits the size of the status, because a node can report any number of fixes.
 const MAX_EXPOSURES: usize = 1024;
 /// The share of one node, which leaves as much to the other nodes.
@@ -60,19 +58,6 @@ pub(super) fn is_required_by_fix(
             && other.security.is_some()
             && other.requires.contains(&build.name)
     })
-}
-
-/// Returns the values of [`Exposure::version`] for a node that runs the release `running`, and lacks
-/// the kernel `build`.
-fn kernel_versions(build: &PackageId, running: &str) -> Vec<String> {
-    let mut versions = vec![format!("{UNTIL_REBOOT}{running:.64}")];
-
-    // Debian can fix a kernel without changing the release, which then also describes a fixed node.
-    // The name of the package can have a suffix, such as `-unsigned`.
-    if !build.name().contains(running) {
-        versions.push(format!("running {running:.64}"));
-    }
-    versions
 }
 
 /// Lists the fixes that `node` lacks. `refused` has only the administrator's own bans.
@@ -128,7 +113,9 @@ fn lacks<'a>(
             Some(installed) if !is_installed => versions.push(installed.version()),
             None if !is_installed && is_required_by_fix(build, node.listed_packages()) => continue,
             _ if build.name.is_kernel() => {
-                versions.extend(kernel_versions(&build.name, &status.kernel));
+                // Debian can fix a kernel without changing the release, so only the build identifies it.
+                let (release, id) = (&status.kernel, &status.kernel_build);
+                versions.push(format!("running {release:.64} {id:.64}"));
             }
             _ => {}
         }
@@ -190,10 +177,7 @@ pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
                 until: None,
                 ..old.clone()
             });
-        } else if !acknowledged.contains(&key)
-            && !old.version.starts_with(UNTIL_REBOOT)
-            && now < later(until.0, RETENTION)
-        {
+        } else if !acknowledged.contains(&key) && now < later(until.0, RETENTION) {
             all.push(Exposure {
                 until: Some(until.clone()),
                 ..old.clone()

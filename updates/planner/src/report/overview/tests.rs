@@ -410,27 +410,37 @@ fn only_an_installation_or_an_acknowledgement_restarts_the_age() {
 
 #[test]
 fn only_a_reboot_restarts_the_age_of_kernel_fixes_that_keep_the_release() {
-    let overdue_day = |pending_build: fn(i64) -> Option<i64>| {
-        let state = |day| {
-            let blocked = pending_build(day).map(|build| {
-                let name = format!("linux-image-6.1-unsigned={build}");
+    // `state` returns the running build and the build that awaits a reboot.
+    let overdue_day = |package: &str, state: fn(i64) -> (i64, Option<i64>)| {
+        let mut rollout_statuses = RolloutStatuses::default();
+        (0..80).find(|&day| {
+            let (running, pending) = state(day);
+            let blocked = pending.map(|build| {
+                let name = format!("{package}={build}");
                 let update =
                     json!({ "name": name, "source": "linux", "since": NOW, "security": {} });
                 json!({ "update": update, "cause": "NotRunning", "message": "m" })
             });
-            (json!({}), json!({ "blocked": Vec::from_iter(blocked) }))
-        };
-        first_overdue(state).map(|(day, _)| day)
+            let mut h1 = node("h1", &json!({ "blocked": Vec::from_iter(blocked) }), None);
+            let status = h1.update.as_mut().unwrap().status.as_mut().unwrap();
+            status.kernel_build = format!("#1 SMP Debian {running}");
+
+            let overview = pass(json!({}), &[h1], &[], day * 24 * 60, &mut rollout_statuses);
+            let mut findings = overview.findings.iter();
+            findings.any(|f| f.reason == Some(Reason::Overdue) && f.needs_action)
+        })
     };
 
-    assert_eq!(overdue_day(|day| Some(2 + day)), Some(11));
+    for package in ["linux-image-6.1-unsigned", "linux-image-amd64"] {
+        assert_eq!(overdue_day(package, |day| (1, Some(2 + day))), Some(11));
 
-    let after_a_reboot = overdue_day(|day| match day {
-        0..3 => Some(2),
-        3..21 => None,
-        _ => Some(3),
-    });
-    assert_eq!(after_a_reboot, Some(32));
+        let after_a_reboot = overdue_day(package, |day| match day {
+            0..3 => (1, Some(2)),
+            3..21 => (2, None),
+            _ => (2, Some(3)),
+        });
+        assert_eq!(after_a_reboot, Some(32), "{package}");
+    }
 }
 
 #[test]
