@@ -35,7 +35,13 @@ pub(super) fn results_of(
     let rejection = status.and_then(|status| status.reason.as_deref());
     let waiting = state.and_then(|state| state.waiting.as_ref()?.reason.as_deref());
     let error = match (rejection, exit) {
-        (Some(reason), _) => format!("the kubelet rejected a new pod ({reason})"),
+        (Some(reason), _) => {
+            let message = status.and_then(|status| status.message.as_deref());
+            let details = message.map_or_else(String::new, |text| {
+                format!(": {}", text.trim_end_matches([' ', '.']))
+            });
+            format!("the kubelet rejected a new pod ({reason}){details}")
+        }
         (None, Some(exit)) => {
             let output = report.unwrap_or("no output").trim();
             format!("a new pod exited with code {}: {output}", exit.exit_code)
@@ -96,4 +102,21 @@ pub(super) fn termination_results(pod: Option<&Pod>, is_late: bool) -> Option<Pr
         return None;
     };
     Some([(Probe::PodStop, result)].into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The status is that of Kubernetes 1.36 on a node whose disk is full.
+    #[test]
+    fn a_rejection_quotes_the_kubelet() {
+        let message = "Pod was rejected: The node had condition: [DiskPressure]. ";
+        let pod = serde_json::json!({ "status": { "reason": "Evicted", "message": message } });
+        let pod = serde_json::from_value(pod).unwrap();
+
+        let results = results_of(Some(&pod), Probe::PodStart, false, false).unwrap();
+        let result = &results[&Probe::PodStart];
+        assert!(matches!(result, ProbeResult::Failed(text) if text.ends_with("[DiskPressure]")));
+    }
 }

@@ -188,7 +188,8 @@ fn pod_start_failure(
 
     let errors = baseline.skipped_checks.as_ref()?;
     Some(format!(
-        "{errors}. To update without the probes, add {} to healthChecks.excluded",
+        "{errors}. Remove that cause. As a last resort, add {} to healthChecks.excluded, which \
+         turns off the probes on all nodes",
         Probe::PodStart
     ))
 }
