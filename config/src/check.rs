@@ -175,7 +175,7 @@ impl PreflightCheck {
             ),
             Self::ClusterSettings => (
                 "Checks that cluster-wide k3s settings, such as `--cluster-cidr`, have not changed \
-                 since the server joined",
+                 since the server joined, and that a joining server does not contradict them",
                 "Refuses",
             ),
             Self::Cluster => (

@@ -286,7 +286,7 @@ impl Membership {
             agent_token: None,
             host: self.settings.clone(),
             etcd: None,
-            secrets_encryption: None,
+            cluster_flags: k3s::K3sFlags::default(),
             config,
             env: BTreeMap::new(),
             mode,

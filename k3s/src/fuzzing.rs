@@ -98,6 +98,7 @@ pub fn read_output(text: &str) {
     let _ = InitialCluster::parse(text);
     shared_files::parse_secrets(&shared_files::SharedFiles::parse(text.as_bytes()));
     ClusterNetwork::from_config(text.as_bytes());
+    let _ = crate::ClusterSettings::from_config(text.as_bytes());
     unit::exec_flags(text);
     role_flags::parse_usage_error(text);
     binary::checksum_of(text, "k3s");

@@ -7,10 +7,9 @@ use reqwest::{Certificate, StatusCode};
 use serde::Deserialize;
 use system::{Context as _, Error, Result};
 
-use crate::ClusterNetwork;
-use crate::K3sHost;
 use crate::etcd::shared_files::{SharedFiles, parse_secrets};
 use crate::transport::http_client::{Destination, HttpError, HttpRequest, ServerTrust};
+use crate::{ClusterNetwork, ClusterSettings, K3sHost};
 
 /// The API address, the port and the token of the cluster that a host is about to join.
 #[derive(Debug)]
@@ -39,9 +38,16 @@ pub struct JoinResponse {
     /// The network settings that a joining agent node receives from the cluster. `None` on a
     /// server, whose own flags specify the network.
     pub network: Option<ClusterNetwork>,
-    /// True if the servers encrypt Secrets in etcd. `None` on an agent node, or if the servers do
-    /// not report the setting.
-    pub secrets_encryption: Option<bool>,
+    /// The settings that a joining server must share with the cluster. `None` on an agent node, or
+    /// if the servers do not report the settings to this token.
+    pub settings: Option<ClusterSettings>,
+}
+
+impl JoinResponse {
+    /// Returns true if the servers encrypt Secrets in etcd, or `None` if that is unknown.
+    pub fn encrypts_secrets(&self) -> Option<bool> {
+        self.settings.as_ref()?.encrypts_secrets()
+    }
 }
 
 /// A server that is verified with the cluster CA, and the information from the download of the CA.
@@ -218,7 +224,7 @@ impl JoinTarget {
                     ca,
                     pinned,
                     agent_token: None,
-                    secrets_encryption: None,
+                    settings: None,
                     network: None,
                 };
                 let body = response
@@ -230,9 +236,9 @@ impl JoinTarget {
                     let shared = SharedFiles::parse(&body);
                     join_response.agent_token = self.agent_token(&shared);
                     let agent_token = join_response.agent_token.as_ref().unwrap_or(&self.token);
-                    join_response.secrets_encryption =
-                        secrets_encryption(k3s, server, &base, agent_token).await?;
-                    if shared.lack_secrets_key(join_response.secrets_encryption) {
+                    join_response.settings =
+                        cluster_settings(k3s, server, &base, agent_token).await?;
+                    if shared.lack_secrets_key(join_response.encrypts_secrets()) {
                         return Err(Error::refused(
                             "cannot join while encryption of Secrets is being enabled: this host \
                              would not receive the encryption key",
@@ -243,7 +249,10 @@ impl JoinTarget {
                         )));
                     }
                 } else {
-                    join_response.network = ClusterNetwork::from_config(&body);
+                    let network = ClusterNetwork::from_config(&body).ok_or_else(|| {
+                        Error::failed(format!("{base}{path} returned no pod or service network"))
+                    })?;
+                    join_response.network = Some(network);
                 }
 
                 Ok(join_response)
@@ -321,6 +330,7 @@ struct ListedMember {
 fn parse_members(response: &[u8]) -> Vec<ListedMember> {
     serde_json::from_slice::<EtcdMembers>(response)
         .map(|list| list.members)
+        .inspect_err(|e| tracing::warn!("cannot parse the list of etcd members: {e}"))
         .unwrap_or_default()
 }
 
@@ -344,25 +354,18 @@ fn first_learner(members: Vec<ListedMember>) -> Option<String> {
     }
 }
 
-/// Returns true if the servers run with `--secrets-encryption`, or `None` if the servers do not
-/// report the setting to this token. Reads the node configuration (`/v1-k3s/config`) with the agent
-/// token. k3s compares the same value when a server joins.
+/// Returns the settings that k3s compares when a server joins, or `None` if the servers do not report
+/// them to this token. Like k3s, reads the node configuration (`/v1-k3s/config`) with the agent token.
 ///
 /// # Errors
 /// Fails if the server is unreachable or not ready, or if the response is malformed.
-async fn secrets_encryption(
+async fn cluster_settings(
     k3s: &K3sHost,
     server: Destination,
     base: &str,
     agent_token: &JoinToken,
-) -> Result<Option<bool>> {
-    #[derive(Deserialize)]
-    struct Config {
-        #[serde(rename = "EncryptSecrets")]
-        encrypt_secrets: Option<bool>,
-    }
-
-    let context = "cannot determine whether the cluster encrypts Secrets";
+) -> Result<Option<ClusterSettings>> {
+    let context = "cannot read the settings of the cluster";
     let response = HttpRequest::get(format!("{base}/v1-k3s/config"))
         .basic_auth("node", agent_token.password())
         .send(k3s.connector(), server)
@@ -376,8 +379,8 @@ async fn secrets_encryption(
         return Ok(None);
     }
 
-    let config = async { response.error_for_status()?.json::<Config>().await };
-    Ok(config.await.context(context)?.encrypt_secrets)
+    let body = async { response.error_for_status()?.bytes().await };
+    ClusterSettings::from_config(&body.await.context(context)?).map(Some)
 }
 
 /// Returns true if a connection failed because of the server's certificate, and not because of the

@@ -180,7 +180,7 @@ impl ExaminedHost {
             agent_token: None,
             host: self.requested_settings(),
             etcd: None,
-            secrets_encryption: None,
+            cluster_flags: k3s::K3sFlags::default(),
             config: K3sConfig::default(),
             env: BTreeMap::new(),
             mode: SetupMode::Merge,

@@ -539,6 +539,7 @@ pub async fn rejoin_cluster(
         let local_ca = k3s.fs.read_optional(k3s::paths::server_ca(k3s))?;
         let identity = local_ca.is_none_or(|ca| ca.content.trim_ascii() != joined.ca.trim_ascii());
 
+        let encrypts = joined.encrypts_secrets();
         let mut before = StepPlan::default();
         before.push(StopUnitStep {
             unit: k3s::paths::unit(k3s, Role::Server),
@@ -548,7 +549,7 @@ pub async fn rejoin_cluster(
             false,
             Some(setup.k3s.token.clone()),
             joined.agent_token.or_else(|| setup.k3s.agent_token.clone()),
-            joined.secrets_encryption,
+            encrypts,
         ));
         before.push(ArchiveDataStep {
             k3s: k3s.clone(),

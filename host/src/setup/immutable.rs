@@ -1,7 +1,10 @@
 //! Detects changes to the k3s settings that are fixed for the life of a cluster.
 
 use config::{HostOptions, PreflightCheck, Role, SetupMode};
-use k3s::{ClusterSettings, K3sFlags, K3sHost, K3sSettings, SettingDifference, effective_settings};
+use k3s::{
+    ClusterSettings, EffectiveSettings, K3sFlags, K3sHost, K3sSettings, SettingDifference,
+    effective_settings,
+};
 use system::{Error, HostOption, OptionSyntax, PreflightFinding, Result};
 
 use crate::membership::Membership;
@@ -16,16 +19,51 @@ pub(crate) fn settings_differences(
     if requested.role == Role::Agent {
         return Ok((None, Vec::new()));
     }
-    let settings = ClusterSettings::from_flags(&requested.predict(k3s)?.flags());
+    let settings = fixed_settings(&requested.predict(k3s)?);
     let differences = match saved.and_then(|saved| saved.cluster_settings.as_ref()) {
         _ if !requested.registered => Vec::new(),
         Some(recorded) => recorded.differences(&settings),
-        None => {
-            let present = effective_settings(k3s, Role::Server)?.flags();
-            ClusterSettings::from_flags(&present).differences(&settings)
-        }
+        None => fixed_settings(&effective_settings(k3s, Role::Server)?).differences(&settings),
     };
     Ok((Some(settings), differences))
+}
+
+/// Returns the cluster-wide settings that the membership of a server records.
+pub(super) fn fixed_settings(effective: &EffectiveSettings) -> ClusterSettings {
+    let (fixed, _) = ClusterSettings::from_flags(&effective.flags()).split_fixed();
+    fixed
+}
+
+/// Returns the failed preflight finding for a joining server whose own settings contradict those of
+/// the cluster, or `None` if `differences` is empty.
+pub(super) fn check_joining_settings(
+    differences: &[SettingDifference],
+) -> Option<PreflightFinding> {
+    let flags: Vec<String> = differences
+        .iter()
+        .map(SettingDifference::recorded_flag)
+        .collect();
+    if flags.is_empty() {
+        return None;
+    }
+    if flags == ["--secrets-encryption=false"] {
+        return Some(refuse_encryption());
+    }
+
+    let keys: Vec<&str> = differences.iter().map(SettingDifference::key).collect();
+    let error = Error::refused(format!(
+        "cannot join with k3s settings that differ from those of the cluster, which has {}",
+        flags.join(" ")
+    ))
+    .hint(format!(
+        "remove `{}` from the k3s settings and the k3s config files of this host. The host then \
+         inherits the values of the cluster",
+        keys.join("`, `")
+    ));
+    Some(PreflightFinding::fail(
+        PreflightCheck::ClusterSettings,
+        &error,
+    ))
 }
 
 /// Returns true if `options` explicitly ask a server to encrypt Secrets. An adoption changes no k3s

@@ -154,7 +154,7 @@ pub struct HostSetup {
     /// The CNI plugin that the host, the options or the join token name. The membership records the
     /// plugin only if the cluster does not use flannel.
     cni: Option<Cni>,
-    /// True if the cluster reported another network or CNI after the host was prepared.
+    /// True if the cluster reported another network, CNI or setting after the host was prepared.
     network_changed: bool,
     /// True if the options explicitly ask this server to encrypt Secrets.
     requests_encryption: bool,

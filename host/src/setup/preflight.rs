@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use config::{JoinToken, K3sSource, PreflightCheck, Role, SetupMode};
-use k3s::{ClusterPreflight, K3sHost};
+use k3s::{ClusterPreflight, ClusterSettings, K3sHost};
 use system::{
     Error, ErrorReason, Host, PreflightFinding, PreflightOutcome, PreflightReport, Result, Step,
     check_network_overlap, host_checks,
@@ -13,7 +13,9 @@ use system::{
 use super::{HostSetup, existing_vrrp_settings};
 use crate::daemon;
 use crate::membership::Membership;
-use crate::setup::immutable::{check_cluster_settings, refuse_encryption};
+use crate::setup::immutable::{
+    check_cluster_settings, check_joining_settings, fixed_settings, refuse_encryption,
+};
 use crate::setup::kernel_settings::KernelSettings;
 use crate::setup::source_address::check_source_address;
 use crate::setup::writable::check_writable;
@@ -83,7 +85,7 @@ impl HostSetup {
         );
         let cluster_findings = self.apply_cluster_settings(cluster_findings?);
 
-        // An agent node has only now learned the network of the cluster.
+        // A joining node has only now learned the network of the cluster.
         checks.0.push(self.check_overlap(host));
         let source = check_source_address(&self.planned, &host.facts, &self.membership, &self.k3s);
         checks.0.push(Box::pin(source).await?);
@@ -195,31 +197,50 @@ impl HostSetup {
         let found = self.examine_cluster(host).await?;
         let network = self.membership.network();
         let cni = self.membership.cni;
+        let settings = self.membership.cluster_settings.clone();
         let mut findings = self.apply_cluster_settings(found);
         let has_new_network = self.membership.network() != network;
         if has_new_network {
             findings.push(self.check_overlap(host));
         }
-        self.network_changed |= has_new_network || self.membership.cni != cni;
+        self.network_changed |= has_new_network
+            || self.membership.cni != cni
+            || self.membership.cluster_settings != settings;
         Ok(PreflightReport(findings))
     }
 
     fn apply_cluster_settings(&mut self, found: ClusterPreflight) -> Vec<PreflightFinding> {
         self.k3s.agent_token = self.k3s.agent_token.take().or(found.agent_token);
-        self.k3s.secrets_encryption = self.k3s.secrets_encryption.or(found.secrets_encryption);
         if let Some(network) = found.network {
             self.k3s.network = Some(network.clone());
             self.set_network(network);
         }
 
         let mut findings = found.findings;
-        if self.requests_encryption
-            && !self.k3s.registered
-            && found.secrets_encryption == Some(false)
-        {
-            findings.push(refuse_encryption());
+        if let Some(cluster) = found.settings {
+            let failure = self.inherit(cluster).unwrap_or_else(|error| {
+                Some(PreflightFinding::fail(PreflightCheck::Cluster, &error))
+            });
+            findings.extend(failure);
         }
         findings
+    }
+
+    /// Gives this server the settings of the `cluster`. Returns a failed check if k3s would reject
+    /// the server.
+    fn inherit(&mut self, cluster: ClusterSettings) -> Result<Option<PreflightFinding>> {
+        if self.k3s.registered {
+            // A stopped member keeps its recorded settings, and k3s does not compare them again.
+            let (_, changeable) = cluster.split_fixed();
+            self.k3s.inherit(&self.planned, &changeable)?;
+            return Ok(None);
+        }
+
+        let differences = self.k3s.inherit(&self.planned, &cluster)?;
+        let predicted = self.k3s.predict(&self.planned)?;
+        self.membership.cluster_settings = Some(fixed_settings(&predicted));
+        self.set_network(self.k3s.cluster_network(&predicted));
+        Ok(check_joining_settings(&differences))
     }
 
     async fn examine_cluster(&self, host: &Host) -> Result<ClusterPreflight> {

@@ -356,6 +356,8 @@ impl SetupInputs<'_> {
 
         if request.first && !k3s.registered {
             set_new_cluster_defaults(self.planned, &mut k3s, &request.options)?;
+        } else if !k3s.registered && requests_encryption(&request.options) {
+            k3s.cluster_flags.add("--secrets-encryption");
         }
         Ok(k3s)
     }
@@ -377,11 +379,15 @@ fn set_new_cluster_defaults(
 
     let own = k3s::effective_settings(planned, options.role)?;
     let key = "secrets-encryption";
-    k3s.secrets_encryption = options
+    let encrypts = options
         .secrets_encryption
         .or(k3s.requested_encryption())
-        .or(own.value(key).map(|_| own.is_true(key)))
-        .or(Some(true));
+        .unwrap_or(own.value(key).is_none() || own.is_true(key));
+    if encrypts {
+        k3s.cluster_flags.add("--secrets-encryption");
+    } else if own.is_true(key) {
+        k3s.cluster_flags.add("--secrets-encryption=false");
+    }
     Ok(())
 }
 

@@ -63,7 +63,7 @@ struct ServerConfig {
 
 /// An IP network in the JSON encoding of Go, which encodes the mask in base64.
 #[derive(Deserialize)]
-struct GoNetwork {
+pub(crate) struct GoNetwork {
     #[serde(rename = "IP")]
     address: IpAddr,
     #[serde(rename = "Mask")]
@@ -71,7 +71,7 @@ struct GoNetwork {
 }
 
 impl GoNetwork {
-    fn parse(&self) -> Option<IpNet> {
+    pub(crate) fn parse(&self) -> Option<IpNet> {
         let mask = STANDARD.decode(&self.mask).ok()?;
         let ones: u32 = mask.iter().map(|byte| byte.leading_ones()).sum();
         IpNet::new(self.address, u8::try_from(ones).ok()?).ok()

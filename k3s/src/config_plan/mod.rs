@@ -4,6 +4,7 @@
 //! settings. smartup then predicts how k3s merges all sources, and refuses the setup if the result
 //! lacks a desired value.
 
+mod inheritance;
 mod prediction;
 pub(crate) mod role_flags;
 
@@ -123,6 +124,11 @@ impl HostConfig {
         let mut node_timing = None;
 
         if self.installation.origin == Origin::Managed {
+            // The own flags depend on the cluster's networks and flannel backend.
+            let mut inherited = self.env_file.flags();
+            inherited.merge(&settings.cluster_flags);
+            self.set_flags(&mut sources, settings, &inherited);
+
             let own = OwnFlags {
                 settings,
                 desired: &desired,
@@ -131,12 +137,7 @@ impl HostConfig {
             };
             own_flags = own.flags()?;
             flags = own.merge_into(&self.env_file.flags(), &own_flags);
-
-            let env_file = render_environment(self.env_file.clone(), settings, &flags);
-            let path = Some(paths::env(settings.role));
-            for (_, variables) in sources.env.iter_mut().filter(|(file, _)| *file == path) {
-                *variables = env_file.variables();
-            }
+            self.set_flags(&mut sources, settings, &flags);
         } else if settings.role == Role::Server {
             let present = K3sFlags::from_iter(self.node_drop_in.to_flags()).etcd_timing();
             node_timing = settings.etcd.or(present);
@@ -175,6 +176,15 @@ impl HostConfig {
             },
             effective,
         })
+    }
+
+    /// Replaces the environment file of the managed unit in `sources` with one that has `flags`.
+    fn set_flags(&self, sources: &mut SettingSources, settings: &K3sSettings, flags: &K3sFlags) {
+        let env_file = render_environment(self.env_file.clone(), settings, flags);
+        let path = Some(paths::env(settings.role));
+        for (_, variables) in sources.env.iter_mut().filter(|(file, _)| *file == path) {
+            *variables = env_file.variables();
+        }
     }
 
     /// Returns true if smartup disables the network policy controller. Without a CNI, the

@@ -5,8 +5,8 @@ use ::config::{ApiAddress, JoinToken, NodeService};
 use system::ErrorKind;
 
 use super::*;
-use crate::ClusterNetwork;
 use crate::settings::desired::tests::{config, settings};
+use crate::{ClusterNetwork, ClusterSettings};
 
 fn managed(role: Role, flags: &str, config_file: &str) -> HostConfig {
     let installation = Installation::managed(role);
@@ -261,25 +261,73 @@ fn the_etcd_timing_of_the_administrator_takes_precedence() {
 }
 
 #[test]
-fn encryption_is_decided_when_a_server_joins() {
-    let encrypts = |present: &str, desired: &str, secrets_encryption, registered| {
-        let settings = K3sSettings {
-            secrets_encryption,
-            registered,
-            ..server(desired)
-        };
-        managed(Role::Server, present, "")
-            .plan(&settings)
-            .unwrap()
-            .effective
-            .is_true(ENCRYPTION)
+fn a_requested_encryption_does_not_change_a_member() {
+    let encrypts = |present: &str, desired: &str| {
+        let plan = managed(Role::Server, present, "").plan(&server(desired));
+        plan.unwrap().effective.is_true(ENCRYPTION)
     };
-    let flag = "--secrets-encryption";
-    assert!(encrypts("", "", Some(true), false));
-    assert!(encrypts("", flag, None, false));
-    assert!(!encrypts("", flag, Some(false), false));
-    assert!(encrypts(flag, "", None, true));
-    assert!(!encrypts("", flag, None, true));
+    assert!(encrypts("--secrets-encryption", ""));
+    assert!(!encrypts("", "--secrets-encryption"));
+}
+
+/// Returns a server with the settings `desired` and `config_file` that has inherited from a cluster
+/// with the flags `cluster`, and the keys that still differ.
+fn inherit(cluster: &str, desired: &str, config_file: &str) -> (K3sSettings, Vec<String>) {
+    let mut settings = K3sSettings {
+        first: false,
+        addresses: vec!["10.0.0.11".parse().unwrap(), "fd00::11".parse().unwrap()],
+        ..server(desired)
+    };
+    let cluster = ClusterSettings::from_flags(&K3sFlags::parse(cluster));
+    let remaining = managed(Role::Server, "", config_file).inherit(&mut settings, &cluster);
+
+    let keys = remaining.unwrap().iter().map(|d| d.key().into()).collect();
+    (settings, keys)
+}
+
+/// k3s 1.36.3 exits with "critical configuration value mismatch between servers" otherwise.
+#[test]
+fn a_joining_server_inherits_only_the_settings_that_it_lacks() {
+    let no_flannel = "--flannel-backend=none";
+    let no_policies = "--flannel-backend=none --disable-network-policy";
+    let policies = "--flannel-backend=none --disable-network-policy=false";
+    let registry = "--embedded-registry --secrets-encryption";
+    let services = "--service-cidr=10.98.0.0/16";
+
+    for (cluster, desired, inherited) in [
+        ("", "", ""),
+        (registry, "", registry),
+        (registry, "--embedded-registry", "--secrets-encryption"),
+        (services, "", services),
+        (no_policies, "", no_flannel),
+        (no_policies, no_flannel, ""),
+        (no_flannel, "", policies),
+    ] {
+        let (settings, remaining) = inherit(cluster, desired, "");
+        assert_eq!(settings.cluster_flags.to_string(), inherited, "{cluster}");
+        assert_eq!(remaining, [""; 0], "{cluster}");
+    }
+}
+
+#[test]
+fn a_joining_server_keeps_the_values_that_the_user_has_chosen() {
+    let cluster = "--flannel-backend=host-gw --embedded-registry";
+    let (settings, remaining) = inherit(cluster, "--flannel-backend=vxlan", "embedded-registry: false");
+    assert_eq!(remaining, ["flannel-backend", "embedded-registry"]);
+    assert!(settings.cluster_flags.is_empty());
+}
+
+#[test]
+fn inherited_networks_select_the_node_addresses_and_outlive_the_join() {
+    let cluster = "--cluster-cidr=10.42.0.0/16,fd00:42::/56 --service-cidr=10.43.0.0/16,fd00:43::/112";
+    let (mut settings, _) = inherit(cluster, "", "");
+    let joined = managed(Role::Server, "", "").plan(&settings).unwrap();
+    assert_eq!(joined.effective.values("node-ip"), ["10.0.0.11", "fd00::11"]);
+
+    settings.cluster_flags = K3sFlags::default();
+    settings.registered = true;
+    let member = managed(Role::Server, &joined.flags.to_string(), "");
+    assert_eq!(member.plan(&settings).unwrap().flags, joined.flags);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use crate::join_target::published_ca;
 use crate::removal::mounts::find_unmounted;
 use crate::settings::desired::K3sSettings;
 use crate::{
-    ClusterNetwork, EffectiveSettings, EnvFile, JoinResponse, K3sFlags, K3sHost, Origin,
+    ClusterNetwork, ClusterSettings, EffectiveSettings, EnvFile, JoinResponse, K3sFlags, K3sHost, Origin,
     install::adopted, paths,
 };
 
@@ -101,8 +101,8 @@ pub struct ClusterPreflight {
     /// The network settings of the cluster, which only a joining agent node receives. `None` on
     /// other hosts.
     pub network: Option<ClusterNetwork>,
-    /// True if the servers encrypt Secrets in etcd. `None` on an agent node, or if unknown.
-    pub secrets_encryption: Option<bool>,
+    /// The settings that a joining server must share. `None` on other hosts, or if unknown.
+    pub settings: Option<ClusterSettings>,
 }
 
 /// Checks the cluster that this host joins, or that the endpoint of a new cluster is unused. Checks
@@ -210,7 +210,7 @@ async fn check_join(
             pinned,
             agent_token,
             network,
-            secrets_encryption,
+            settings: cluster_settings,
         }) => {
             let mut findings = vec![
                 check_leftovers(k3s, host, Some(&ca))?,
@@ -239,7 +239,7 @@ async fn check_join(
                 findings,
                 agent_token,
                 network,
-                secrets_encryption,
+                settings: cluster_settings,
             }
         }
     })

@@ -45,10 +45,9 @@ pub struct K3sSettings {
     /// The etcd heartbeat interval and election timeout of a server. `None` keeps the current
     /// values or the k3s defaults.
     pub etcd: Option<EtcdTiming>,
-    /// True if a server that creates or joins a cluster encrypts Secrets in etcd. `None` keeps the
-    /// current value. The setting must match on all servers. A running server must not change the
-    /// setting alone, because the other servers could not read the Secrets that this server writes.
-    pub secrets_encryption: Option<bool>,
+    /// The cluster-wide flags that this setup adds to `K3S_EXTRA_FLAGS`: the defaults of a new
+    /// cluster, or the flags that a joining server inherits. Later setups keep the flags.
+    pub cluster_flags: K3sFlags,
     /// The user's k3s settings.
     pub config: K3sConfig,
     /// The user's environment variables for k3s. The values can be secrets.
@@ -212,7 +211,7 @@ pub(crate) mod tests {
             agent_token: None,
             host: HostSettings::default(),
             etcd: None,
-            secrets_encryption: None,
+            cluster_flags: K3sFlags::default(),
             config: K3sConfig::default(),
             env: BTreeMap::new(),
             mode: SetupMode::Merge,

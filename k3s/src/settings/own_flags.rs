@@ -86,18 +86,9 @@ impl OwnFlags<'_> {
 
     /// Returns the new value of `K3S_EXTRA_FLAGS`. Hand-written flags in `existing` are kept.
     pub(crate) fn merge_into(&self, existing: &K3sFlags, own: &K3sFlags) -> K3sFlags {
-        let settings = self.settings;
         let mut flags = self.without_superseded(existing);
         flags.merge(own);
-
-        let requested = if settings.role == Role::Server && !settings.registered {
-            settings.requested_encryption()
-        } else {
-            None
-        };
-        if let Some(on) = settings.secrets_encryption.or(requested) {
-            flags.set_secrets_encryption(on);
-        }
+        flags.merge(&self.settings.cluster_flags);
         flags
     }
 

@@ -10,7 +10,7 @@ use crate::{HostId, State};
 const NODE_FLAGS: &str = "token token-file server data-dir node-name node-ip node-label node-taint \
     flannel-iface kubelet-arg kube-proxy-arg debug";
 const SERVER_FLAGS: &str = "cluster-init tls-san https-listen-port agent-token agent-token-file disable \
-    etcd-arg kube-apiserver-arg secrets-encryption cluster-cidr service-cidr flannel-backend \
+    etcd-arg kube-apiserver-arg secrets-encryption cluster-cidr service-cidr flannel-backend embedded-registry \
     etcd-snapshot-dir etcd-snapshot-retention etcd-s3 cluster-reset cluster-reset-restore-path \
     disable-apiserver disable-controller-manager disable-scheduler kube-cloud-controller-manager-arg";
 

@@ -313,8 +313,9 @@ impl State {
             .k3s
             .as_ref()
             .unwrap();
-        if server.settings.is_true("secrets-encryption")
-            != process.settings.is_true("secrets-encryption")
+        if ["secrets-encryption", "embedded-registry"]
+            .iter()
+            .any(|key| server.settings.is_true(key) != process.settings.is_true(key))
         {
             return Err(fatal(
                 "critical configuration value mismatch between servers",

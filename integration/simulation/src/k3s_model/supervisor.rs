@@ -68,10 +68,21 @@ impl State {
 
     fn server_config(&self, server: HostId) -> Value {
         let settings = &self.hosts[server].k3s.as_ref().unwrap().settings;
+        let network = |key, default| {
+            let (address, length) = settings
+                .value(key)
+                .unwrap_or(default)
+                .split_once('/')
+                .unwrap();
+            let mask = u32::MAX << (32 - length.parse::<u32>().unwrap());
+            json!([{ "IP": address, "Mask": BASE64_STANDARD.encode(mask.to_be_bytes()) }])
+        };
+
         json!({
-            "ClusterIPRanges": [{ "IP": "10.42.0.0", "Mask": "//8AAA==" }],
-            "ServiceIPRanges": [{ "IP": "10.43.0.0", "Mask": "//8AAA==" }],
+            "ClusterIPRanges": network("cluster-cidr", "10.42.0.0/16"),
+            "ServiceIPRanges": network("service-cidr", "10.43.0.0/16"),
             "FlannelBackend": settings.value("flannel-backend").unwrap_or("vxlan"),
+            "EmbeddedRegistry": settings.is_true("embedded-registry"),
             "EncryptSecrets": settings.is_true("secrets-encryption"),
         })
     }

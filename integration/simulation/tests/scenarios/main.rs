@@ -13,6 +13,7 @@ mod encryption;
 mod health;
 mod host_repairs;
 mod identity;
+mod inheritance;
 mod invariants;
 mod operator;
 mod package_model;
