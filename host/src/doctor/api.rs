@@ -122,7 +122,7 @@ pub struct NodeAddresses {
     info: NodeInfo,
     /// The addresses at which other nodes reach the node, each with the field or annotation that
     /// contains the address.
-    addresses: Vec<(&'static str, String)>,
+    addresses: Vec<(String, String)>,
 }
 
 /// Lists all nodes, ordered by name.
@@ -144,13 +144,12 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
 
 impl NodeAddresses {
     fn from_object(object: &Node) -> Self {
-        let internal = object
+        let mut addresses: Vec<_> = object
             .status
             .iter()
             .flat_map(|status| status.addresses.iter().flatten())
-            .filter(|address| address.type_ == "InternalIP")
-            .map(|address| ("InternalIP", address.address.clone()));
-        let mut addresses: Vec<_> = internal.collect();
+            .map(|address| (address.type_.clone(), address.address.clone()))
+            .collect();
 
         let annotations = object.metadata.annotations.as_ref();
         for key in [
@@ -160,7 +159,7 @@ impl NodeAddresses {
             addresses.extend(
                 annotations
                     .and_then(|a| a.get(key))
-                    .map(|a| (key, a.clone())),
+                    .map(|a| (key.to_owned(), a.clone())),
             );
         }
 
@@ -236,16 +235,17 @@ pub fn check_nodes(
             n.addresses
                 .iter()
                 .filter(|(_, a)| *a == vip)
-                .map(move |(field, _)| (n, *field))
+                .map(move |(field, _)| (n, field))
         })
         .map(|(n, field)| {
             let message = format!(
-                "node {} uses the VIP {vip} as its node address ({field}), which breaks the pod \
-                 network on failover",
+                "node {} uses the VIP {vip} as its node address ({field}), but a node needs its own \
+                 address",
                 n.info.name
             );
             let hint = format!(
-                "run {} again for the affected host to set a fixed node IP address",
+                "remove the VIP from the k3s settings of the host, such as `node-external-ip`, and \
+                 run {} again",
                 syntax.setup_command()
             );
             DoctorFinding::fail(NODE_IP, message, hint)
@@ -342,6 +342,19 @@ mod tests {
     }
 
     #[test]
+    fn reports_the_vip_as_an_external_address() {
+        let object = json!({
+            "metadata": { "name": "h1" },
+            "status": {
+                "addresses": [{ "type": "ExternalIP", "address": "10.0.0.10" }],
+                "conditions": [{ "type": "Ready", "status": "True" }],
+            },
+        });
+        let node = NodeAddresses::from_object(&serde_json::from_value(object).unwrap());
+        assert_eq!(problems(&[node]).len(), 1);
+    }
+
+    #[test]
     fn reports_nodes_that_are_not_ready_or_use_the_vip() {
         let nodes = [
             node("h2", "False", "10.0.0.12", "10.0.0.10"),
@@ -351,8 +364,8 @@ mod tests {
         node h2 is NotReady: PLEG is not healthy
         node h3 is NotReady: the kubelet is not posting node status
         node h1 is not registered in the cluster
-        node h2 uses the VIP 10.0.0.10 as its node address (flannel.alpha.coreos.com/public-ip), which breaks the pod network on failover
-        node h3 uses the VIP 10.0.0.10 as its node address (InternalIP), which breaks the pod network on failover
+        node h2 uses the VIP 10.0.0.10 as its node address (flannel.alpha.coreos.com/public-ip), but a node needs its own address
+        node h3 uses the VIP 10.0.0.10 as its node address (InternalIP), but a node needs its own address
         ");
         let mut cordoned = node("h1", "True", "10.0.0.11", "10.0.0.11");
         cordoned.info.cordoned = true;

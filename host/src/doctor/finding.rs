@@ -312,8 +312,9 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "node-ip",
         scope: CheckScope::Cluster,
-        description: "Checks that no node uses the VIP as its `InternalIP` or in the flannel \
-            annotation `public-ip`. The pods of such a node lose connectivity when the VIP moves.",
+        description: "Checks that no node uses the VIP as its `InternalIP`, as its \
+            `ExternalIP` or in the flannel annotation `public-ip`. Only the server that holds the VIP \
+            is reachable at that address.",
     },
     DoctorCheck {
         name: "system-pods",

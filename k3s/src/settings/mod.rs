@@ -4,4 +4,5 @@ pub(crate) mod cgroup_v1;
 pub(crate) mod cluster_settings;
 pub(crate) mod cni;
 pub(crate) mod desired;
+pub(crate) mod node_address;
 pub(crate) mod own_flags;
