@@ -281,6 +281,7 @@ impl Membership {
             port: self.port,
             node_ip: self.node_ip,
             interface: self.interface.clone(),
+            has_default_route: false,
             images: k3s::ImageSources::default(),
             token,
             agent_token: None,
@@ -298,16 +299,23 @@ impl Membership {
     }
 }
 
-/// Returns the global addresses of the node's interface, excluding the VIP.
-pub(crate) fn node_addresses(facts: &HostFacts, settings: &k3s::K3sSettings) -> Vec<IpAddr> {
+/// Adds the addresses and the routes of the node's interface to `settings`.
+pub(crate) fn add_interface_facts(facts: &HostFacts, settings: &mut k3s::K3sSettings) {
     let api = settings.api.host().ip();
-    facts
+    settings.addresses = facts
         .links
         .iter()
         .filter(|link| link.name == settings.interface)
         .flat_map(|link| link.addrs.iter().map(IpNet::addr))
         .filter(|address| *address == settings.node_ip || Some(*address) != api)
-        .collect()
+        .collect();
+
+    // flannel follows the IPv4 default route, unless the cluster has only IPv6.
+    let ipv4 = settings.addresses.iter().copied().find(IpAddr::is_ipv4);
+    settings.has_default_route = ipv4
+        .into_iter()
+        .chain([settings.node_ip])
+        .all(|address| facts.is_only_default_interface(&settings.interface, address));
 }
 
 /// Returns the SHA-256 of the CA certificate that k3s uses on this host in either role, even if

@@ -15,7 +15,7 @@ use remote::protocol::{DoctorJob, VrrpWire};
 use system::{Error, EventReporter, Host, Result};
 use tokio_util::sync::CancellationToken;
 
-use crate::membership::{Membership, node_addresses};
+use crate::membership::{Membership, add_interface_facts};
 use crate::setup::{existing_vrrp_settings, generate_token};
 
 /// The host that `smartup doctor` examines, with its current or planned configuration.
@@ -152,7 +152,7 @@ impl ExaminedHost {
             Some(member) => member.k3s_settings(token, K3sConfig::default(), SetupMode::Merge),
             None => self.k3s_of_new_host(token)?,
         };
-        settings.addresses = node_addresses(&self.host.facts, &settings);
+        add_interface_facts(&self.host.facts, &mut settings);
         Some(settings)
     }
 
@@ -175,6 +175,7 @@ impl ExaminedHost {
             port: self.port(),
             node_ip,
             interface,
+            has_default_route: false,
             images: k3s::ImageSources::default(),
             token,
             agent_token: None,

@@ -43,6 +43,13 @@ pub const CHECKS: &[DoctorCheck] = &[
         scope: CheckScope::Host,
         description: "Checks that the init system is systemd.",
     },
+    // A missing interface explains many of the later failures.
+    DoctorCheck {
+        name: "interface",
+        scope: CheckScope::Membership,
+        description: "Checks that the node's address is on the network interface of the last setup. \
+            After a rename, fails if k3s or keepalived has the old name, and warns otherwise.",
+    },
     DoctorCheck {
         name: "hostname",
         scope: CheckScope::Host,

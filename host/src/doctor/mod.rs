@@ -49,6 +49,7 @@ pub(crate) use vrrp::on_link_vip;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 enum DoctorProbe {
     Host,
+    Interface,
     NetworkOverlap,
     Fsync,
     K3s,
@@ -94,6 +95,7 @@ impl DoctorProbe {
                 "selinux",
                 "fapolicyd",
             ],
+            Self::Interface => &["interface"],
             Self::NetworkOverlap => &["network-overlap"],
             Self::Fsync => &["fsync"],
             Self::K3s => &[
@@ -195,7 +197,8 @@ impl DoctorProbe {
             Self::HostPorts if member.is_some_and(|m| m.settings.uses_docker()) => {
                 Err("this check requires the container runtime containerd")
             }
-            Self::Units
+            Self::Interface
+            | Self::Units
             | Self::Files
             | Self::Kernel
             | Self::BootSettings
@@ -303,6 +306,7 @@ impl DoctorProbe {
             }
             Self::Snapshots => backup_findings(k3s).await,
             Self::Identity => identity::check_identity(examined),
+            Self::Interface => Ok(vec![identity::check_interface(examined)?]),
             Self::Restore => {
                 let marker = k3s::restore::RestoreMarker::load(k3s)?;
                 Ok(vec![snapshots::check_restore(marker.as_ref())])

@@ -20,7 +20,7 @@ use super::{
     HostSetup, SetupRequest, VrrpChoice, existing_vrrp_settings, generate_token, has_joined,
 };
 use crate::availability::settings::SettingsRequest;
-use crate::membership::{Membership, node_addresses};
+use crate::membership::{Membership, add_interface_facts};
 use crate::payload::planned_proxy;
 
 impl HostSetup {
@@ -346,7 +346,7 @@ impl SetupInputs<'_> {
             k3s.images = request.images.clone();
         }
 
-        k3s.addresses = node_addresses(&self.host.facts, &k3s);
+        add_interface_facts(&self.host.facts, &mut k3s);
         k3s.adds_vip_san = request.adds_vip_san;
         k3s.etcd = request.etcd;
         k3s.registered = has_joined(self.planned, request.options.role)?;

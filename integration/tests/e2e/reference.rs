@@ -79,7 +79,6 @@ fn a_packaged_unit_is_used_as_it_is() -> Result<()> {
         "--https-listen-port",
         "--cluster-init",
         "--node-ip",
-        "--flannel-iface",
         "--tls-san",
     ] {
         ensure!(args.matches(flag).count() == 1, "{flag} once in: {args}");

@@ -132,6 +132,18 @@ fn the_vip_is_in_the_certificate_and_is_not_the_node_address() {
     );
 }
 
+/// k3s 1.36.3 exits if `flannel-iface` names a missing interface, and otherwise follows the default
+/// route (`LookupExtInterface` in `pkg/agent/flannel/flannel.go`).
+#[test]
+fn the_interface_of_the_default_route_is_not_named() {
+    let settings = K3sSettings {
+        has_default_route: true,
+        ..settings(Role::Agent, false)
+    };
+    let plan = managed(Role::Agent, "--flannel-iface=old0", "").plan(&settings);
+    assert_eq!(plan.unwrap().flags.to_string(), "--node-ip=10.0.0.11");
+}
+
 #[test]
 fn the_config_replaces_the_flags_of_smartup() {
     let present = "--node-ip=10.0.0.11 --flannel-iface=eth0 --etcd-arg=election-timeout=1000";
@@ -312,17 +324,25 @@ fn a_joining_server_inherits_only_the_settings_that_it_lacks() {
 #[test]
 fn a_joining_server_keeps_the_values_that_the_user_has_chosen() {
     let cluster = "--flannel-backend=host-gw --embedded-registry";
-    let (settings, remaining) = inherit(cluster, "--flannel-backend=vxlan", "embedded-registry: false");
+    let (settings, remaining) = inherit(
+        cluster,
+        "--flannel-backend=vxlan",
+        "embedded-registry: false",
+    );
     assert_eq!(remaining, ["flannel-backend", "embedded-registry"]);
     assert!(settings.cluster_flags.is_empty());
 }
 
 #[test]
 fn inherited_networks_select_the_node_addresses_and_outlive_the_join() {
-    let cluster = "--cluster-cidr=10.42.0.0/16,fd00:42::/56 --service-cidr=10.43.0.0/16,fd00:43::/112";
+    let cluster =
+        "--cluster-cidr=10.42.0.0/16,fd00:42::/56 --service-cidr=10.43.0.0/16,fd00:43::/112";
     let (mut settings, _) = inherit(cluster, "", "");
     let joined = managed(Role::Server, "", "").plan(&settings).unwrap();
-    assert_eq!(joined.effective.values("node-ip"), ["10.0.0.11", "fd00::11"]);
+    assert_eq!(
+        joined.effective.values("node-ip"),
+        ["10.0.0.11", "fd00::11"]
+    );
 
     settings.cluster_flags = K3sFlags::default();
     settings.registered = true;

@@ -35,6 +35,8 @@ pub struct K3sSettings {
     pub node_ip: IpAddr,
     /// The network interface that flannel uses for pod traffic.
     pub interface: InterfaceName,
+    /// True if flannel selects `interface` by itself, because the interface has the default route.
+    pub has_default_route: bool,
     pub images: ImageSources,
     /// The join token. On the first server, the token is only the password, without a CA hash.
     pub token: JoinToken,
@@ -206,6 +208,7 @@ pub(crate) mod tests {
             port: TcpPort::API,
             node_ip: "10.0.0.11".parse().unwrap(),
             interface: "eth0".parse().unwrap(),
+            has_default_route: false,
             images: ImageSources::default(),
             token: JoinToken::parse("s3cret").unwrap(),
             agent_token: None,

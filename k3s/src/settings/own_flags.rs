@@ -105,7 +105,10 @@ impl OwnFlags<'_> {
         let is_configured = !self.configured(name).is_empty();
         match name {
             "node-ip" => is_configured,
-            "flannel-iface" => is_configured || !self.uses_flannel(),
+            // Without the flag, k3s also starts after the interface has been renamed.
+            "flannel-iface" => {
+                is_configured || self.settings.has_default_route || !self.uses_flannel()
+            }
             "cluster-cidr" | "service-cidr" => {
                 let is_default = |cidr: &IpNet| flag == format!("--{name}={cidr}");
                 is_configured && default_cidrs(true).iter().any(is_default)

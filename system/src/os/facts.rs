@@ -103,6 +103,18 @@ impl HostFacts {
         self.default_routes[usize::from(address.is_ipv6())].is_some()
     }
 
+    /// Returns true if the IP family of `address` has a default route, and if all of those routes use
+    /// `interface`.
+    pub fn is_only_default_interface(&self, interface: &InterfaceName, address: IpAddr) -> bool {
+        let mut defaults = self
+            .routes
+            .iter()
+            .filter(|route| route.destination.prefix_len() == 0)
+            .filter(|route| route.destination.contains(&address))
+            .peekable();
+        defaults.peek().is_some() && defaults.all(|r| r.interface.as_ref() == Some(interface))
+    }
+
     /// Returns true if `interface` can reach `address` on the layer 2 network, without a router or
     /// a tunnel. ARP and VRRP probes work only for such an address.
     pub fn is_on_link(&self, interface: &InterfaceName, address: IpAddr) -> bool {
@@ -243,5 +255,20 @@ pub(crate) mod tests {
         assert!(!on_link("eth0", "10.0.1.50"));
         assert!(!on_link("ovpn", "10.8.0.9"));
         assert!(!on_link("eth9", "10.0.0.50"));
+    }
+
+    #[test]
+    fn an_interface_is_the_only_default_if_no_other_interface_has_a_default_route() {
+        let is_only = |routes: &str, address: &str| {
+            host_with(&[("eth0", "10.0.0.11/24")], &format!("[{routes}]"))
+                .is_only_default_interface(&"eth0".parse().unwrap(), address.parse().unwrap())
+        };
+        let own = r#"{"dst":"default","dev":"eth0"}"#;
+        let other = r#"{"dst":"default","dev":"eth1","metric":200}"#;
+
+        assert!(is_only(own, "10.0.0.11"));
+        assert!(!is_only(own, "fd00::11"));
+        assert!(!is_only("", "10.0.0.11"));
+        assert!(!is_only(&format!("{own},{other}"), "10.0.0.11"));
     }
 }
