@@ -28,6 +28,8 @@ jobs:
           - e2e SMARTUP_LAB_K3S=v1.37.1+k3s1
           - core SMARTUP_LAB_K3S=v1.36.5+k3s1 SMARTUP_LAB_K3S_UPGRADE=v1.37.1+k3s1
           - e2e PROFILE=e2e FILTER=variant_endpoint SMARTUP_LAB_K3S=v1.36.5+k3s1
+          # The runner has no lab cache, so these tests use today's packages of Debian testing.
+          - e2e PROFILE=e2e FILTER=newest SMARTUP_LAB_K3S=v1.36.5+k3s1
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/make

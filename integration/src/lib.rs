@@ -39,7 +39,9 @@ use anyhow::Context as _;
 pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
 pub use layout::NETWORK;
-pub use recipe::{Variant, debian_packages, debian_with_archives, unattended_upgrades_archive};
+pub use recipe::{
+    Variant, debian_packages, debian_with_archives, newest_ufw_package, unattended_upgrades_archive,
+};
 pub use util::run::{Violation, until};
 pub use util::seeded_rng::SeededRng;
 pub use vm::{Firmware, Vm};

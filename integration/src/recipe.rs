@@ -225,6 +225,21 @@ pub fn unattended_upgrades_archive() -> Result<PathBuf> {
     Ok(recipe.tree()?.join("repository.tar"))
 }
 
+/// Returns the path of the ufw package for [`Variant::Testing`]. Downloads the package unless it is
+/// cached.
+///
+/// # Errors
+/// Fails if the download fails.
+pub fn newest_ufw_package() -> Result<PathBuf> {
+    let recipe = Recipe {
+        name: "newest-ufw",
+        script: include_str!("../recipes/newest-ufw.sh"),
+        arguments: &[],
+        files: &[],
+    };
+    Ok(recipe.tree()?.join("ufw.deb"))
+}
+
 /// Returns the recipes with these names. `fastest` stands for [`fastest_kubernetes`], and the
 /// prefix `packaged-` for [`packaged`].
 pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {

@@ -29,6 +29,7 @@ mod k3s;
 mod k3s_updates;
 mod lab;
 mod mixed_arch;
+mod newest_packages;
 mod node_filter;
 mod node_updates;
 mod not_running;

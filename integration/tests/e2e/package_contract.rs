@@ -137,6 +137,11 @@ fn apt() -> Result<()> {
 }
 
 #[test]
+fn newest_apt() -> Result<()> {
+    check("apt", "apt", Variant::Testing)
+}
+
+#[test]
 fn dnf4() -> Result<()> {
     check("dnf", "dnf4", Variant::Debian12)
 }

@@ -247,6 +247,11 @@ fn apt() -> Result<()> {
 }
 
 #[test]
+fn newest_apt() -> Result<()> {
+    check_tasks("apt", "debian", Variant::Testing)
+}
+
+#[test]
 fn dnf4() -> Result<()> {
     check_tasks("dnf", "rhel", Variant::Debian12)
 }

@@ -507,6 +507,11 @@ fn apt() -> Result<()> {
 }
 
 #[test]
+fn newest_apt() -> Result<()> {
+    run_all_checks("apt", "apt", Variant::Testing)
+}
+
+#[test]
 fn dnf() -> Result<()> {
     run_all_checks("dnf", "dnf4", Variant::Debian12)
 }

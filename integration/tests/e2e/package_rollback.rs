@@ -19,6 +19,11 @@ fn apt() -> Result<()> {
 }
 
 #[test]
+fn newest_apt() -> Result<()> {
+    run_cases("apt", Variant::Testing)
+}
+
+#[test]
 fn dnf4() -> Result<()> {
     run_cases("dnf4", Variant::Debian12)
 }
