@@ -4,6 +4,7 @@ use config::{JoinToken, Role};
 use system::StepPlan;
 
 use crate::config::env_file::AGENT_TOKEN;
+use crate::config_plan::HostConfig;
 use crate::kept_settings::KeptValues;
 use crate::{EnvFile, K3sFlags, K3sHost};
 
@@ -29,6 +30,10 @@ pub fn restore_env_step(
         agent_token: agent_token.clone(),
         secrets_encryption,
     };
+
+    // If the config files are unreadable, k3s does not start either.
+    let files = HostConfig::read(k3s, Role::Server).and_then(|host| host.file_settings());
+    let files_encrypt = files.is_ok_and(|files| files.is_true("secrets-encryption"));
     let managed = EnvFile::edit_step(Role::Server, move |current| {
         restored_env(
             current.unwrap_or_default(),
@@ -36,6 +41,7 @@ pub fn restore_env_step(
             token.as_ref(),
             agent_token.as_ref(),
             secrets_encryption,
+            files_encrypt,
         )
     });
     values.plan(k3s, Role::Server, managed)
@@ -47,6 +53,7 @@ fn restored_env(
     token: Option<&JoinToken>,
     agent_token: Option<&JoinToken>,
     secrets_encryption: Option<bool>,
+    files_encrypt: bool,
 ) -> String {
     let mut env = EnvFile::parse(current);
     if let Some(token) = token {
@@ -59,6 +66,9 @@ fn restored_env(
     let mut flags = env.flags();
     if let Some(enabled) = secrets_encryption {
         flags.set_secrets_encryption(enabled);
+        if files_encrypt && !enabled {
+            flags.add("--secrets-encryption=false");
+        }
     }
     if first {
         env.unset("K3S_URL");
@@ -79,14 +89,21 @@ mod tests {
         let joining_node = "K3S_TOKEN=K10x\nK3S_URL=https://10.0.0.10:9443\nK3S_EXTRA_FLAGS=\"--node-ip=10.0.0.12 --disable=traefik\"\n";
         let token = JoinToken::parse("s3cret").unwrap();
         let agents = JoinToken::parse("agents").unwrap();
-        insta::assert_snapshot!(restored_env(joining_node, true, Some(&token), Some(&agents), None), @r#"
+        insta::assert_snapshot!(restored_env(joining_node, true, Some(&token), Some(&agents), None, false), @r#"
         K3S_TOKEN=s3cret
         K3S_EXTRA_FLAGS="--node-ip=10.0.0.12 --disable=traefik"
         K3S_AGENT_TOKEN=agents
         "#);
-        insta::assert_snapshot!(restored_env("K3S_TOKEN=s3cret\nK3S_EXTRA_FLAGS=\"--cluster-init --node-ip=10.0.0.11\"\n", false, None, None, Some(true)), @r#"
+        insta::assert_snapshot!(restored_env("K3S_TOKEN=s3cret\nK3S_EXTRA_FLAGS=\"--cluster-init --node-ip=10.0.0.11\"\n", false, None, None, Some(true), false), @r#"
         K3S_TOKEN=s3cret
         K3S_EXTRA_FLAGS="--node-ip=10.0.0.11 --secrets-encryption"
         "#);
+    }
+
+    #[test]
+    fn an_unencrypted_snapshot_overrides_the_config_file() {
+        let env = restored_env("K3S_TOKEN=s3cret\n", true, None, None, Some(false), true);
+        let flags = EnvFile::parse(&env).flags();
+        assert_eq!(flags.secrets_encryption(), Some(false));
     }
 }

@@ -5,7 +5,7 @@ use config::{K3sValue, Role};
 use host::setup::VrrpChoice;
 use integration_simulation::{A1, A2, API_PORT, DATA, S1, S2, S3, SERVERS, SPARE, World};
 
-use crate::diagnosis::{assert_apply_repairs, assert_healthy, failure};
+use crate::diagnosis::{assert_apply_repairs, assert_healthy, doctor, failure};
 use crate::identity::set_up;
 use crate::removal::address;
 
@@ -97,12 +97,7 @@ fn a_cluster_is_accepted_after_the_procedure_of_k3s() {
             r#"{"resources":[{"providers":[{"identity":{}}]}]}"#,
         );
 
-        let env = k3s::paths::env(Role::Server);
-        let text = disk.read(&env).unwrap();
-        disk.write(
-            env,
-            text.replace("--node-ip", "--secrets-encryption --node-ip"),
-        );
+        disk.write("/etc/rancher/k3s/config.yaml", "secrets-encryption: true\n");
     }
     restart_servers(&world);
     failure(world.run(World::apply), PROCEDURE);
@@ -111,6 +106,7 @@ fn a_cluster_is_accepted_after_the_procedure_of_k3s() {
     world.execute(S1, &rotate).unwrap();
     restart_servers(&world);
     assert_apply_repairs(&world);
+    assert_eq!(doctor(&world, S1, "files"), "[]");
 
     world.edit_config(|yaml| format!("{yaml}  - {{host: {}, role: server}}\n", address(SPARE)));
     world.run(World::apply).unwrap();
