@@ -27,6 +27,7 @@ mod transport;
 mod upgrade;
 
 pub use config::cluster_network::ClusterNetwork;
+pub use config::cluster_settings::{ClusterSettings, SettingDifference};
 pub use config::env_file::{AGENT_TOKEN, EnvFile};
 pub use config::flags::K3sFlags;
 pub use config::{EffectiveSettings, SettingSource, SettingSources, read_drop_in};
@@ -108,7 +109,6 @@ pub use secrets::token_rotation::{rotate_token, starts_with_token, token_step};
 pub use service::diagnose::{StartFailure, diagnose_log};
 pub use service::node_health::MIN_UPTIME;
 pub use service::restart::{config_rollback_plans, outage_restart_plan, restart_plan};
-pub use settings::cluster_settings::{ClusterSettings, SettingDifference};
 pub use settings::cni::installed_cni;
 pub use settings::desired::K3sSettings;
 pub use tower::BoxError;

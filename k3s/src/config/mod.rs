@@ -5,6 +5,7 @@
 
 mod arguments;
 pub(crate) mod cluster_network;
+pub(crate) mod cluster_settings;
 mod effective;
 pub(crate) mod env_file;
 pub(crate) mod flags;

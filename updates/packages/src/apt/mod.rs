@@ -1,6 +1,5 @@
 //! Package operations with apt-get(8) and dpkg(1).
 
-mod certificates;
 mod changelog_reader;
 mod changelogs;
 mod conffiles;

@@ -1,5 +1,7 @@
 //! Installs stored packages with apt-get(8) and dpkg(1), without any repository.
 
+mod certificates;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -7,7 +9,7 @@ use async_trait::async_trait;
 use system::{Error, Machine, Result};
 use updates_api::PackageId;
 
-use super::{certificates, conffiles, files, rebuild};
+use super::{conffiles, files, rebuild};
 use crate::apt::kernels::removed_names;
 use crate::apt::{
     Apt, native_architecture, offered_sizes, query, rejection_reason, removal_command,
