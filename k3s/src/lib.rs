@@ -111,6 +111,7 @@ pub use service::node_health::MIN_UPTIME;
 pub use service::restart::{config_rollback_plans, outage_restart_plan, restart_plan};
 pub use settings::cni::installed_cni;
 pub use settings::desired::K3sSettings;
+pub use settings::node_address::check_own_addresses;
 pub use tower::BoxError;
 pub use transport::connector::{
     ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,

@@ -163,6 +163,12 @@ impl NodeAddresses {
             );
         }
 
+        let settings = annotations
+            .and_then(|all| all.get("k3s.io/node-args"))
+            .and_then(|args| k3s::EffectiveSettings::from_annotations(args, "{}").ok());
+        let key = "advertise-address";
+        addresses.extend(settings.and_then(|s| Some((key.to_owned(), s.value(key)?.to_owned()))));
+
         Self {
             info: NodeInfo::from_node(object),
             addresses,
@@ -342,16 +348,17 @@ mod tests {
     }
 
     #[test]
-    fn reports_the_vip_as_an_external_address() {
+    fn reports_the_vip_as_an_external_or_advertised_address() {
+        let args = r#"["server", "--advertise-address", "10.0.0.10"]"#;
         let object = json!({
-            "metadata": { "name": "h1" },
+            "metadata": { "name": "h1", "annotations": { "k3s.io/node-args": args } },
             "status": {
                 "addresses": [{ "type": "ExternalIP", "address": "10.0.0.10" }],
                 "conditions": [{ "type": "Ready", "status": "True" }],
             },
         });
         let node = NodeAddresses::from_object(&serde_json::from_value(object).unwrap());
-        assert_eq!(problems(&[node]).len(), 1);
+        assert_eq!(problems(&[node]).len(), 2);
     }
 
     #[test]

@@ -319,9 +319,9 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "node-ip",
         scope: CheckScope::Cluster,
-        description: "Checks that no node uses the VIP as its `InternalIP`, as its \
-            `ExternalIP` or in the flannel annotation `public-ip`. Only the server that holds the VIP \
-            is reachable at that address.",
+        description: "Checks that no node uses the VIP as its `InternalIP`, `ExternalIP` or \
+            `advertise-address`, or in the flannel annotation `public-ip`. Only the server that \
+            holds the VIP is reachable at that address.",
     },
     DoctorCheck {
         name: "system-pods",

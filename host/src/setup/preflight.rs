@@ -25,9 +25,13 @@ impl HostSetup {
     /// unless the host has not received a join token yet.
     ///
     /// # Errors
-    /// Fails if systemd does not respond. A failed check is not an error, and appears as a finding
-    /// in the report.
+    /// Refuses the VIP as an address of the node, and fails if systemd does not respond. A failed
+    /// check is not an error, and appears as a finding in the report.
     pub async fn preflight(&mut self, host: &Host) -> Result<PreflightReport> {
+        if let Some(vip) = self.membership.vip() {
+            k3s::check_own_addresses(&self.k3s.predict(&self.planned)?, vip.addr())?;
+        }
+
         let node_name = self.planned.node_name();
         let mut checks = PreflightReport(host_checks(host, self.membership.node_ip, node_name));
         for (file, step) in self.executables()? {

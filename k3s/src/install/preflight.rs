@@ -17,7 +17,6 @@ use crate::install::unit::{self, find_vendor_unit};
 use crate::join_target::published_ca;
 use crate::removal::mounts::find_unmounted;
 use crate::settings::desired::K3sSettings;
-use crate::settings::node_address::check_own_addresses;
 use crate::{
     ClusterNetwork, ClusterSettings, EffectiveSettings, EnvFile, JoinResponse, K3sFlags, K3sHost,
     Origin, install::adopted, paths,
@@ -344,11 +343,6 @@ fn check_config(k3s: &K3sHost, settings: &K3sSettings) -> Result<ConfigPlan> {
     }
     let config = present.plan(settings)?;
     config.effective.check_supported()?;
-
-    // Without a cluster, `doctor` uses the node's address as a placeholder for the VIP.
-    if let Some(vip) = settings.api.vip().filter(|v| v.addr() != settings.node_ip) {
-        check_own_addresses(&config.effective, vip.addr())?;
-    }
     Ok(config)
 }
 

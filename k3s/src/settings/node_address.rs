@@ -20,7 +20,7 @@ const SETTINGS: [(&str, &str); 5] = [
 ///
 /// # Errors
 /// Returns `Refused` if a setting has the VIP.
-pub(crate) fn check_own_addresses(effective: &EffectiveSettings, vip: IpAddr) -> Result<()> {
+pub fn check_own_addresses(effective: &EffectiveSettings, vip: IpAddr) -> Result<()> {
     for (key, prefix) in SETTINGS {
         let has_vip = effective
             .values(key)

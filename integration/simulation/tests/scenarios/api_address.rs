@@ -10,6 +10,7 @@ use integration_simulation::{
 };
 use system::{ErrorKind, Result, RunMode};
 
+use crate::diagnosis::failure;
 use crate::identity::set_up;
 
 /// Runs `smartup init` without an address.
@@ -186,4 +187,15 @@ fn the_server_at_the_api_address_cannot_leave() {
     assert_eq!(error.kind, ErrorKind::Refused, "{}", error.chain());
     assert!(world.state().node("s1").is_some());
     assert_eq!(world.state().cluster().members.len(), SERVERS.len());
+}
+
+/// See `k3s::check_own_addresses` for the behavior of k3s with this setting.
+#[test]
+fn the_vip_is_refused_as_an_external_address() {
+    let world = World::empty();
+    let flag = format!("--node-external-ip={VIP}");
+    world.edit_config(|yaml| format!("k3sArgs: [{flag}]\n{yaml}"));
+
+    failure(world.run(World::apply), "ServiceLB");
+    assert!(!world.disk(S1).exists("/etc/rancher"));
 }
