@@ -92,7 +92,7 @@ fn report_changes(objects: &UpdateObjects, changes: &[String], report: impl Fn(&
 fn refusal_error(refusal: &EditRefusal) -> Error {
     let error = match refusal {
         EditRefusal::NotBanned { .. } => Error::invalid(refusal.to_string()),
-        EditRefusal::Owned { .. } => Error::refused(refusal.to_string()),
+        EditRefusal::Owned { .. } | EditRefusal::Stopped => Error::refused(refusal.to_string()),
     };
     match refusal.hint() {
         Some(hint) => error.hint(hint),

@@ -30,7 +30,8 @@ pub enum ManagerEdit {
     Unban(UpdateItem),
     /// Suspends the cluster, so that no update starts on any node.
     Suspend,
-    /// Suspends the cluster until the given time. Replaces any other suspension of the cluster.
+    /// Suspends the cluster until the given time. Replaces any other suspension of the cluster,
+    /// except for the emergency stop.
     SuspendUntil(Timestamp),
     /// The emergency stop, which also ends or holds the updates in progress.
     SuspendAndAbort,
@@ -61,6 +62,8 @@ pub enum EditRefusal {
         /// The most similar banned item.
         near: Option<UpdateItem>,
     },
+    #[error("cannot set an end for the emergency stop")]
+    Stopped,
     /// A tool would revert the edit, or fail with a conflict.
     #[error("cannot {action}: {tool} manages {field} of the UpdateManager")]
     Owned {
@@ -75,6 +78,7 @@ impl EditRefusal {
     pub fn hint(&self) -> Option<String> {
         match self {
             Self::NotBanned { near, .. } => Some(format!("did you mean {}?", near.as_ref()?)),
+            Self::Stopped => Some("run `smartup updates resume` first".into()),
             Self::Owned { tool, field, .. } => Some(format!(
                 "change {field} in the values or the manifest that {tool} applies, and then run \
                  this command again"
@@ -87,8 +91,8 @@ impl EditRefusal {
 /// `UpdateManager` with its managed fields.
 ///
 /// # Errors
-/// Fails if a ban to remove does not exist, or if a tool owns a field that would have to change. No
-/// edit is applied in that case.
+/// Fails if a ban to remove does not exist, if a timed suspension would end the emergency stop, or if a
+/// tool owns a field that would have to change. No edit is applied in that case.
 pub fn apply_edits(
     manager: &Value,
     edits: &[ManagerEdit],
@@ -239,6 +243,10 @@ impl Editor<'_> {
     }
 
     fn suspend_until(&mut self, end: Timestamp) -> Result<String, EditRefusal> {
+        if self.restrictions.suspension == Some(Suspension::Abort) || self.spec.is_stopped() {
+            return Err(EditRefusal::Stopped);
+        }
+
         let time = in_utc(end);
         self.end_suspension_in_spec(end, &format!("resume updates at {time}"))?;
         self.restrictions.suspension = Some(Suspension::Until(end));

@@ -388,6 +388,10 @@ fn timed_and_indefinite_suspensions_replace_each_other() {
         (false, None)
     );
 
+    let stopped = after(&timed, &[ManagerEdit::SuspendAndAbort]);
+    let refusal = apply_edits(&stopped, &[ManagerEdit::SuspendUntil(end)], end);
+    assert_eq!(refusal, Err(EditRefusal::Stopped));
+
     let indefinite = after(&timed, &[ManagerEdit::Suspend]);
     assert_eq!(in_force(&indefinite), (true, None));
     assert_eq!(after(&indefinite, &[ManagerEdit::SuspendUntil(end)]), timed);

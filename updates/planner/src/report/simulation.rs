@@ -775,7 +775,7 @@ mod tests {
             ]
         };
         let (at_once, waiting) = forecast(json!({ "bannedPackages": ["old-1-1.noarch"] }), nodes());
-        assert_eq!(waiting, ["h5 CheckFailed", "h6 Banned"]);
+        assert_eq!(waiting, ["h6 Banned"]);
         let window = json!([{ "schedule": "0 1 * * *", "duration": "30m" }]);
         let (later, _) = forecast(
             json!({ "maintenanceWindows": window, "bannedPackages": ["old-1-1.noarch"] }),

@@ -3,25 +3,32 @@
 //! The update agent also reads the stop before it changes its host, because the controller can be down.
 
 use jiff::SignedDuration;
+use updates_api::NodeCordon;
 use updates_api::api::{DrainMode, FailureCause, Phase, Reason, Step, UpdateTransaction, Work};
 
 use super::ActiveUpdate;
-use crate::plan::NextStep;
+use crate::plan::{NextStep, PlanAction};
 use crate::wait::Wait;
 
 const ABORT_MESSAGE: &str = "the emergency stop has aborted the update";
 
 impl ActiveUpdate<'_, '_> {
     /// Returns the step of a transaction that would disrupt its node during the emergency stop. An update ends,
-    /// and its node returns to service if the checks pass. The response to a failure waits for the end of the stop.
+    /// and its node returns to service if the checks pass. The response to a failure waits for the end of the stop,
+    /// and so does a trial that has installed suspect versions.
     pub(super) fn obey_stop(&self) -> Option<NextStep> {
         let t = self.transaction;
         if !self.is_held() {
             return None;
         }
 
+        if t.is_isolating() && self.node.cordon == NodeCordon::No {
+            return Some(NextStep::Act(PlanAction::Cordon));
+        }
+
         let is_response = t.is_isolating()
             || t.last_rollback().is_some()
+            || t.work == Work::Trial && t.host_modified() && t.phase() != Phase::Installing
             || matches!(t.step, Step::Recovering)
             || t.work == Work::Reinstall;
         if is_response {
@@ -71,17 +78,25 @@ impl ActiveUpdate<'_, '_> {
 
     fn wait_for_resume(&self) -> Wait {
         let t = self.transaction;
-        let message = match (&t.failure, &t.step) {
-            (_, Step::Recovering) => "the emergency stop holds the move of a pod".to_owned(),
-            (Some(failure), _) => format!(
-                "the emergency stop holds the response to a failure: {}",
-                failure.message
+        let (reason, held) = match (&t.failure, &t.step) {
+            (_, Step::Recovering) => (Reason::ManuallySuspended, "the move of a pod".to_owned()),
+            (Some(failure), _) => (
+                Reason::HealthCheckFailed,
+                format!("the response to a failure: {}", failure.message),
             ),
-            (None, _) => "the emergency stop holds the drain of a failing node".to_owned(),
+            (None, _) if t.is_isolating() => (
+                Reason::HealthCheckFailed,
+                "the drain of a failing node".to_owned(),
+            ),
+            (None, _) => (
+                Reason::ManuallySuspended,
+                "a trial or a rollback".to_owned(),
+            ),
         };
+        let message = format!("the emergency stop holds {held}");
 
-        Wait::outside(Reason::ManuallySuspended, &message, SignedDuration::ZERO).with_remedy(format!(
-            "Run `smartup updates resume`. To roll back only this node, run `smartup updates rollback {}`.",
+        Wait::outside(reason, &message, SignedDuration::ZERO).with_remedy(format!(
+            "To continue at once, even outside a window, run `smartup updates resume`. To roll back only this node, run `smartup updates rollback {}`.",
             self.node.name()
         ))
     }

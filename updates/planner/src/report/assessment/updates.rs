@@ -77,6 +77,7 @@ impl Assessor<'_> {
 
         // A comparison with another node ends a failure of the probes earlier, with a rollback.
         let (grace_period, next) = match failing_since(self.node) {
+            Some(_) if self.input.is_stopped => (LONG_FAILURE_TIME * 2, ""),
             Some(_) => (
                 LONG_FAILURE_TIME * 2,
                 " If the probes fail for an hour, one node rolls back by itself.",

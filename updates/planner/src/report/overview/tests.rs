@@ -147,14 +147,14 @@ fn the_verdict_names_the_time_of_the_installation() {
     ];
     insta::assert_snapshot!(all.join("\n"), @"
     demo: All 2 nodes have every security fix. No action is needed.
-    demo: 2 security fixes are missing on 2 nodes, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
-    demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
-    demo: 2 security fixes are missing on 2 nodes, and will be installed between Sunday 2026-11-22 at 01:00 CET and Sunday 2026-11-29 at 01:00 CET. No action is needed.
-    demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-29 at 01:00 CET. No action is needed.
-      ManuallySuspended: updates are suspended for the cluster until Mon 2026-11-23 01:00 CET. Run `smartup updates resume`.
-    demo: 1 security fix is missing on 1 node, and will be installed on Thursday 2026-11-19 at 12:00 UTC. No action is needed.
+    demo: 2 security fixes are missing on 2 nodes, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 1 security fix is missing on 1 node, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 2 security fixes are missing on 2 nodes, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 1 security fix is missing on 1 node, and will be installed starting on Sunday 2026-11-29 at 01:00 CET. No action is needed.
+      ManuallySuspended: updates are suspended for the cluster until Mon 2026-11-23 01:00 CET. To end the suspension earlier, run `smartup updates resume`.
+    demo: 1 security fix is missing on 1 node, and will be installed starting on Thursday 2026-11-19 at 12:00 UTC. No action is needed.
     demo: 1 security fix is missing on 2 nodes, and is being installed. No action is needed.
-    demo: 2 security fixes are missing on 2 nodes, and are being installed, the last on Thursday 2026-11-19 at 12:00 UTC. No action is needed.
+    demo: 2 security fixes are missing on 2 nodes, and are being installed. No action is needed.
     ");
 }
 
@@ -214,11 +214,11 @@ fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
         text(json!({}), &[node("h1", &unclassified, None)]),
     ];
     insta::assert_snapshot!(all.join("\n"), @"
-    demo: 2 security fixes are missing on 1 node: 1 will be installed on Sunday 2026-11-22 at 01:00 CET, and 1 is banned. No action is needed.
+    demo: 2 security fixes are missing on 1 node: 1 will be installed starting on Sunday 2026-11-22 at 01:00 CET, and 1 is banned. No action is needed.
       Banned on h1: openssl=2. The next version of the package is installed as usual. To lift the ban, run `smartup updates unban openssl=2`.
     demo: The node has every security fix. No action is needed.
       Banned: vim=9. The next version of the package is installed as usual. To lift the ban, run `smartup updates unban vim=9`.
-    demo: 2 security fixes are missing on 1 node: 1 will be installed on Sunday 2026-11-22 at 01:00 CET, and 1 is excluded. No action is needed.
+    demo: 2 security fixes are missing on 1 node: 1 will be installed starting on Sunday 2026-11-22 at 01:00 CET, and 1 is excluded. No action is needed.
       Banned on h1: `excludedPackages` withholds the fix of openssl. To install the fixes, remove the exclusion.
     demo: The node has every security fix. No action is needed.
       ManuallySuspended: updates are suspended for the cluster. Run `smartup updates resume`.
@@ -234,16 +234,16 @@ fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
     demo: The patch status of 1 node is unknown, and no other node lacks a security fix. Action is needed on h1: the check for updates failed, or is incomplete.
     Repair the packages or repositories of h1, then run `smartup updates check`.
       CheckFailed on h1: vendor: 404.
-    demo: 2 security fixes are missing on 1 node: 1 is due on Sunday 2026-11-22 at 01:00 CET but can be delayed, and 1 is held up. Action is needed on h1: a pod cannot be evicted without harm to its workload.
+    demo: 2 security fixes are missing on 1 node: 1 will be installed starting on Sunday 2026-11-22 at 01:00 CET, and 1 is held up. Action is needed on h1: a pod cannot be evicted without harm to its workload.
     Remove the cause, then update now with `smartup updates run h1`.
       PodDisruptionBudget on h1: the cause.
-    demo: 2 security fixes are missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 2 security fixes are missing on 1 node, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. No action is needed.
       DownloadFailed on h1: the cause. Remove the cause, then update now with `smartup updates run h1`.
     demo: 2 security fixes are missing on 1 node, and are held up. Action is needed on h1: the download of the updates failed.
     Remove the cause, then update now with `smartup updates run h1`.
       DownloadFailed on h1: the cause.
     demo: The node has every security fix. No action is needed.
-    demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 1 security fix is missing on 1 node, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. No action is needed.
     demo: 2 security fixes are missing on 1 node: 1 is held up, and 1 is banned. Action is needed on h1: the update is waiting for approval.
     Run `smartup updates plan`, then `smartup updates approve PLAN`.
       NotApproved on h1: `approval` is manual.
@@ -541,7 +541,10 @@ fn a_fix_is_not_overdue_before_the_turn_of_its_group() {
 fn a_new_fix_has_no_date_while_an_earlier_group_lacks_it() {
     let spec = json!({ "groups": [{ "name": "dev", "nodeSelector": { "env": "dev" } }] });
     let verdict = text(spec, &[lacking("h1", &[fix("curl", "curl", NOW)])]);
-    assert!(verdict.contains("after earlier node groups"), "{verdict}");
+    assert!(
+        verdict.ends_with("is held up. No action is needed yet."),
+        "{verdict}"
+    );
 }
 
 #[test]
@@ -566,7 +569,7 @@ fn the_other_nodes_do_not_hide_the_time_of_a_pilot() {
             json!({ "pilotNodes": ["h2"] }),
             &[lacking("h1", &ssl), lacking("h2", &ssl)]
         ),
-        "demo: 1 security fix is missing on 1 node, and will be installed on Sunday 2026-11-22 at 01:00 CET. \
+        "demo: 1 security fix is missing on 1 node, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. \
          1 security fix is missing on 1 other node, and is left to the hosts' own updaters. No action is needed."
     );
 }

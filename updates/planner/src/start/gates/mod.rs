@@ -7,7 +7,8 @@
 //! - "After" another node. The wait relies on the alarm of that node. A chain of such waits that leads nowhere
 //!   calls a person after three hours.
 //! - "Calls": only something outside smartup ends the wait, so a person is called after a grace period. That
-//!   period starts when the cause first holds up pending work, even if the window is closed.
+//!   period starts when the cause first holds up pending work, even if the window is closed. Only alerts, etcd
+//!   and cluster operations are not queried until an update could start.
 //!
 //! Whatever the gates say, a security fix calls a person when it has missed two windows and is a week late.
 //!
@@ -51,7 +52,8 @@ const GATES: [Gate; 22] = [
     // The update agent has not reported, or knows of no update because its check fails. Calls at once after an
     // error or 25 hours of silence, and otherwise after 30 minutes.
     (node::report, Nodes::Idle, Everything),
-    // No pending version is permitted yet. In the order of their precedence:
+    // No pending version is permitted yet. A version first waits for its delay. Among several versions, the first
+    // of these causes decides:
     // - The version is a suspect. After the node with its trial. Calls at once if the diagnosis has stopped.
     // - An approval is missing, or the host must not reboot. Calls at once.
     // - The canary has yet to reboot, or has gone down. After the canary.
@@ -94,12 +96,12 @@ const GATES: [Gate; 22] = [
     (cluster::outages, Nodes::Idle, Start),
     // A blocking alert fires. Or the node is a server, and the quorum is at risk or another cluster operation
     // runs. After a node that updates or is unavailable, if there is one. Otherwise calls after 30 minutes, or
-    // after three hours for an operation.
+    // after three hours for an operation. The lock of a crashed operation expires after 15 seconds.
     (cluster::health, Nodes::Idle, Start),
     // An earlier group has become unhealthy in this pass. Calls after a day.
     (cluster::failing_group, Nodes::Idle, Start),
-    // Another node runs a version that this node lacks, and fails a probe in its watch. After that node, which
-    // recovers or rolls back within an hour. A request passes.
+    // Another node runs a version that this node lacks, and fails a probe in its watch. After that node, whose
+    // versions become suspect after two minutes, or an hour if all nodes fail. A request passes.
     (cluster::failing_watch, Nodes::Idle, Start),
     // The watch of the node's last trial or rollback has no result yet, or a probe fails in its watch. Until the
     // result of that watch.

@@ -143,7 +143,7 @@ fn a_skipped_probe_moves_no_pod_to_a_peer_that_can_be_the_cause() {
 }
 
 #[test]
-fn nodes_roll_back_a_banned_version_one_at_a_time_until_a_rollback_fails() {
+fn nodes_without_the_symptom_keep_a_banned_version() {
     let spec = serde_json::from_value(json!({ "maxUnavailable": 3 })).unwrap();
     let ban = json!({
         "versions": [package("a")], "node": "h0", "transaction": "2".repeat(16), "at": now(), "symptom": "Boot", "message": "",
@@ -162,18 +162,7 @@ fn nodes_roll_back_a_banned_version_one_at_a_time_until_a_rollback_fails() {
                 .count()
         })
     };
-    let idle = [updated_host("h1"), updated_host("h2")];
-    assert_eq!(starts(&idle), 1);
-
-    let failure = json!({ "reason": "CommandFailed", "message": "dpkg failed", "at": now() });
-    let fields = json!({ "id": "1".repeat(16), "failure": failure });
-    let mut failed = updated_host("h1")
-        .in_phase("Checking", &[], &fields)
-        .with_period(Change::Rollback)
-        .with_result(PeriodResult::ChangeFailed);
-    failed.transaction().work = Work::Rollback;
-    assert_eq!(starts(&[failed, updated_host("h2")]), 0);
-    assert_eq!(starts(&idle), 0);
+    assert_eq!(starts(&[updated_host("h1"), updated_host("h2")]), 0);
 }
 
 #[test]
