@@ -10,7 +10,7 @@ use updates_boot::flavor;
 
 use crate::apt::removal_command;
 use crate::kernel_names::has_release_in_name;
-use crate::output::check_output;
+use crate::output::{check_output, unexpected_output};
 use crate::reboot::kernel::{MODULES, installed_kernels};
 
 /// The old kernels that apt can remove without affecting a package that is still needed.
@@ -87,16 +87,36 @@ async fn simulate_removal(host: &Machine, command: &str, names: &[String]) -> Re
     let argv = removal_command(&["-s", command], names.iter().map(String::as_str));
     let out = host.run_monitored(&argv).await?;
     check_output("simulate the removal of old kernels", &out)?;
-    Ok(removed_names(&out.stdout).map(str::to_owned).collect())
+    Ok(removed_names(&out.stdout)?
+        .into_iter()
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Returns the names of the packages that an apt simulation would remove. Each removal is a line
-/// such as `Remv linux-image-6.1.0-9-amd64 [6.1.27-1]`.
-pub(crate) fn removed_names(simulated: &str) -> impl Iterator<Item = &str> {
-    simulated
+/// such as `Remv linux-image-6.1.0-9-amd64 [6.1.27-1]`, or starts with `Purg` if the host sets
+/// `APT::Get::Purge`. Fails if apt's summary counts more removals.
+pub(crate) fn removed_names(simulated: &str) -> Result<Vec<&str>> {
+    let names: Vec<_> = simulated
         .lines()
-        .filter_map(|line| line.strip_prefix("Remv "))
+        .filter_map(|line| line.strip_prefix("Remv ").or(line.strip_prefix("Purg ")))
         .filter_map(|line| line.split(' ').next())
+        .collect();
+
+    let counts_more = |line: &&str| removal_count(line).is_some_and(|count| count > names.len());
+    match simulated.lines().find(counts_more) {
+        Some(summary) => Err(unexpected_output(
+            "the removals of `apt-get --simulate`",
+            summary,
+        )),
+        None => Ok(names),
+    }
+}
+
+/// Parses a summary such as `0 upgraded, 0 newly installed, 2 to remove and 5 not upgraded.`
+fn removal_count(line: &str) -> Option<usize> {
+    let (start, _) = line.split_once(" to remove and ")?;
+    start.rsplit(' ').next()?.parse().ok()
 }
 
 fn belongs_to_any(package: &str, releases: &BTreeSet<String>) -> bool {
@@ -182,5 +202,25 @@ mod tests {
         host.fs.write("/dependents", "needed").unwrap();
         let old = query_old_kernels(&host).await.unwrap();
         assert!(old.packages.is_empty() && old.releases.is_empty());
+    }
+
+    #[test]
+    fn an_unrecognized_removal_is_an_error() {
+        let summary = "0 upgraded, 0 newly installed, 2 to remove and 5 not upgraded.";
+        let known = format!("Reading package lists...\n{summary}\nRemv a [1]\nPurg b [1]\n");
+        assert_eq!(removed_names(&known).unwrap(), ["a", "b"]);
+
+        let error = removed_names(&known.replace("Remv", "Remove")).unwrap_err();
+        assert!(error.chain().contains(summary));
+    }
+
+    #[tokio::test]
+    async fn keeps_all_kernels_if_the_simulation_is_unrecognized() {
+        let root = tempfile::tempdir().unwrap();
+        let script = "echo 'Removing: linux-image-1.0-1-amd64'";
+        let host = scripted(root.path(), &[("apt-get", script)]);
+        host.fs.create_dir_all("/lib/modules/1.0-1-amd64").unwrap();
+
+        assert!(old_kernels(&host).await.packages.is_empty());
     }
 }

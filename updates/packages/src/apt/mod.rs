@@ -782,4 +782,13 @@ mod tests {
             assert!(error.chain().contains("uncommitted changes"));
         }
     }
+
+    #[tokio::test]
+    async fn a_malformed_state_counts_as_partially_installed() {
+        let root = tempfile::tempdir().unwrap();
+        let states = r"printf '%s\n' 'bash ok installed' 'sed ok renamed' tar";
+        let host = crate::scripted::scripted(root.path(), &[("dpkg-query", states)]);
+
+        assert_eq!(unclean_packages(&host).await.unwrap(), ["sed", "tar"]);
+    }
 }

@@ -184,7 +184,8 @@ async fn simulate(host: &Machine, changes: &PackageTransaction) -> Result<()> {
     }
 
     let expected: BTreeSet<_> = changes.removed.iter().map(apt_name).collect();
-    let others: Vec<_> = removed_names(&out.stdout)
+    let others: Vec<_> = removed_names(&out.stdout)?
+        .into_iter()
         .filter(|name| !expected.contains(*name))
         .collect();
     if others.is_empty() {

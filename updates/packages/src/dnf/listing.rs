@@ -10,7 +10,7 @@ use crate::PackageTransaction;
 use crate::dnf::config::read_repositories;
 use crate::dnf::version_locks::VersionLocks;
 use crate::dnf::{Dnf, SKIP_UNREACHABLE, binary_name, full_upgrade, run_query, run_wrapped_query};
-use crate::output::check_output;
+use crate::output::{check_output, unexpected_output};
 use crate::rpm::catalog::{Builds, Catalog, Fixes, WITHOUT_SYMBOLS, parse_builds};
 use crate::rpm::frontend::Policy;
 
@@ -139,7 +139,31 @@ async fn query_builds(
     ]
     .concat();
     let arguments = [&["repoquery", "--qf", &format], selection].concat();
-    parse_builds(&query(manager, host, options, &arguments).await?)
+    parse_repoquery(&query(manager, host, options, &arguments).await?)
+}
+
+/// Fails if the output has packages, but none in the requested format. Ignores other text, because
+/// plugins print their messages to stdout.
+fn parse_repoquery(output: &str) -> Result<Builds> {
+    let builds = parse_builds(output)?;
+    if !builds.is_empty() {
+        return Ok(builds);
+    }
+
+    let has_records = output.contains("@\t");
+    let is_misformatted = |line: &&str| {
+        if has_records {
+            return line.contains("%{name}")
+                || line.contains("%{version}")
+                || line.contains("%{arch}");
+        }
+        let is_rpm = !line.contains('=') && line.parse::<PackageId>().is_ok();
+        is_rpm || line.starts_with('@')
+    };
+    match output.lines().find(is_misformatted) {
+        Some(line) => Err(unexpected_output("the output of `repoquery`", line)),
+        None => Ok(builds),
+    }
 }
 
 /// Runs a subcommand on the cached metadata, and returns stdout.
@@ -266,5 +290,40 @@ mod tests {
             parse_and_format(dnf5),
             "LAB-2026-0001 Some(Important) lab-good-2-1.noarch"
         );
+    }
+
+    #[test]
+    fn packages_in_another_format_are_an_error_but_plugin_messages_are_not() {
+        let plugin = "Updating Subscription Management repositories.\n\nNot registered.\n";
+        for (records, count) in [
+            ("", 0),
+            ("@\ta\t0:2-1\tsrc\t1\t7\tsources\t\n@provides\n", 0),
+            ("@\ta\t0:2-1\tnoarch\t1\t7\tbase\t\n@provides\n", 1),
+        ] {
+            let builds = parse_repoquery(&format!("{plugin}{records}")).unwrap();
+            assert_eq!(builds.len(), count, "{records}");
+        }
+
+        for line in [
+            "a-0:2-1.noarch",
+            "@ a 0:2-1 noarch 1 7 base",
+            "@\ta\t0:2-1\t%{arch}\t1\t7\tbase\t",
+        ] {
+            let error = parse_repoquery(&format!("{plugin}{line}\n")).unwrap_err();
+            assert!(error.chain().contains(line), "{line}");
+        }
+    }
+
+    /// Without advisories, the listing reports that security fixes cannot be identified.
+    #[tokio::test]
+    async fn unrecognized_advisories_do_not_count_as_a_source_of_fixes() {
+        for (build, expected) in [("bash-5.2-2.x86_64", true), ("bash 5.2-2 x86_64", false)] {
+            let root = tempfile::tempdir().unwrap();
+            let script = format!("echo 'Not registered.'; echo 'LAB-1 Important/Sec. {build}'");
+            let host = crate::scripted::scripted(root.path(), &[("bash", &script)]);
+
+            let found = has_advisories(Dnf::V4, &host, &BTreeSet::from(["bash"])).await;
+            assert_eq!(found.unwrap(), expected, "{build}");
+        }
     }
 }

@@ -159,3 +159,25 @@ fn block_all(mut found: AvailableUpgrades, cause: BlockCause, obstacle: &str) ->
         }));
     found
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scripted::scripted;
+
+    #[tokio::test]
+    async fn an_upgrade_with_unreadable_metadata_is_reported() {
+        let script = r#"case "$*" in
+            *-Si*) echo 'name=bash version=5.2-1' ;;
+            *-Qu*) echo 'bash 5.1-1 -> 5.2-1' ;;
+        esac"#;
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &[("pacman", script)]);
+
+        let found = available(&host, &PackageSelection::default())
+            .await
+            .unwrap();
+        assert!(found.upgrades.is_empty());
+        assert!(found.unreachable[0].reason.contains("bash 5.1-1 -> 5.2-1"));
+    }
+}
