@@ -53,13 +53,20 @@ pub(crate) async fn active_firewalls(machine: &Machine) -> Vec<String> {
         "ip6tables-legacy-save",
         "ip6tables-save",
     ] {
-        if found.is_empty()
-            && command_output(machine, binary, &["-t", "filter"])
-                .await
-                .is_some_and(|save| iptables_filters(&save))
-        {
-            let tool = binary.trim_end_matches("-save");
+        if !found.is_empty() {
+            break;
+        }
+        let Some(save) = command_output(machine, binary, &["-t", "filter"]).await else {
+            continue;
+        };
+
+        let tool = binary.trim_end_matches("-save");
+        if iptables_filters(&save) {
             found.push(format!("{tool} filters incoming traffic"));
+        } else if let Some(line) = unrecognized_refusal(&save) {
+            found.push(format!(
+                "{tool} may filter incoming traffic (cannot parse '{line}')"
+            ));
         }
     }
 
@@ -248,6 +255,16 @@ pub(crate) fn iptables_filters(save: &str) -> bool {
     may_refuse(&chains, "INPUT")
 }
 
+/// Returns a line of `iptables-save` that has an unknown format and may drop or reject packets.
+fn unrecognized_refusal(save: &str) -> Option<&str> {
+    save.lines()
+        .filter(|line| !line.starts_with(['#', ':']) && !line.starts_with("-A "))
+        .find(|line| {
+            let line = line.to_uppercase();
+            line.contains("DROP") || line.contains("REJECT")
+        })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -361,5 +378,13 @@ COMMIT
         assert!(iptables_filters(&format!(
             "{K3S}-A INPUT -j mine\n-A mine -s 10.0.0.1/32 -j DROP\n"
         )));
+    }
+
+    #[test]
+    fn an_unrecognized_iptables_rule_may_filter() {
+        assert_eq!(unrecognized_refusal(&format!("# drop\n\n{K3S}")), None);
+        for line in ["--append INPUT --jump REJECT", "chain INPUT policy drop"] {
+            assert_eq!(unrecognized_refusal(&format!("{K3S}{line}\n")), Some(line));
+        }
     }
 }

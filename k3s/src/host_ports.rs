@@ -113,12 +113,35 @@ fn read_cache(k3s: &K3sHost, directory: &Path) -> Result<Vec<LostHostPorts>> {
         .filter_map(|entry| {
             // The container runtime can write or delete an entry at any time.
             let content = k3s.fs.read(&entry).ok()?;
+            if has_unrecognized_host_ports(&content) {
+                tracing::warn!(
+                    "cannot check the hostPorts in {}: unknown format",
+                    entry.display()
+                );
+            }
             LostHostPorts::parse(entry, &content)
         })
         .filter(|pod| pod.call.is_current(k3s))
         .collect();
     pods.sort_by(|a, b| a.pod.cmp(&b.pod));
     Ok(pods)
+}
+
+/// Returns true if a complete cache entry has hostPorts in an unknown format. Such an entry is no
+/// error, because other container runtimes share the cache.
+fn has_unrecognized_host_ports(content: &[u8]) -> bool {
+    let Ok(json) = serde_json::from_slice::<Value>(content) else {
+        return false;
+    };
+    if !json.to_string().to_lowercase().contains("\"hostport\":") {
+        return false;
+    }
+    let Ok(entry) = CacheEntry::deserialize(&json) else {
+        return true;
+    };
+
+    let mappings = entry.capability_args.port_mappings;
+    !mappings.is_array() || items(&mappings).any(|mapping| describe_mapping(mapping).is_none())
 }
 
 async fn without_rules(k3s: &K3sHost, mut pods: Vec<LostHostPorts>) -> Result<Vec<LostHostPorts>> {
@@ -560,5 +583,19 @@ mod tests {
         let config = "bin_dir = \"/a\"\n  bin_dirs = [\"/b\", '/c']\nconf_dir = \"/d\"\n";
         let expected = ["/a", "/b", "/c", DEFAULT_PLUGINS].map(PathBuf::from);
         assert_eq!(plugin_directories(config), expected);
+    }
+
+    #[test]
+    fn an_unrecognized_entry_is_reported_and_creates_no_rules() {
+        let known = entry(&portmap(), Path::new("/run/netns/cni-1")).to_string();
+        for text in [known.as_str(), "{", r#"{"ips":[]}"#] {
+            assert!(!has_unrecognized_host_ports(text.as_bytes()), "{text}");
+        }
+
+        for key in ["containerId", "portMappings", "rotocol"] {
+            let changed = known.replace(key, "renamed");
+            assert!(has_unrecognized_host_ports(changed.as_bytes()), "{key}");
+            assert!(LostHostPorts::parse("entry".into(), changed.as_bytes()).is_none());
+        }
     }
 }

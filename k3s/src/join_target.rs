@@ -170,7 +170,10 @@ impl JoinTarget {
             .bytes()
             .await
             .map_err(|e| self.unreachable_error(e))?;
-        Ok(parse_members(&body))
+        Ok(parse_members(&body).unwrap_or_else(|e| {
+            tracing::warn!("{}", e.chain());
+            Vec::new()
+        }))
     }
 
     /// Downloads the cluster CA, verifies the CA against the hash in the token, and checks that the
@@ -309,7 +312,6 @@ pub async fn published_ca(k3s: &K3sHost, base: &str) -> Option<Vec<u8>> {
 /// The list of etcd members in a response of `/db/info`.
 #[derive(Deserialize)]
 struct EtcdMembers {
-    #[serde(default)]
     members: Vec<ListedMember>,
 }
 
@@ -325,13 +327,11 @@ struct ListedMember {
     learner: bool,
 }
 
-/// Parses the etcd members from a response of the k3s endpoint `/db/info`. Returns an empty list
-/// for a malformed response.
-fn parse_members(response: &[u8]) -> Vec<ListedMember> {
+/// Parses the etcd members from a response of the k3s endpoint `/db/info`.
+fn parse_members(response: &[u8]) -> Result<Vec<ListedMember>> {
     serde_json::from_slice::<EtcdMembers>(response)
         .map(|list| list.members)
-        .inspect_err(|e| tracing::warn!("cannot parse the list of etcd members: {e}"))
-        .unwrap_or_default()
+        .context("cannot parse the list of etcd members")
 }
 
 fn client_addresses(members: &[ListedMember]) -> Vec<SocketAddr> {
@@ -435,7 +435,7 @@ mod tests {
             let list = format!(
                 r#"{{"members":[{{"ID":1,"name":"h1-a","peerURLs":["https://10.0.0.11:2380"]}}{extra_members}]}}"#
             );
-            first_learner(parse_members(list.as_bytes()))
+            first_learner(parse_members(list.as_bytes()).unwrap())
         };
         assert_eq!(learner(""), None);
         assert_eq!(
@@ -447,7 +447,17 @@ mod tests {
             learner(r#",{"ID":2,"name":"h2-b","isLearner":true}"#).as_deref(),
             Some("h2-b")
         );
-        assert_eq!(first_learner(parse_members(b"404 page not found")), None);
+    }
+
+    #[test]
+    fn an_unrecognized_member_list_is_not_an_empty_list() {
+        for text in [
+            "404 page not found",
+            r#"{"nodes":[]}"#,
+            r#"{"members":[1]}"#,
+        ] {
+            assert!(parse_members(text.as_bytes()).is_err(), "{text}");
+        }
     }
 
     #[test]
@@ -458,7 +468,8 @@ mod tests {
                 {"clientURLs":["https://[fd00::12]:2379"]},
                 {"clientURLs":["https://10.0.0.13:2379"],"isLearner":true},
                 {"name":""}]}"#,
-        );
+        )
+        .unwrap();
         let expected: [SocketAddr; 2] =
             ["10.0.0.11:2379", "[fd00::12]:2379"].map(|text| text.parse().unwrap());
         assert_eq!(client_addresses(&members), expected);

@@ -9,6 +9,6 @@ pub fn read_network(text: &str) {
     let _ = crate::os::facts::parse_links(text);
     let _ = parse_routes(text, Family::V4);
     let _ = parse_routes(text, Family::V6);
-    crate::network::listeners::parse_listeners(text, PortProtocol::Tcp);
-    crate::network::listeners::parse_listeners(text, PortProtocol::Udp);
+    let _ = crate::network::listeners::parse_listeners(text, PortProtocol::Tcp);
+    let _ = crate::network::listeners::parse_listeners(text, PortProtocol::Udp);
 }

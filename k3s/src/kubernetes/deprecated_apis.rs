@@ -19,7 +19,8 @@ const METRIC: &str = "apiserver_requested_deprecated_apis{";
 /// `version` no longer serves, for example `cronjobs.batch/v1beta1`.
 ///
 /// # Errors
-/// Fails if the local API server is unreachable or does not return its metrics.
+/// Fails if the local API server is unreachable or does not return its metrics, or if a sample of
+/// the metric has an unknown format.
 pub(crate) async fn removed_apis_in_use(
     k3s: &K3sHost,
     version: &K3sVersion,
@@ -34,29 +35,49 @@ pub(crate) async fn removed_apis_in_use(
         .request_text(request)
         .await
         .map_err(|e| fail(describe_api_error(&e)))?;
-    Ok(find_removed(&metrics, version.minor()))
+    find_removed(&metrics, version.minor())
 }
 
-fn find_removed(metrics: &str, target: (u64, u64)) -> BTreeSet<String> {
-    metrics
-        .lines()
-        .filter_map(|line| line.strip_prefix(METRIC)?.split_once('}'))
-        .filter_map(|(labels, _)| {
-            let (major, minor) = label_value(labels, "removed_release")?.split_once('.')?;
-            let removed = (major.parse().ok()?, minor.parse().ok()?);
+fn find_removed(metrics: &str, target: (u64, u64)) -> Result<BTreeSet<String>> {
+    let mut removed = BTreeSet::new();
+    for sample in metrics.lines().filter(|line| line.starts_with(METRIC)) {
+        let api = DeprecatedApi::parse(sample)
+            .ok_or_else(|| Error::failed(format!("cannot parse the metric '{sample}'")))?;
+        if api.removed_in.is_some_and(|release| release <= target) {
+            removed.insert(api.name);
+        }
+    }
+    Ok(removed)
+}
 
-            let group = label_value(labels, "group")
-                .filter(|g| !g.is_empty())
-                .map(|g| format!(".{g}"))
-                .unwrap_or_default();
+struct DeprecatedApi {
+    name: String,
+    /// The major and minor version of Kubernetes, or `None` if no removal is planned.
+    removed_in: Option<(u64, u64)>,
+}
 
-            (removed <= target).then_some(format!(
-                "{}{group}/{}",
-                label_value(labels, "resource")?,
-                label_value(labels, "version")?
-            ))
-        })
-        .collect()
+impl DeprecatedApi {
+    fn parse(sample: &str) -> Option<Self> {
+        let (labels, _) = sample.strip_prefix(METRIC)?.split_once('}')?;
+        let removed_in = match label_value(labels, "removed_release")? {
+            "" => None,
+            release => {
+                let (major, minor) = release.split_once('.')?;
+                Some((major.parse().ok()?, minor.parse().ok()?))
+            }
+        };
+
+        let group = label_value(labels, "group")
+            .filter(|g| !g.is_empty())
+            .map(|g| format!(".{g}"))
+            .unwrap_or_default();
+        let name = format!(
+            "{}{group}/{}",
+            label_value(labels, "resource")?,
+            label_value(labels, "version")?
+        );
+        Some(Self { name, removed_in })
+    }
 }
 
 /// Returns the value of the label `name` from metric labels in the format `a="1",b="2"`.
@@ -81,6 +102,7 @@ apiserver_request_total{code="200"} 7
 "#;
         let removed = |minor| {
             find_removed(metrics, (1, minor))
+                .unwrap()
                 .into_iter()
                 .collect::<Vec<_>>()
         };
@@ -89,5 +111,17 @@ apiserver_request_total{code="200"} 7
             removed(37),
             ["flowschemas.flowcontrol.apiserver.k8s.io/v1beta3"]
         );
+    }
+
+    #[test]
+    fn an_unrecognized_sample_is_an_error() {
+        for labels in [
+            r#"removed_in="1.32",resource="x",version="v1""#,
+            r#"removed_release="v1.32",resource="x",version="v1""#,
+            r#"removed_release="1.32",kind="x",version="v1""#,
+        ] {
+            let error = find_removed(&format!("{METRIC}{labels}}} 1\n"), (1, 37)).unwrap_err();
+            assert!(error.chain().contains(labels));
+        }
     }
 }

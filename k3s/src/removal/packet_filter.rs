@@ -98,6 +98,7 @@ async fn try_to_remove(
 
     let removal = removal_of_k3s(&all.stdout);
     if removal.is_empty() {
+        check_nothing_is_left(save, &all.stdout)?;
         return Ok(None);
     }
 
@@ -110,6 +111,24 @@ async fn try_to_remove(
     machine.fs.remove_file(REMOVAL_FILE)?;
 
     Ok((!out.success()).then_some(out))
+}
+
+/// Fails if `rules` still name a chain of k3s, although [`removal_of_k3s`] has found nothing.
+fn check_nothing_is_left(save: &str, rules: &str) -> Result<()> {
+    let left = rules
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .find(|line| {
+            line.split_whitespace()
+                .any(|word| is_k3s_chain(word.trim_start_matches([':', '"'])))
+        });
+    match left {
+        Some(line) => Err(
+            Error::failed(format!("cannot parse the output of `{save}`: '{line}'"))
+                .hint("delete the chains of k3s manually, and run the same command again"),
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Returns the input for `iptables-restore --noflush` that removes the chains and rules of k3s.
@@ -221,5 +240,18 @@ COMMIT
         COMMIT
         "#);
         assert_eq!(removal_of_k3s("*raw\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n"), "");
+    }
+
+    #[test]
+    fn a_chain_of_k3s_in_an_unrecognized_line_is_an_error() {
+        let own = "# KUBE-SERVICES\n*nat\n:MY-KUBE-RULES - [0:0]\nCOMMIT\n";
+        check_nothing_is_left("iptables-save", own).unwrap();
+
+        for line in ["chain KUBE-SERVICES", "--append INPUT -j CNI-aa"] {
+            let rules = format!("*nat\n{line}\nCOMMIT\n");
+            assert_eq!(removal_of_k3s(&rules), "");
+            let error = check_nothing_is_left("iptables-save", &rules).unwrap_err();
+            assert!(error.chain().contains(line));
+        }
     }
 }

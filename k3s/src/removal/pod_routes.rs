@@ -207,4 +207,18 @@ mod tests {
         assert!(selected("vxlan").is_empty());
         assert!(PodRoutes::new(b"", None).select(ROUTES).is_empty());
     }
+
+    #[test]
+    fn an_unrecognized_route_is_not_deleted() {
+        let routes = PodRoutes {
+            host_gateway: vec!["10.42.0.0/16".parse().unwrap()],
+            external: Vec::new(),
+        };
+        for listing in [
+            ROUTES.replace("dst", "to"),
+            "10.42.1.0/24 via 10.0.0.12".into(),
+        ] {
+            assert!(routes.select(&listing).is_empty(), "{listing}");
+        }
+    }
 }

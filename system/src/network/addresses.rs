@@ -13,7 +13,7 @@ use crate::Machine;
 /// keepalived.
 ///
 /// # Errors
-/// Fails if the kernel's table in `/proc/net` cannot be read.
+/// Fails if the kernel's table in `/proc/net` cannot be read or has an unknown format.
 pub fn has_address(machine: &Machine, address: IpAddr) -> io::Result<bool> {
     has_address_at(machine, Path::new("/proc/net"), address)
 }
@@ -22,20 +22,48 @@ pub fn has_address(machine: &Machine, address: IpAddr) -> io::Result<bool> {
 /// `/proc/PID/net` directory of that process (proc(5)).
 ///
 /// # Errors
-/// Fails if the kernel's table in `net` cannot be read.
+/// Fails if the kernel's table in `net` cannot be read or has an unknown format.
 pub fn has_address_at(machine: &Machine, net: &Path, address: IpAddr) -> io::Result<bool> {
     match address {
-        IpAddr::V4(a) => Ok(in_fib_trie(
-            &machine.fs.read_to_string(net.join("fib_trie"))?,
-            a,
-        )),
+        IpAddr::V4(a) => {
+            let text = machine.fs.read_to_string(net.join("fib_trie"))?;
+            check_fib_trie(&text)?;
+            Ok(in_fib_trie(&text, a))
+        }
         IpAddr::V6(a) => match machine.fs.read_to_string(net.join("if_inet6")) {
-            Ok(text) => Ok(in_if_inet6(&text, a)),
+            Ok(text) => {
+                check_if_inet6(&text)?;
+                Ok(in_if_inet6(&text, a))
+            }
             // The kernel has no IPv6 support.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(e) => Err(e),
         },
     }
+}
+
+/// Fails if the trie has entries, but no local address is recognized, not even the loopback address.
+fn check_fib_trie(text: &str) -> io::Result<()> {
+    let has_line = |start| text.lines().any(|l| l.trim_start().starts_with(start));
+    if has_line("|-- ") && has_line("/32 host LOCAL") {
+        return Ok(());
+    }
+
+    let entry = text.lines().find(|l| !l.is_empty() && !l.ends_with(':'));
+    entry.map_or(Ok(()), |line| Err(unknown_format("fib_trie", line)))
+}
+
+fn check_if_inet6(text: &str) -> io::Result<()> {
+    let is_address = |word: &str| word.len() == 32 && word.chars().all(|c| c.is_ascii_hexdigit());
+    let unknown = text
+        .lines()
+        .find(|l| !l.split_whitespace().next().is_none_or(is_address));
+    unknown.map_or(Ok(()), |line| Err(unknown_format("if_inet6", line)))
+}
+
+fn unknown_format(table: &str, line: &str) -> io::Error {
+    let message = format!("cannot parse the kernel's table {table}: '{}'", line.trim());
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 /// Returns true if the kernel's IPv4 routing trie lists the address as local. Each leaf is a line
@@ -90,5 +118,22 @@ mod tests {
     fn checks_the_addresses_of_this_host() {
         assert!(has_address(&Machine::local(), Ipv4Addr::LOCALHOST.into()).unwrap());
         assert!(!has_address(&Machine::local(), "203.0.113.7".parse().unwrap()).unwrap());
+    }
+
+    #[test]
+    fn an_unrecognized_table_is_an_error() {
+        let root = tempfile::tempdir().unwrap();
+        let machine = Machine::at(root.path());
+        for (table, address, text) in [
+            ("/fib_trie", "10.0.0.10", "10.0.0.10/32 local"),
+            ("/if_inet6", "fd00::10", "fd00::10 02 40 20 80 eth0"),
+        ] {
+            let check = |content: &str| {
+                machine.fs.write(table, content).unwrap();
+                has_address_at(&machine, Path::new("/"), address.parse().unwrap())
+            };
+            assert!(!check("").unwrap());
+            assert!(check(text).unwrap_err().to_string().contains(text));
+        }
     }
 }

@@ -7,7 +7,7 @@ use config::PortProtocol;
 use procfs_core::net::{TcpNetEntries, TcpState, UdpNetEntries, UdpState};
 use procfs_core::{ExplicitSystemInfo, FromBufReadSI};
 
-use crate::{FileSystem, Machine, Result};
+use crate::{Error, FileSystem, Machine, Result};
 
 /// The parsers of the socket tables use only the byte order.
 const SYSTEM_INFO: ExplicitSystemInfo = ExplicitSystemInfo {
@@ -44,7 +44,7 @@ impl Listener {
 /// example if IPv6 is disabled.
 ///
 /// # Errors
-/// Fails if an existing table cannot be read.
+/// Fails if an existing table cannot be read or has an unknown format.
 pub fn listeners(machine: &Machine) -> Result<Vec<Listener>> {
     let tables = [
         ("/proc/net/tcp", PortProtocol::Tcp),
@@ -56,7 +56,7 @@ pub fn listeners(machine: &Machine) -> Result<Vec<Listener>> {
     let mut found = Vec::new();
     for (path, protocol) in tables {
         if let Some(table) = machine.fs.read_text(path)? {
-            found.extend(parse_listeners(&table, protocol));
+            found.extend(parse_listeners(&table, protocol)?);
         }
     }
 
@@ -65,15 +65,34 @@ pub fn listeners(machine: &Machine) -> Result<Vec<Listener>> {
     Ok(found)
 }
 
-pub(crate) fn parse_listeners(table: &str, protocol: PortProtocol) -> Vec<Listener> {
+pub(crate) fn parse_listeners(table: &str, protocol: PortProtocol) -> Result<Vec<Listener>> {
     // procfs-core rejects a whole table if one socket has an unknown state, so each row is parsed alone.
     table
         .lines()
-        .filter_map(|row| parse_listener(row, protocol))
+        .skip(1)
+        .filter(|row| !row.trim().is_empty() && !has_other_state(row, protocol))
+        .map(|row| {
+            parse_listener(row, protocol).ok_or_else(|| {
+                Error::failed(format!(
+                    "cannot parse a socket in /proc/net: '{}'",
+                    row.trim()
+                ))
+            })
+        })
         .collect()
 }
 
-/// Returns `None` for the header, and for a socket that does not listen.
+/// Returns true if the row has the state of a socket that does not listen.
+fn has_other_state(row: &str, protocol: PortProtocol) -> bool {
+    let listening = match protocol {
+        PortProtocol::Tcp => 0x0A,
+        PortProtocol::Udp => 0x07,
+    };
+    let state = row.split_whitespace().nth(3).unwrap_or_default();
+    state.len() == 2 && u8::from_str_radix(state, 16).is_ok_and(|state| state != listening)
+}
+
+/// Returns `None` for a malformed row, and for a socket that does not listen.
 fn parse_listener(row: &str, protocol: PortProtocol) -> Option<Listener> {
     let table = format!("header\n{row}");
     let (local, inode) = match protocol {
@@ -132,6 +151,7 @@ mod tests {
     fn parses_listening_and_unconnected_sockets() {
         let parse = |protocol| -> Vec<String> {
             parse_listeners(TABLE, protocol)
+                .unwrap()
                 .into_iter()
                 .map(|socket| format!("{}:{} {}", socket.address, socket.port, socket.inode))
                 .collect()
@@ -169,6 +189,17 @@ mod tests {
                 .process_name(&Machine::local());
             let pid = format!("pid {}", std::process::id());
             assert!(process.contains(&pid), "{process}");
+        }
+    }
+
+    #[test]
+    fn an_unrecognized_row_is_an_error() {
+        for row in [
+            "4: 0.0.0.0:22 0.0.0.0:0 0A 0:0 00:0 0 0 0 9 1",
+            "4: 00000000:0016 00000000:0000 LISTEN 0:0 00:0 0 0 0 9 1",
+        ] {
+            let error = parse_listeners(&format!("{TABLE}\n{row}"), PortProtocol::Tcp).unwrap_err();
+            assert!(error.chain().contains(row));
         }
     }
 }

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use config::{InterfaceName, Subnet};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 
 use crate::os::routes::{Family, Route, default_interface, parse_routes};
 use crate::{Context as _, Error, Machine, PackageInstaller, Result};
@@ -169,15 +171,31 @@ struct RawAddr {
     scope: Option<String>,
 }
 
-pub(crate) fn parse_links(json: &str) -> Result<Vec<NetworkLink>> {
+/// Parses the list that `command` has printed. Skips an unrecognized entry with a warning, because
+/// rare kinds of entries have other fields. Fails if all entries are unrecognized.
+pub(super) fn parse_ip_entries<T: DeserializeOwned>(command: &str, json: &str) -> Result<Vec<T>> {
+    let context = format!("cannot parse the output of `{command}`");
+    let mut entries: Vec<Value> = serde_json::from_str(json).context(context.clone())?;
     // Older versions of iproute2 pad lists with empty objects.
-    let raw: Vec<serde_json::Value> =
-        serde_json::from_str(json).context("cannot parse the output of `ip -j addr`")?;
-    let raw = raw
-        .into_iter()
-        .filter_map(|v| serde_json::from_value::<RawLink>(v).ok());
+    entries.retain(|entry| !entry.as_object().is_some_and(Map::is_empty));
 
-    Ok(raw
+    let mut parsed = Vec::new();
+    for entry in &entries {
+        match T::deserialize(entry) {
+            Ok(known) => parsed.push(known),
+            Err(e) => tracing::warn!("skipping an entry of `{command}` ({e}): {entry}"),
+        }
+    }
+
+    match entries.first() {
+        Some(entry) if parsed.is_empty() => Err(Error::failed(format!("{context}: '{entry}'"))),
+        _ => Ok(parsed),
+    }
+}
+
+pub(crate) fn parse_links(json: &str) -> Result<Vec<NetworkLink>> {
+    Ok(parse_ip_entries::<RawLink>("ip -j addr", json)?
+        .into_iter()
         .filter_map(|l| {
             let addrs = l
                 .addr_info
@@ -270,5 +288,14 @@ pub(crate) mod tests {
         assert!(!is_only(own, "fd00::11"));
         assert!(!is_only("", "10.0.0.11"));
         assert!(!is_only(&format!("{own},{other}"), "10.0.0.11"));
+    }
+
+    #[test]
+    fn only_unrecognized_links_are_an_error() {
+        let error = parse_links(&ADDR.replace("ifname", "name")).unwrap_err();
+        assert!(error.chain().contains(r#""name":"lo""#));
+
+        let partial = parse_links(r#"[{"ifname":"eth0"},{"name":"eth1"}]"#).unwrap();
+        assert_eq!(partial.len(), 1);
     }
 }

@@ -313,4 +313,11 @@ mod tests {
         }
         assert_eq!(Dnf.find_binary(|_| true), Some("dnf"));
     }
+
+    /// The simulation only explains a refusal. The option protects the host even if the `Remv` lines
+    /// are unrecognized.
+    #[test]
+    fn apt_removes_nothing_regardless_of_the_simulation() {
+        assert!(Apt.install_command("firewalld").contains(&"--no-remove"));
+    }
 }

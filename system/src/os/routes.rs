@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use config::{InterfaceName, Subnet};
 use serde::Deserialize;
 
-use crate::{Context as _, Result};
+use crate::Result;
+use crate::os::facts::parse_ip_entries;
 
 /// A unicast route of the main routing table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,11 +80,8 @@ pub(crate) fn parse_routes(json: &str, family: Family) -> Result<Vec<Route>> {
     if json.trim().is_empty() {
         return Ok(Vec::new());
     }
-    let entries: Vec<serde_json::Value> =
-        serde_json::from_str(json).context("cannot parse the output of `ip -j route`")?;
-    Ok(entries
+    Ok(parse_ip_entries::<RawRoute>("ip -j route", json)?
         .into_iter()
-        .filter_map(|entry| serde_json::from_value::<RawRoute>(entry).ok())
         .filter_map(|route| route.into_unicast(family))
         .collect())
 }
@@ -140,5 +138,15 @@ mod tests {
         let two = r#"[{"dst":"default","dev":"wlan0","metric":600},
             {"dst":"default","dev":"eth0","metric":100}]"#;
         assert_eq!(interface(two).unwrap().as_str(), "eth0");
+    }
+
+    #[test]
+    fn only_unrecognized_routes_are_an_error() {
+        let error = parse_routes(r#"[{},{"to":"default"}]"#, Family::V4).unwrap_err();
+        assert!(error.chain().contains(r#"{"to":"default"}"#));
+
+        for json in ["[{}]", r#"[{"type":"blackhole","dst":"10.8.0.0/16"}]"#] {
+            assert_eq!(parse_routes(json, Family::V4).unwrap(), []);
+        }
     }
 }

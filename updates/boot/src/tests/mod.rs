@@ -342,3 +342,16 @@ async fn an_entry_that_grub_cannot_select_is_no_fallback() {
     let setup = inspect(&machine).await.unwrap();
     assert!(setup.no_fallback(true).unwrap().contains("digit"));
 }
+
+#[tokio::test]
+async fn a_kernel_with_an_unrecognized_entry_gets_no_trial_boot() {
+    for loader in [Loader::GrubBls, Loader::SystemdBoot] {
+        let (host, machine) = updated(loader).await;
+        let file = format!("/boot/loader/entries/os-{NEW}.conf");
+        host.write(&file, &format!("image = /vmlinuz-{NEW}\n"));
+
+        let error = arm(&machine, NEW, LIMIT, EXTEND).await.unwrap_err();
+        assert!(error.chain().contains("no separate entry"), "{error}");
+        assert_eq!(host.reboot(), OLD);
+    }
+}
