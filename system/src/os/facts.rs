@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use config::{InterfaceName, Subnet};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
 
-use crate::os::routes::{Family, Route, default_interface, parse_routes};
+use crate::os::routes::{Family, Route, default_interface, parse_ip_entries, parse_routes};
 use crate::{Context as _, Error, Machine, PackageInstaller, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,28 +167,6 @@ struct RawAddr {
     local: Option<IpAddr>,
     prefixlen: u8,
     scope: Option<String>,
-}
-
-/// Parses the list that `command` has printed. Skips an unrecognized entry with a warning, because
-/// rare kinds of entries have other fields. Fails if all entries are unrecognized.
-pub(super) fn parse_ip_entries<T: DeserializeOwned>(command: &str, json: &str) -> Result<Vec<T>> {
-    let context = format!("cannot parse the output of `{command}`");
-    let mut entries: Vec<Value> = serde_json::from_str(json).context(context.clone())?;
-    // Older versions of iproute2 pad lists with empty objects.
-    entries.retain(|entry| !entry.as_object().is_some_and(Map::is_empty));
-
-    let mut parsed = Vec::new();
-    for entry in &entries {
-        match T::deserialize(entry) {
-            Ok(known) => parsed.push(known),
-            Err(e) => tracing::warn!("skipping an entry of `{command}` ({e}): {entry}"),
-        }
-    }
-
-    match entries.first() {
-        Some(entry) if parsed.is_empty() => Err(Error::failed(format!("{context}: '{entry}'"))),
-        _ => Ok(parsed),
-    }
 }
 
 pub(crate) fn parse_links(json: &str) -> Result<Vec<NetworkLink>> {

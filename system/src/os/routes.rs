@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use config::{InterfaceName, Subnet};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 
-use crate::Result;
-use crate::os::facts::parse_ip_entries;
+use crate::{Context as _, Error, Result};
 
 /// A unicast route of the main routing table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +72,28 @@ impl RawRoute {
             metric: self.metric,
             from_ra: self.protocol.as_deref() == Some("ra"),
         })
+    }
+}
+
+/// Parses the list that `command` has printed. Skips an unrecognized entry with a warning, because
+/// rare kinds of entries have other fields. Fails if all entries are unrecognized.
+pub(super) fn parse_ip_entries<T: DeserializeOwned>(command: &str, json: &str) -> Result<Vec<T>> {
+    let context = format!("cannot parse the output of `{command}`");
+    let mut entries: Vec<Value> = serde_json::from_str(json).context(context.clone())?;
+    // Older versions of iproute2 pad lists with empty objects.
+    entries.retain(|entry| !entry.as_object().is_some_and(Map::is_empty));
+
+    let mut parsed = Vec::new();
+    for entry in &entries {
+        match T::deserialize(entry) {
+            Ok(known) => parsed.push(known),
+            Err(e) => tracing::warn!("skipping an entry of `{command}` ({e}): {entry}"),
+        }
+    }
+
+    match entries.first() {
+        Some(entry) if parsed.is_empty() => Err(Error::failed(format!("{context}: '{entry}'"))),
+        _ => Ok(parsed),
     }
 }
 
