@@ -186,7 +186,7 @@ advisories: $(TOOLS)/cargo-deny
 $(TOOLS)/%:
 	.ci/install-tool $*
 
-# Optional variables: SIGNING_KEY=FILE ARCHES="x86_64 aarch64" IMAGE=REF
+# Optional variables: SIGNING_KEY=FILE ARCHES="x86_64 aarch64" IMAGE=REF RELEASE_URL=URL
 ## Build: Build the release artifacts in target/dist
 dist: $(TOOLS)/nfpm
 	cargo install --quiet --locked --root target/tools cargo-auditable@0.7.7 cargo-cyclonedx@0.5.10

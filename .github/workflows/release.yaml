@@ -20,9 +20,14 @@ jobs:
       - id: names
         run: echo "registry=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >> "$GITHUB_OUTPUT"
 
+  test:
+    needs: [prepare]
+    uses: ./.github/workflows/test.yaml
+
   build:
     needs: [prepare]
     env:
+      RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
       IMAGE: ${{ needs.prepare.outputs.registry }}/smartup-operator:${{ github.ref_name }}
     runs-on: ubuntu-24.04
     steps:
@@ -32,17 +37,17 @@ jobs:
         with: {go-version: stable, cache: false}
       - name: Check that the tag matches the crate version
         run: test "v$(cargo pkgid --locked -p smartup | sed 's/.*[@#]//')" = "$GITHUB_REF_NAME"
-      - run: sudo apt-get update && sudo apt-get install --yes gcc-aarch64-linux-gnu shellcheck
+      - run: sudo apt-get update && sudo apt-get install --yes gcc-aarch64-linux-gnu
       - run: rustup target add aarch64-unknown-linux-gnu
-      - run: make lint test FULL=1
-      - run: .ci/test-sign
       - run: make dist ARCHES="x86_64 aarch64"
       - uses: actions/upload-artifact@v5
         with: {name: dist, path: target/dist, if-no-files-found: error}
 
-  # The publish job packs this client with the Linux binaries.
+  # The publish job packs this client with the Linux binaries. If this job fails, the release has no macOS client.
   macos:
     needs: [prepare]
+    continue-on-error: true
+    timeout-minutes: 60
     runs-on: macos-15
     steps:
       - uses: actions/checkout@v5
@@ -55,7 +60,7 @@ jobs:
 
   # Each image is built on a runner of the same architecture, which also verifies that the binary runs there.
   image:
-    needs: [prepare, build]
+    needs: [prepare, build, test]
     env:
       IMAGE: ${{ needs.prepare.outputs.registry }}/smartup-operator:${{ github.ref_name }}
     permissions: {contents: read, packages: write}
@@ -89,8 +94,9 @@ jobs:
       - uses: actions/download-artifact@v6
         with: {name: dist, path: dist}
       - uses: actions/download-artifact@v6
-        with: {name: macos-client, path: macos-client}
-      - run: deploy/package/pack-macos macos-client/smartup dist
+        with: {pattern: macos-client, path: macos-client, merge-multiple: true}
+      - if: ${{ hashFiles('macos-client/smartup') != '' }}
+        run: deploy/package/pack-macos macos-client/smartup dist
       - name: Sign the release artifacts
         env: {RELEASE_KEY: "${{ secrets.RELEASE_KEY }}"}
         run: |
@@ -105,5 +111,6 @@ jobs:
         env: {GH_TOKEN: "${{ github.token }}"}
         run: |
           version=${GITHUB_REF_NAME#v}
-          sed -n "/^## ${version//./\\.}\b/,/^## /{/^## /d;p}" CHANGELOG.md > notes.md
+          printf '```sh\ncurl -fsSL %s/install.sh | sh\n```\n' "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME" > notes.md
+          sed -n "/^## ${version//./\\.}\b/,/^## /{/^## /d;p}" CHANGELOG.md >> notes.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --title "smartup $version" --notes-file notes.md dist/*

@@ -1,5 +1,5 @@
 //! Runs external tools that check the documentation site, the alerting rules, the release
-//! signatures and the lab's prerequisites.
+//! signatures, the install script and the lab's prerequisites.
 
 use std::process::Command;
 
@@ -31,6 +31,11 @@ fn the_alert_rules_pass_their_tests() -> Result<()> {
 #[test]
 fn only_intact_signed_releases_verify() -> Result<()> {
     run(".ci/test-sign")
+}
+
+#[test]
+fn the_install_script_installs_only_an_intact_binary() -> Result<()> {
+    run(".ci/test-install")
 }
 
 #[test]
