@@ -1,5 +1,5 @@
 # Runs all of `make e2e` and `make vm` every night with the k3s stand-in. The core suite and the e2e tests that support a real k3s also run with a k3s release.
-# The workflow also checks the dependencies for known vulnerabilities.
+# The workflow also runs new episodes of the simulation, and checks the dependencies for known vulnerabilities.
 name: nightly
 on:
   schedule:
@@ -40,6 +40,20 @@ jobs:
           name: junit-${{ strategy.job-index }}
           path: target/nextest/*/junit.xml
           if-no-files-found: ignore
+
+  episodes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+      # Each run starts with seeds that no earlier run has used.
+      - uses: ./.github/actions/make
+        with: {arguments: "episodes EPISODES=2000 SEED=${{ github.run_number }}000000"}
+      - if: ${{ failure() }}
+        uses: actions/upload-artifact@v5
+        with:
+          name: episodes
+          path: target/tmp/episodes
 
   cloud-image:
     name: ${{ matrix.name }}

@@ -284,16 +284,17 @@ impl HealthGate {
             Some(baseline) => baseline.workloads.iter().map(|w| w.owner.clone()).collect(),
             None => local.iter().map(|(owner, _)| owner.clone()).collect(),
         };
+        if let (Some(baseline), false) = (baseline, is_comparison) {
+            let unready = local.iter().filter(|(_, pod)| pod.unready.is_some());
+            owners.extend(unready.map(|(owner, _)| owner.clone()));
+            owners.extend(baseline.failing_workloads.iter().cloned());
+        }
         owners.retain(|owner| !queries::is_excluded(owner, excluded));
         let (workloads, failed_queries) =
             queries::workloads(client, &self.node, owners, &local, now).await;
 
-        let mut failing_pods = local;
-        failing_pods.retain(|(_, pod)| {
-            pod.startup
-                .failing_since
-                .is_some_and(|since| now.duration_since(since) > spec.timeouts.workloads.get())
-        });
+        let failing_pods =
+            compare::failing_pods(local, &workloads, spec.timeouts.workloads.get(), now);
 
         let mut snapshot = Snapshot {
             node: node_state(&node, csi.as_ref()),

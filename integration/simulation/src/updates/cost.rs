@@ -41,6 +41,8 @@ pub(super) struct Ledger {
     /// The number of times that the verdict has started to call for a person.
     pub calls: usize,
     is_calling: bool,
+    pub has_rolled_back: bool,
+    pub has_banned: bool,
     /// The time from which every node has run each security fix, by the index of the build.
     pub arrived: BTreeMap<usize, Timestamp>,
     pub last_tick: Timestamp,

@@ -34,7 +34,10 @@ impl Model {
             let effects: BTreeSet<_> = active.into_values().collect();
             state.hosts[id].is_isolated =
                 self.hosts[&id].is_partitioned || effects.contains(&Effect::Api);
-            self.workloads.nodes.get_mut(&id).unwrap().effects = effects;
+
+            let (host, node) = (&self.hosts[&id], self.workloads.nodes.get_mut(&id).unwrap());
+            node.is_absent = host.is_partitioned || host.power == Power::Off;
+            node.effects = effects;
         }
     }
 

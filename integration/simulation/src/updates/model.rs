@@ -230,6 +230,7 @@ impl Model {
         }
         for ban in &bans - &self.bans {
             self.timeline.note(state.now, "", format_args!("ban {ban}"));
+            self.ledger.has_banned = true;
         }
 
         if bans != self.bans {
@@ -308,6 +309,7 @@ impl Model {
             self.timeline
                 .change(now, id, format_args!("roll back to {}", older.join(" ")));
             self.judge_action(now, id, Action::Rollback, started);
+            self.ledger.has_rolled_back = true;
         }
     }
 

@@ -49,7 +49,7 @@ impl Effect {
         matches!(self, Self::Application | Self::Process | Self::Volume)
     }
 
-    /// Returns true if a ready pod on the host cannot serve its clients in a cluster of this size.
+    /// Returns true if a ready pod on the host cannot serve its clients while this many hosts are up.
     pub fn breaks_traffic(self, nodes: usize) -> bool {
         matches!(self, Self::Dns | Self::Api) || (self == Self::PodNetwork && nodes > 1)
     }
@@ -147,7 +147,8 @@ impl Build {
 
     /// Returns true if a host can return from this build without a person.
     pub fn is_reversible(&self) -> bool {
-        self.is_kernel() || !self.breaks(Effect::Boot) && !self.lacks_predecessor
+        let migrates_data = self.name.starts_with("postgresql");
+        self.is_kernel() || !self.breaks(Effect::Boot) && !self.lacks_predecessor && !migrates_data
     }
 
     /// Returns the other half of a bad pair, in the form `name=version`.

@@ -56,7 +56,7 @@ fn assert_stored(path: &Path, text: &str) {
     );
 }
 
-/// Runs a scenario, and compares the result with its known failures and with its stored timeline.
+/// Runs a scenario, which must keep all promises and match its stored timeline.
 fn check_scenario(name: &str) {
     let script_path = path("scenarios")
         .join(name.replace('_', "-"))
@@ -65,13 +65,7 @@ fn check_scenario(name: &str) {
     let outcome = script.run();
 
     assert_stored(&script_path.with_extension("timeline"), &outcome.timeline);
-
-    let known: BTreeSet<_> = script.known_failures.into_keys().collect();
-    assert_eq!(
-        violated(&outcome),
-        known,
-        "the broken promises must be the known failures"
-    );
+    assert_eq!(violated(&outcome), BTreeSet::new());
 }
 
 macro_rules! scenarios {
@@ -165,6 +159,8 @@ scenarios! {
         blocked_drain_comes_last,
         blocked_drain_in_a_group,
         boot_before_the_restore,
+        broken_node_boots_a_correction,
+        broken_node_gets_a_correction,
         canary_cannot_drain,
         canary_dies_under_its_new_pods,
         canary_loses_power_once,
@@ -180,6 +176,7 @@ scenarios! {
         deferred_reboot_after_a_ban,
         deferred_reboot_disconnects_the_host,
         drain_cleaner_waits_for_the_window,
+        drain_cures_a_fault_under_load,
         drain_takes_two_of_three_members,
         drained_trial_hides_a_fault,
         earlier_update_migrates_data,
@@ -187,6 +184,7 @@ scenarios! {
         earlier_updates_return_after_a_daemon_fails,
         empty_canary,
         every_kernel_breaks_an_application,
+        failing_application_moves_on,
         fails_with_and_without,
         false_alarm_after_a_ban,
         fault_needs_a_minute,
@@ -203,6 +201,8 @@ scenarios! {
         good_update_on_a_single_node,
         good_update_with_nightly_windows,
         groups_wait_for_a_timed_suspension,
+        guard_keeps_a_database_down,
+        host_hangs_after_two_updates,
         host_keeps_crashing,
         host_updater_installs_nothing,
         hours_of_outage_on_one_node,
@@ -223,6 +223,7 @@ scenarios! {
         missing_image_hides_no_crash,
         moved_pod_fails_after_a_minute,
         newer_kernel_behind_a_broken_node,
+        newer_kernel_keeps_the_alarm,
         old_fix_shares_a_drain_with_a_new_kernel,
         older_kernel_waits_for_the_canary,
         one_host_crashes_twice,
@@ -275,6 +276,7 @@ scenarios! {
         slow_boot,
         slow_boot_during_a_search,
         slow_members_leave_one_at_a_time,
+        slow_search_ends_with_a_correction,
         slow_start_defers_a_reboot,
         soak_without_a_controller,
         stated_date_fits_the_window,
@@ -297,6 +299,7 @@ scenarios! {
         trial_boot_timer_after_quorum_returns,
         trial_needs_an_approval,
         trial_restarts_the_application,
+        two_nodes_drain_in_turn,
         two_power_cuts_during_the_checks,
         unban_a_rolled_back_kernel,
         unban_during_a_watch,
@@ -306,6 +309,7 @@ scenarios! {
         unplanned_boot_exposes_the_fault,
         unpredicted_reboots_are_punctual,
         unrelated_crash_keeps_a_fix,
+        update_agent_does_not_start,
         update_between_two_crashes,
         update_is_as_long_as_the_window,
         upstream_cluster_is_missing,
@@ -318,9 +322,8 @@ scenarios! {
 
 fn check_sweep(file: &str, sample: usize) {
     let script = read_script(&path("sweeps").join(file));
-    let mut violations = script.sweep(sample);
+    let violations = script.sweep(sample);
 
-    violations.retain(|violation, _| !script.known_failures.contains_key(&violation.promise));
     assert!(
         violations.is_empty(),
         "to replay a fault, set SIM_FAULT: {violations:#?}"

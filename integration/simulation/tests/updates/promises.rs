@@ -31,9 +31,11 @@ fn safe_fails_for_an_eviction_against_the_pods_that_serve() {
     assert_breaks(
         &["Safe (PDB)"],
         r#"cluster servers=1 agents=2
-           set pilotNodes=["a2"]
+           set healthChecks.watchTime=0m
            app web replicas=2 pdb=1 on=a1,a2
-           break-host a1 breaks=pod-network
+           publish security tool breaks=dns on=a1 after=7h
+           run 4d
+           set pilotNodes=["a2"]
            publish security kernel
            run until=a2:Rebooting"#,
     );
@@ -63,8 +65,7 @@ fn honest_fails_for_harm_that_the_administrator_has_excluded() {
     assert_breaks(
         &["Honest (node)", "Honest (application)"],
         r#"cluster servers=1
-           set healthChecks.watchTime=0m
-           set healthChecks.excluded=["web"]
+           set healthChecks.excluded=["network/*","name-servers/*","Deployment/*"]
            app web
            publish security resolver breaks=dns after=1h
            run 3d"#,

@@ -98,7 +98,12 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
 
     let is_lost = |last: Option<SignedDuration>| match last {
         Some(last) => has_waited(last, limits.guard_seconds),
-        None if now.restored_in_this_boot => has_waited(now.idle_since, limits.guard_seconds),
+        // The whole boot has passed without the API, so only the restarted services need time.
+        None if now.restored_in_this_boot => has_waited(now.idle_since, limits.guard_seconds / 4),
+        // The newest update is ruled out, after two or three boots without the API.
+        None if !orders.updates.is_empty() && now.updates == orders.earlier => {
+            has_waited(now.idle_since, limits.guard_seconds)
+        }
         // k3s, the update agent and the controller need additional time to start after a boot.
         None => has_waited(now.idle_since, limits.trial_boot_seconds),
     };
@@ -556,6 +561,28 @@ mod tests {
             restored(|_, now| now.last_known_node = NodeState::Schedulable),
             None
         );
+    }
+
+    #[test]
+    fn the_later_stages_of_a_rollback_wait_less() {
+        let restored_at = |minutes| {
+            action(|_, now| {
+                (now.rollback, now.restored_in_this_boot) = (RecordState::Restored, true);
+                (now.contact, now.idle_since) = (None, minute(minutes));
+            })
+        };
+        assert_eq!(restored_at(17), Some(Reboot));
+        assert_eq!(restored_at(18), None);
+
+        let earlier_updates_at = |minutes| {
+            action(|orders, now| {
+                orders.earlier = vec!["fedcba9876543210".parse().unwrap()];
+                now.updates.clone_from(&orders.earlier);
+                (now.contact, now.uptime) = (None, minute(minutes));
+            })
+        };
+        assert_eq!(earlier_updates_at(9), None);
+        assert_eq!(earlier_updates_at(10), LOST);
     }
 
     #[test]

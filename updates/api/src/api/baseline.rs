@@ -1,6 +1,6 @@
 //! The record of what worked before a node was disrupted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use derive_more::Display;
 use jiff::Timestamp;
@@ -41,6 +41,9 @@ pub struct Baseline {
     pub capacities: BTreeMap<String, u64>,
     /// Workloads that had ready pods on the node.
     pub workloads: Vec<WorkloadBaseline>,
+    /// Workloads without any ready pod, whose pods had been failing on the node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub failing_workloads: BTreeSet<WorkloadName>,
 }
 
 /// State of a workload before an update.
@@ -92,6 +95,7 @@ impl Baseline {
             skipped_probes: Vec::new(),
             skipped_checks: None,
             reboot_blocked: false,
+            failing_workloads: BTreeSet::new(),
             network_policies: String::new(),
             faults: Vec::new(),
             capacities: BTreeMap::new(),
@@ -155,6 +159,12 @@ pub struct WorkloadName {
 }
 
 impl WorkloadName {
+    /// Returns true if a test may move a pod of this application to a node, in order to put load on that node.
+    pub fn is_load(&self, replicas: usize) -> bool {
+        let has_spare_member = self.kind == "StatefulSet" && replicas > 1;
+        (self.kind == "Deployment" || has_spare_member) && self.namespace != "kube-system"
+    }
+
     /// Returns false for a `DaemonSet`, which a drain skips, and for a pod that no controller replaces.
     pub fn can_move(&self) -> bool {
         !self.is_daemon_set() && self.kind != "Pod"

@@ -89,6 +89,13 @@ impl Snapshot {
                 .filter_map(record_workload)
                 .filter(|workload| !workload.pods.is_empty())
                 .collect(),
+            failing_workloads: self
+                .workloads
+                .iter()
+                .filter(|workload| super::workloads::is_down(workload))
+                .map(|workload| workload.name.clone())
+                .filter(|name| self.failing_pods.iter().any(|(owner, _)| owner == name))
+                .collect(),
         })
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use updates_api::Fault;
-use updates_api::api::WorkloadBaseline;
+use updates_api::api::{WorkloadBaseline, WorkloadName};
 
 use super::objects::MIN_READY;
 use super::problem::Problem;
@@ -212,10 +212,30 @@ pub(super) fn has_unscheduled_pod(before: &WorkloadBaseline, now: &Workload) -> 
 }
 
 /// Returns true if a workload other than a `DaemonSet` has no ready pod.
-fn is_down(workload: &Workload) -> bool {
+pub(super) fn is_down(workload: &Workload) -> bool {
     !workload.name.is_daemon_set()
         && workload.replicas() > 0
         && workload.pods.iter().all(|pod| pod.unready.is_some())
+}
+
+/// Returns the `local` pods that have been failing for longer than `timeout`. A pod that runs and has never been
+/// ready can be a standby, and fails only if its workload has no ready pod.
+pub(crate) fn failing_pods(
+    mut local: Vec<(WorkloadName, PodState)>,
+    workloads: &[Workload],
+    timeout: jiff::SignedDuration,
+    now: jiff::Timestamp,
+) -> Vec<(WorkloadName, PodState)> {
+    local.retain_mut(|(owner, pod)| {
+        let has_no_leader = workloads.iter().any(|w| w.name == *owner && is_down(w));
+        if has_no_leader && !pod.is_starting {
+            pod.startup.failing_since.get_or_insert(pod.created);
+        }
+
+        let since = pod.startup.failing_since;
+        since.is_some_and(|since| now.duration_since(since) > timeout)
+    });
+    local
 }
 
 /// Returns true if the pods of a workload have left the node, and no pod is ready yet.

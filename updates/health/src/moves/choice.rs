@@ -49,23 +49,24 @@ pub async fn choose_moves(
 /// # Errors
 /// Fails if the API is unavailable or rejects a query.
 pub async fn find_load(check: RecoveryCheck<'_>) -> kube::Result<Option<TestedWorkload>> {
-    let stateless = workloads_on(check, check.node)
-        .await?
+    let has_volume = |workload: &Workload| {
+        let mut pods = workload.pods.iter();
+        pods.any(|pod| pod.startup.has_writable_volume)
+    };
+
+    let mut workloads = workloads_on(check, check.node).await?;
+    workloads.retain(|workload| {
+        let replicas = workload.replicas();
+        workload.name.is_load(replicas) && (replicas > 1 || !has_volume(workload))
+    });
+
+    Ok(workloads
         .into_iter()
-        .filter(|workload| {
-            workload.name.kind == "Deployment"
-                && workload.name.namespace != "kube-system"
-                && workload
-                    .pods
-                    .iter()
-                    .all(|pod| !pod.startup.has_writable_volume)
-        });
-    Ok(stateless
-        .max_by_key(Workload::replicas)
+        .max_by_key(|workload| (!has_volume(workload), workload.replicas()))
         .map(|workload| TestedWorkload {
             revision: workload.revision().cloned(),
+            has_exclusive_volume: has_volume(&workload),
             owner: workload.name,
-            has_exclusive_volume: false,
         }))
 }
 

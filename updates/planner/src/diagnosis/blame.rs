@@ -32,8 +32,6 @@ const MAX_GUARD_ROLLBACKS: usize = 2;
 const MAX_FAILURES: usize = 16;
 /// Time until a failure from which each trial takes more than a typical window, together with its rollback.
 const SLOW_FAULT: SignedDuration = SignedDuration::from_mins(30);
-/// Number of trials of such a fault after which an administrator must decide.
-const MAX_SLOW_TRIALS: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ruling {
@@ -66,7 +64,6 @@ pub(crate) enum StopReason {
     NotReproduced,
     /// A pod with its own volume is moved for only one failing trial.
     ExclusiveVolume,
-    SlowFault,
     GuardRollbacks,
     TooManyFailures,
     /// The version is at fault, but is no package. An example is a kernel that smartup has not installed.
@@ -140,8 +137,6 @@ pub(super) struct Blame {
 struct Failures {
     all: Vec<Failure>,
     latest: BTreeMap<Version, usize>,
-    /// The versions of each trial that has continued as a watch.
-    watched_trials: Vec<BTreeSet<Version>>,
 }
 
 /// Returns the status of each version in `evidence`, which starts with the oldest attempt. The periods
@@ -151,10 +146,6 @@ pub(super) fn assign(evidence: &[Period], is_banned: impl Fn(&Version) -> bool) 
     let mut failures = Failures::default();
 
     for (first, periods) in reading::attempts(evidence) {
-        if first.change == Change::TrialEnd {
-            failures.watched_trials.push(first.versions.clone());
-        }
-
         match reading::read(periods) {
             Reading::Failure(failure) => failures.add(*failure),
             Reading::Pass { .. } if failures.has_missed_boot(first) => {
@@ -272,7 +263,7 @@ impl Failures {
         let symptom = related
             .iter()
             .rfind(|other| other.aftermath != Aftermath::InstallFailed);
-        let mut case = Case {
+        Some(Case {
             time_to_fail: related
                 .iter()
                 .rev()
@@ -301,19 +292,7 @@ impl Failures {
             failure: failure.clone(),
             versions,
             candidates,
-        };
-
-        let trials = self.watched_trials.iter().filter(|tried| {
-            related
-                .iter()
-                .any(|other| !other.versions.is_disjoint(tried))
-        });
-        let is_undecided =
-            case.is_open() && case.ruling != Ruling::Ban && failure.aftermath != Aftermath::Pending;
-        if is_undecided && case.is_slow() && trials.count() >= MAX_SLOW_TRIALS {
-            case.ruling = Ruling::Stop(StopReason::SlowFault);
-        }
-        Some(case)
+        })
     }
 }
 

@@ -64,11 +64,12 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Returns true if the host has rolled back by itself.
+    /// Returns true if the host has rolled back by itself, and no check has shown a fault.
     pub(super) fn needed_guard(&self) -> bool {
         self.rollback
             .as_ref()
             .is_some_and(|period| period.change == Change::GuardRollback)
+            && self.cause.check.is_none()
     }
 
     /// Returns the time from which an installation is a trial. An ordinary installation can start at
@@ -206,13 +207,17 @@ fn aftermath(first: &Period, periods: &[Period]) -> Aftermath {
             )
         });
 
+    // A check can see a fault that keeps the update agent from starting. The guard then only executes the rollback.
+    let is_observed = rollback.change == Change::GuardRollback
+        && first.failure.as_ref().is_some_and(|f| f.check.is_some());
+
     match rollback.result {
         _ if rollback.change == Change::ManualRollback => Aftermath::NotRolledBack,
         PeriodResult::ChangeFailed | PeriodResult::ChangeRefused => Aftermath::NotRolledBack,
         _ if is_broken => Aftermath::NodeBroken,
         PeriodResult::Pending if periods.last() == Some(rollback) => Aftermath::Pending,
         _ if reason == Some(&Reason::Crashed) => Aftermath::InstallFailed,
-        _ if had_help => Aftermath::Inconclusive,
+        _ if had_help && !is_observed => Aftermath::Inconclusive,
         without => compare(first.result, without),
     }
 }

@@ -3,7 +3,7 @@
 //! If some packages are likely to be at fault, the first trial installs all others. Otherwise, a trial
 //! installs the first half. A part that passes stays installed, and is released. A part that fails becomes
 //! a case of its own, which waits until the rest has had its trial. With one bad package, that makes at
-//! most 2 × ⌈log2(sets)⌉ + 4 trials.
+//! most 2 × ⌈log2(sets)⌉ + 4 trials. No trial installs a version whose successor has appeared.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,7 @@ use updates_api::PackageId;
 use updates_api::api::{AvailableUpdate, Version};
 
 use crate::diagnosis::{Aftermath, Case, Diagnosis};
+use crate::due::filter::UpdateFilter;
 use crate::input::NodeInput;
 use crate::input::package_sets::{self, PackageSet};
 
@@ -21,11 +22,19 @@ pub(super) fn next_part(
     node: &NodeInput<'_>,
     case: &Case,
     diagnosis: &Diagnosis,
+    rules: &UpdateFilter<'_>,
 ) -> Vec<PackageId> {
-    let mut builds = installable_builds(node, case, diagnosis);
+    let replaced = replaced_builds(node, case, rules);
+    let mut builds = installable_builds(node, case, diagnosis, &replaced);
+
+    // A replaced version can be the cause. A trial that takes days then tests all others at once.
+    let is_left = |package: &PackageId| builds.iter().any(|build| build.name == *package);
+    let mut candidates = case.candidates.iter().filter_map(Version::os_package);
+    let may_be_rid_of_cause = case.is_slow() && !candidates.all(is_left);
 
     // Only the same trial can confirm a result that concerns the host or a workload.
     let divides = !case.candidates.is_empty()
+        && !may_be_rid_of_cause
         && matches!(
             case.failure.aftermath,
             Aftermath::RollbackHelped | Aftermath::Inconclusive
@@ -88,11 +97,39 @@ fn contains(versions: &BTreeSet<Version>, package: &PackageId) -> bool {
     versions.contains(&Version::Package(package.clone()))
 }
 
-/// Returns the builds of `case` that require no suspect version of another case.
+/// Returns the suspect builds of which `node` lists a newer version that is not banned, together with the new
+/// packages that they would bring, such as their kernels.
+fn replaced_builds<'a>(
+    node: &NodeInput<'a>,
+    case: &Case,
+    rules: &UpdateFilter<'_>,
+) -> BTreeSet<&'a PackageId> {
+    let suspects = case.lacking_builds(node);
+    let (replaced, current): (Vec<&Build>, Vec<&Build>) = suspects.iter().partition(|build| {
+        node.listed_packages().iter().any(|other| {
+            other.name.is_same_package(&build.name)
+                && other.name.cmp_version(&build.name).is_gt()
+                && !rules.is_banned(&other.name)
+        })
+    });
+
+    let is_required_by =
+        |builds: &[&Build], name| builds.iter().any(|build| build.requires.contains(name));
+    let unneeded = current.iter().filter(|build| {
+        build.installed.is_none()
+            && is_required_by(&replaced, &build.name)
+            && !is_required_by(&current, &build.name)
+    });
+    let all = replaced.iter().chain(unneeded);
+    all.map(|build| &build.name).collect()
+}
+
+/// Returns the builds of `case` that neither are nor require a `replaced` build, or a suspect of another case.
 fn installable_builds<'a>(
     node: &NodeInput<'a>,
     case: &Case,
     diagnosis: &Diagnosis,
+    replaced: &BTreeSet<&PackageId>,
 ) -> Vec<&'a Build> {
     let suspects: Vec<_> = diagnosis
         .experiments
@@ -100,14 +137,12 @@ fn installable_builds<'a>(
         .map(|experiment| &experiment.case)
         .flat_map(|other| other.lacking_builds(node))
         .collect();
-    let blocked =
-        package_sets::dependent_builds(&suspects, |build| !contains(&case.versions, &build.name));
+    let blocked = package_sets::dependent_builds(&suspects, |build| {
+        !contains(&case.versions, &build.name) || replaced.contains(&build.name)
+    });
 
     let mut builds = case.lacking_builds(node);
     builds.retain(|build| !blocked.contains(&build.name));
-
-    // Several updates can have changed one package. Its newer versions follow in later trials.
-    builds.dedup_by(|newer, older| newer.name.is_same_package(&older.name));
     builds
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn due_trial(
             !case.awaits_rollback() && case.trial_time().is_some_and(|at| at <= rules.now)
         })
         .find_map(|case| {
-            let trial = next_trial(node, case, diagnosis, input)?;
+            let trial = next_trial(node, case, diagnosis, input, rules)?;
             if !is_approved(&trial, node, rules) {
                 return None;
             }
@@ -81,8 +81,9 @@ fn next_trial(
     case: &Case,
     diagnosis: &Diagnosis,
     input: &PlanInput<'_>,
+    rules: &UpdateFilter<'_>,
 ) -> Option<DueTrial> {
-    let packages = search::next_part(node, case, diagnosis);
+    let packages = search::next_part(node, case, diagnosis, rules);
     let patches = case.lacking_patches(node);
 
     // A part with packages does not boot a kernel that an earlier update has installed.

@@ -71,14 +71,9 @@ impl<'a> PlanInput<'a> {
         self.nodes.iter().filter(move |other| other.name() != name)
     }
 
-    /// Returns true if a node other than `node` accepts new pods. A witness runs no applications.
+    /// Returns true if a node other than `node` accepts new pods.
     pub(super) fn has_other_schedulable_node(&self, node: &NodeInput<'_>) -> bool {
-        self.nodes.iter().any(|other| {
-            other.name() != node.name()
-                && other.ready
-                && other.cordon == NodeCordon::No
-                && (!other.server || other.runs_api())
-        })
+        self.other_nodes(node).any(NodeInput::is_schedulable)
     }
 }
 
@@ -163,6 +158,11 @@ impl<'a> NodeInput<'a> {
     /// Returns true if the node is ready, and no other tool is taking it down.
     pub(super) fn is_available(&self, now: Timestamp) -> bool {
         self.ready && self.other_tool(now).is_none()
+    }
+
+    /// Returns true if the node accepts new pods. A witness runs no applications.
+    pub(super) fn is_schedulable(&self) -> bool {
+        self.ready && self.cordon == NodeCordon::No && (!self.server || self.runs_api())
     }
 
     /// Returns the backoff after the node's last drain, if that drain was blocked. The backoff may

@@ -9,7 +9,7 @@ use config::{pluralize, shorten_list};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, Exposure, Reason, SecurityFix, UpdateManagerSpec, Version, Work,
+    AvailableUpdate, BlockCause, Exposure, Reason, SecurityFix, UpdateManagerSpec, Version,
 };
 use updates_api::{
     BannedPackages, Blackout, MaintenanceWindow, PackageId, WindowGate, window_gate,
@@ -70,6 +70,7 @@ fn lacks<'a>(
         return Vec::new();
     };
 
+    let listed = status.packages.as_ref().map_or(&[][..], |l| &l.available);
     let mut builds: Vec<(&AvailableUpdate<PackageId>, bool)> = Vec::new();
     if let Some(listing) = &status.packages {
         builds.extend(
@@ -108,7 +109,19 @@ fn lacks<'a>(
         let Some(fix) = &build.security else {
             continue;
         };
-        let mut versions = vec![format!("before {}", build.name.version())];
+
+        // The installation of an even older fix has changed the installed version.
+        let older = listed.iter().filter(|other| {
+            other.name.is_same_package(&build.name)
+                && other.name != build.name
+                && other.security.is_some()
+                && !is_installed
+                && !is_acknowledged(other)
+        });
+        let mut versions: Vec<_> = older
+            .chain([build])
+            .map(|fixed| format!("before {}", fixed.name.version()))
+            .collect();
         match &build.installed {
             Some(installed) if !is_installed => versions.push(installed.version()),
             None if !is_installed && is_required_by_fix(build, node.listed_packages()) => continue,
@@ -337,14 +350,6 @@ pub(super) fn find<'a>(
     let mut deadlines = BTreeMap::new();
     let (mut fixes, mut nodes) = (BTreeMap::new(), BTreeSet::new());
     for node in input.nodes {
-        // A search removes good fixes for some minutes.
-        if node
-            .transaction()
-            .is_some_and(|t| !t.is_broken() && (t.work != Work::Install || t.has_rollback()))
-        {
-            continue;
-        }
-
         let scope = rules.node_scope(node);
         let group = spec.groups.position_of(node.node.labels);
         let joined = node

@@ -2,11 +2,36 @@
 //! progress, because an interrupted package manager can leave the host broken.
 
 use jiff::Timestamp;
-use updates_api::api::Reason;
+use updates_api::api::{Reason, Work};
 
 use crate::input::NodeInput;
 use crate::node_status::Cause;
+use crate::steps::disrupted_since;
 use crate::wait::{GRACE_PERIOD, OPERATION_GRACE_PERIOD};
+use crate::watch::{LONG_FAILURE_TIME, PERSON_DELAY};
+
+/// Returns the alarm for a node whose failure or search has not ended after almost two hours. With the default
+/// timeouts, a host that has lost the API has returned by then.
+pub(super) fn lasting_failure(node: &NodeInput<'_>, now: Timestamp) -> Option<Cause> {
+    let t = node.transaction().filter(|t| !t.is_ending())?;
+    if now.duration_since(disrupted_since(t)) < (PERSON_DELAY - LONG_FAILURE_TIME) * 2 {
+        return None;
+    }
+
+    let cause = match &t.failure {
+        Some(failure) => &failure.message,
+        None if t.work == Work::Trial => "a trial has not ended",
+        None => return None,
+    };
+    let message = format!("the node has been disrupted for almost two hours: {cause}");
+    Some(Cause {
+        remedy: Some(format!(
+            "Check the applications of the node. For the details, run `smartup updates history {}`.",
+            node.name()
+        )),
+        ..Cause::new(Reason::Degraded, &message).needs_action(true)
+    })
+}
 
 /// Returns the alarm for a node that the controller has observed in one phase for three and a half
 /// hours, unless the settings allow more time for that phase.

@@ -103,7 +103,6 @@ fn describe_stop(reason: StopReason) -> &'static str {
         StopReason::Inconclusive => "The trials were inconclusive",
         StopReason::NotReproduced => "The node has failed again, although the trials had passed",
         StopReason::ExclusiveVolume => "A further trial would move a pod with its own volume again",
-        StopReason::SlowFault => "The fault takes too long to appear for a further trial",
         StopReason::GuardRollbacks => "A host has had to roll back by itself twice",
         StopReason::TooManyFailures => "Too many trials have failed",
         StopReason::NothingToBan => {

@@ -2,8 +2,8 @@
 
 use jiff::SignedDuration;
 use updates_api::api::{
-    Change, DrainMode, FailureCause, Outcome, PeriodResult, Phase, PlannedReboot, Reason, Step,
-    Tristate, UpdateTransaction, Version, Work,
+    Change, DrainMode, FailureCause, Outcome, PeriodResult, Phase, Reason, Step, Tristate,
+    UpdateFailure, UpdateTransaction, Version, Work,
 };
 use updates_api::{HealthResult, PackageId};
 
@@ -25,9 +25,7 @@ impl ActiveUpdate<'_, '_> {
             Work::Reinstall if self.agent_outcome() == Outcome::Running && !self.is_silent() => {
                 return self.keep_waiting();
             }
-            Work::Reinstall => {
-                return self.await_repair(self.transaction.clone(), Route::default());
-            }
+            Work::Reinstall => return self.after_reinstallation(),
             _ => {}
         }
 
@@ -60,15 +58,10 @@ impl ActiveUpdate<'_, '_> {
         self.record_kernel(&mut t);
         t.next = Route::reboot(DrainMode::Planned).steps();
 
-        // If only the conditions of a trial require the reboot, the fault may show without a boot. The rest
-        // of the search then needs neither reboots nor the patience for a boot.
-        let policy = self.ctx.rules.node_scope(self.node).group.reboot;
-        let may_be_required = self
-            .status
-            .is_none_or(|status| status.reboot.needed != Tristate::No);
-        if t.work == Work::Trial
-            && PlannedReboot::of(policy, true, may_be_required) != PlannedReboot::Yes
-        {
+        // The fault may show without a boot, while the update agent can still roll back. The rest of the search
+        // then needs neither reboots nor the patience for a boot.
+        let has_only_kernel = t.packages.iter().all(PackageId::is_kernel);
+        if t.work == Work::Trial && !has_only_kernel {
             t.next.insert(0, Step::Verifying);
         }
 
@@ -138,10 +131,11 @@ impl ActiveUpdate<'_, '_> {
             _ if self.is_past_deadline() => {
                 let message = self
                     .with_failed_checks("timed out waiting for the host to return from the reboot");
-                let t = self.with_failed_check(
-                    self.new_failure(Reason::RebootFailed, &message),
-                    PeriodResult::NodeFailed,
-                );
+                let failure = UpdateFailure {
+                    check: self.failed_checks().and_then(|checks| checks.check.clone()),
+                    ..self.new_failure(Reason::RebootFailed, &message)
+                };
+                let t = self.with_failed_check(failure, PeriodResult::NodeFailed);
                 self.await_repair(t, Route::default())
             }
             _ => self.await_agent(),
@@ -302,12 +296,18 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    fn with_failed_checks(&self, message: &str) -> String {
+    /// Returns the checks that fail on a ready node whose update agent is silent.
+    fn failed_checks(&self) -> Option<&updates_api::FailedChecks> {
         match self.node.health {
-            Some(HealthResult::Failed(_, checks)) if self.node.ready => {
-                format!("{message}; {}", checks.message)
-            }
-            _ => message.to_owned(),
+            Some(HealthResult::Failed(_, checks)) if self.node.ready => Some(checks),
+            _ => None,
+        }
+    }
+
+    fn with_failed_checks(&self, message: &str) -> String {
+        match self.failed_checks() {
+            Some(checks) => format!("{message}; {}", checks.message),
+            None => message.to_owned(),
         }
     }
 

@@ -152,6 +152,11 @@ impl ActiveUpdate<'_, '_> {
             return step;
         }
 
+        if self.node.cordon == NodeCordon::No
+            && let Some(step) = self.await_other_node()
+        {
+            return step;
+        }
         if self.node.cordon == NodeCordon::No {
             return if self.is_past_deadline() {
                 self.on_drain_timeout()
@@ -202,6 +207,22 @@ impl ActiveUpdate<'_, '_> {
             self.abort_update(Reason::Deferred, &message)
         } else {
             self.report_wait(&message, NextStep::Act(PlanAction::ObservePods))
+        })
+    }
+
+    /// Returns the step of a drain that `maxUnavailable` allows, but that would leave the pods without any node.
+    fn await_other_node(&self) -> Option<NextStep> {
+        let earlier = self.earlier_drain()?;
+        let mut others = self.ctx.input.other_nodes(self.node);
+        if others.any(|other| other.name() != earlier.name() && other.is_schedulable()) {
+            return None;
+        }
+
+        let message = format!("the drain waits for the update of node {}", earlier.name());
+        Some(if self.is_past_deadline() {
+            self.abort_update(Reason::Deferred, &message)
+        } else {
+            self.report_wait(&message, self.keep_waiting())
         })
     }
 

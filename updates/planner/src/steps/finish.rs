@@ -10,6 +10,7 @@ use updates_api::api::{
 };
 use updates_api::{NodeCordon, PackageId, PatchName, WindowGate};
 
+use super::disrupted_since;
 use super::route::{Route, TransactionBuilder};
 use super::{ActiveUpdate, rollback, store};
 use crate::diagnosis::{Aftermath, Experiment, REPAIR_TIME, Ruling};
@@ -17,6 +18,7 @@ use crate::due::{backoff, eligibility, trial};
 use crate::input::{listed_updates, versions};
 use crate::node_status::takes_updates;
 use crate::plan::{NextStep, PlanAction};
+use crate::watch::PERSON_DELAY;
 
 impl ActiveUpdate<'_, '_> {
     pub(super) fn on_finalizing(&self, follow_up: Option<FollowUp>) -> NextStep {
@@ -50,6 +52,11 @@ impl ActiveUpdate<'_, '_> {
 
     /// Returns true if a trial on the drained node can follow `t`, which has passed its node checks.
     pub(super) fn may_precede_trial(&self, t: &UpdateTransaction) -> bool {
+        // The pods that only this node can run must not wait for a whole search.
+        if self.ctx.now.duration_since(disrupted_since(t)) >= PERSON_DELAY {
+            return false;
+        }
+
         if t.has_rollback() {
             return t.rollback_outcome() == Some(RollbackOutcome::Succeeded)
                 && t.periods
@@ -99,11 +106,10 @@ impl ActiveUpdate<'_, '_> {
         }))
     }
 
-    /// Returns the step that installs the earlier updates again, whose rollback has not helped the node.
-    /// The host needs a new ID for that installation, but the failure and its periods continue.
-    fn reinstall(&self) -> Option<NextStep> {
-        let t = self.transaction;
-        let removed: Vec<_> = rollback::cleared_updates(t)?.packages().collect();
+    /// Returns the earlier updates whose rollback has not helped the node, or `None` after any other failure.
+    fn cleared_packages(&self) -> Option<Vec<PackageId>> {
+        let cleared = rollback::cleared_updates(self.transaction)?;
+        let removed: Vec<_> = cleared.packages().collect();
 
         // The listing has the builds of a package next to each other, and ends with the newest.
         let mut packages: Vec<_> = self
@@ -115,6 +121,16 @@ impl ActiveUpdate<'_, '_> {
             .collect();
         packages.retain(|package| removed.contains(&package) && !self.ctx.rules.is_banned(package));
         packages.dedup_by(|older, newer| older.is_same_package(newer));
+        (!packages.is_empty()).then_some(packages)
+    }
+
+    /// Returns the step that installs the cleared packages again, or else the corrected versions, on a `Broken`
+    /// node. The host needs a new ID for that installation, but the failure and its periods continue.
+    fn reinstall(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        let packages = self
+            .cleared_packages()
+            .unwrap_or_else(|| self.corrections());
         if packages.is_empty() {
             return None;
         }

@@ -7,6 +7,7 @@
 mod advance;
 mod change;
 mod checks;
+mod correction;
 mod drain;
 mod finish;
 mod moves;
@@ -30,7 +31,7 @@ use updates_api::api::{
 use updates_api::{BootId, CronJobName, DrainObservation, FailedChecks, NodeCordon, SlotLease};
 
 pub(crate) use self::route::TransactionBuilder;
-pub(crate) use self::timing::start_clock;
+pub(crate) use self::timing::{disrupted_since, start_clock};
 use crate::context::{FreeSlots, PlanContext};
 use crate::input::{JobState, NodeInput};
 use crate::plan::{NextStep, PlanAction};
@@ -164,6 +165,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if let Some(step) = self
             .interrupt_for_rollback()
             .or_else(|| self.reject_wrong_kernel())
+            .or_else(|| self.start_correction())
         {
             return step;
         }

@@ -17,8 +17,10 @@ use updates_api::{
 
 use super::route::Route;
 use super::{ActiveUpdate, store};
+use crate::diagnosis::Case;
 use crate::due::filter::canary_wait::{canary_versions, first_in_order};
 use crate::due::undo;
+use crate::input::software;
 
 use crate::input::{NodeInput, versions};
 use crate::plan::{NextStep, PlanAction};
@@ -113,7 +115,7 @@ impl<'i> ActiveUpdate<'i, '_> {
         let mut hosts = arrivals
             .iter()
             .filter_map(|arrival| self.ctx.nodes.get(arrival.node.as_deref()?));
-        if let Some(lost) = hosts.find(|node| !node.ready) {
+        if let Some(lost) = hosts.clone().find(|node| !node.ready) {
             return Some(self.abort_update(
                 Reason::Deferred,
                 &format!(
@@ -121,6 +123,14 @@ impl<'i> ActiveUpdate<'i, '_> {
                     lost.name()
                 ),
             ));
+        }
+
+        // The pods that have arrived on a failing node are ready, but may not serve. No PDB shows that.
+        if let Some(failing) = hosts.find(|node| crate::watch::failing_since(node).is_some())
+            && !self.is_overdue_by(MAX_EXTENSION)
+        {
+            let message = format!("the failing checks of node {}", failing.name());
+            return Some(self.report_wait(&message, self.keep_waiting()));
         }
 
         let wait = arrivals
@@ -198,6 +208,10 @@ impl<'i> ActiveUpdate<'i, '_> {
             ));
         }
 
+        if let Some(workload) = self.load_of_failure() {
+            return Some(MoveRequest::Workload(workload));
+        }
+
         let is_requested = ctx.rules.is_requested(self.node) || t.request.is_some();
         let versions = canary_versions(self.node, t, ctx.input);
         if versions.is_empty()
@@ -215,6 +229,34 @@ impl<'i> ActiveUpdate<'i, '_> {
                 .name()
                 .to_owned(),
         ))
+    }
+
+    /// Returns an application that the node has run when its checks failed, if those checks have passed only
+    /// after a drain. The fault can need load.
+    fn load_of_failure(&self) -> Option<TestedWorkload> {
+        let t = self.transaction;
+        let [period] = t.periods.as_slice() else {
+            return None;
+        };
+
+        // Such an update drains its node only after a failure.
+        let is_unexplained = t.remaining_pods.is_some()
+            && t.failure.is_none()
+            && !software::needs_drain(period)
+            && (t.work == Work::Install || self.tried_case().is_some_and(Case::is_open));
+        if !is_unexplained {
+            return None;
+        }
+
+        let workloads = t.baseline.iter().flat_map(|baseline| &baseline.workloads);
+        let load = workloads
+            .filter(|load| load.owner.is_load(load.replicas))
+            .max_by_key(|load| (load.replicas > 1, load.owner.kind == "Deployment"))?;
+        Some(TestedWorkload {
+            owner: load.owner.clone(),
+            revision: load.revision.clone(),
+            has_exclusive_volume: load.owner.kind != "Deployment",
+        })
     }
 
     /// Returns the step that chooses the pods for a node that has passed its checks after the uncordon.

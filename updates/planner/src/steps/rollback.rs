@@ -237,6 +237,7 @@ impl ActiveUpdate<'_, '_> {
         let leaves_kernel = change == Change::Fallback || self.is_in_trial_boot();
 
         let obstacle = match self.candidates(&t).into_iter().next() {
+            _ if t.work == Work::Reinstall => "the node had failed before this installation",
             // The newest change of a reboot is its kernel.
             Some(update) if t.installs() || !leaves_kernel => match self.rollback_obstacle(&update)
             {

@@ -31,6 +31,12 @@ pub(crate) fn start_clock(
     }
 }
 
+/// Returns the time from which `t` can have disturbed its node. The trials of a search share one drain.
+pub(crate) fn disrupted_since(t: &UpdateTransaction) -> Timestamp {
+    let baseline = t.baseline.as_ref();
+    baseline.map_or(t.started_at.0, |baseline| baseline.at.0)
+}
+
 fn step_timeout(t: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> Option<SignedDuration> {
     let timeouts = &ctx.spec.timeouts;
 

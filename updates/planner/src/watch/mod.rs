@@ -11,7 +11,7 @@ use updates_api::api::{
     Change, DrainMode, Layer, Period, PeriodResult, Reason, UpdateFailure, Version, Watch,
     WatchSubject,
 };
-use updates_api::{ArrivalState, FailedChecks, Sample, SampleResult};
+use updates_api::{ArrivalState, FailedChecks, NodeCordon, Sample, SampleResult};
 
 pub(crate) use self::start::after_transaction;
 use crate::context::PlanContext;
@@ -467,6 +467,8 @@ impl Watched<'_> {
         } else {
             &oldest.since
         };
+        let start = self.loaded_at(since).map_or(start.0, |at| at.max(start.0));
+
         let period = Period {
             result,
             booted: self.node.software().has_booted_with(oldest),
@@ -476,7 +478,7 @@ impl Watched<'_> {
                 .sample
                 .and_then(|sample| sample.load.clone())
                 .map(Box::new),
-            seconds_until_failure: Some(since.duration_since(start.0).max(FAILURE_TIME).as_secs()),
+            seconds_until_failure: Some(since.duration_since(start).max(FAILURE_TIME).as_secs()),
             failure: Some(UpdateFailure {
                 reason: Reason::HealthCheckFailed,
                 check: checks.check.clone(),
@@ -494,6 +496,19 @@ impl Watched<'_> {
         Some(WatchStep::Store {
             watch: Some(Box::new(watch)),
             period: Some(Box::new(period)),
+        })
+    }
+
+    /// Returns the start of a drain during which a probe began to fail at `since`. Such a fault has needed the
+    /// evicted pods, and not the hours before their arrival.
+    fn loaded_at(&self, since: Timestamp) -> Option<Timestamp> {
+        self.watch.failing_since.as_ref()?;
+        self.node.sample?.load.as_ref()?;
+
+        self.ctx.input.other_nodes(self.node).find_map(|other| {
+            let t = other.transaction()?;
+            let evicts = other.cordon == NodeCordon::Ours || t.moves.is_some();
+            (evicts && !t.is_broken() && t.started_at.0 <= since).then_some(t.started_at.0)
         })
     }
 

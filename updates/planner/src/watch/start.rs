@@ -81,7 +81,11 @@ pub(crate) fn after_transaction(
         until: Time(ctx.now.checked_add(length).ok()?),
         hold,
         baseline: if degraded_since.is_some() {
-            previous_baseline
+            previous_baseline.map(|mut baseline| {
+                let failing = t.baseline.iter().flat_map(|own| &own.failing_workloads);
+                baseline.failing_workloads.extend(failing.cloned());
+                baseline
+            })
         } else if is_probed {
             t.baseline.clone().map(|mut baseline| {
                 // Unlike an update, a boot has its baseline afterwards.
@@ -194,14 +198,18 @@ pub(super) fn length(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> SignedD
         .max(soak_time.unwrap_or_default())
 }
 
-/// Returns `baseline` without the applications. A probe that the `previous` update has broken stays required.
+/// Returns `baseline` without the applications. A probe or a pod that has failed since the `previous`
+/// baseline still counts.
 fn node_part(mut baseline: Baseline, previous: Option<Baseline>) -> Baseline {
     baseline
         .workloads
         .retain(|workload| workload.owner.is_daemon_set());
-    baseline
-        .probes
-        .extend(previous.into_iter().flat_map(|previous| previous.probes));
+    baseline.failing_workloads.clear();
+
+    if let Some(previous) = previous {
+        baseline.probes.extend(previous.probes);
+        baseline.at = previous.at;
+    }
     baseline.probes.sort();
     baseline.probes.dedup();
     baseline

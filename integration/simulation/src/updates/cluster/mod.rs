@@ -29,6 +29,8 @@ pub(crate) struct Node {
     pub is_connected: bool,
     /// The time since which the Node has not been `Ready`.
     pub unready_since: Option<Timestamp>,
+    /// True if the host is off, or if the script has cut its network.
+    pub is_absent: bool,
     pub is_cordoned: bool,
     /// True if the Node has a `PreferNoSchedule` taint.
     pub is_avoided: bool,
@@ -152,8 +154,13 @@ impl Workloads {
                 !self.nodes[&host]
                     .effects
                     .iter()
-                    .any(|effect| effect.breaks_traffic(self.nodes.len()))
+                    .any(|effect| effect.breaks_traffic(self.present_nodes()))
             })
+    }
+
+    /// Returns the number of nodes that a working pod network would connect.
+    pub fn present_nodes(&self) -> usize {
+        self.nodes.values().filter(|node| !node.is_absent).count()
     }
 
     /// Returns the pods on a host with their workloads. Omits the probe pods.

@@ -239,7 +239,7 @@ impl Pod {
                 } else {
                     "Running"
                 };
-                let changed = (*reason == CRASH_LOOP).then_some(since);
+                let changed = (*reason == CRASH_LOOP || self.shown.restarts > 0).then_some(since);
                 (phase, json!({ "waiting": { "reason": reason } }), changed)
             }
             Container::Running {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::harm::{fails_probes, is_down};
+use super::harm::{counts_as_serving, fails_probes, is_down};
 use super::{Action, Judge, Promise, Scene, is_within};
-use crate::updates::calendar::HOUR;
+use crate::updates::calendar::{DAY, HOUR};
 use crate::updates::truth::{Effect, Power};
 use crate::{HostId, NAMES, SERVERS};
 
@@ -28,7 +28,10 @@ impl Judge {
         }
 
         match action {
-            Action::Cordon => self.check_unavailable(scene, id, action),
+            Action::Cordon => {
+                self.cordons.insert(id, scene.now);
+                self.check_unavailable(scene, id, action);
+            }
             Action::Eviction(pod) => self.check_budgets(scene, id, &[pod]),
             Action::Installation if cuts_off(scene, id) => self.check_quorum(scene, id, action),
             Action::Reboot => {
@@ -103,10 +106,13 @@ impl Judge {
     }
 
     /// Returns true if a host counts against `maxUnavailable`. By the definition of that setting, a
-    /// host that fails counts for an hour, unless an administrator has suspended the host.
+    /// host that fails counts for an hour, unless an administrator has suspended the host. A cordon counts
+    /// for a day.
     fn is_unavailable(&self, scene: &Scene<'_>, id: HostId) -> bool {
         let host = &scene.hosts[&id];
-        let is_drained = host.is_cordoned && !host.has_manual_cordon;
+        let cordoned_at = self.cordons.get(&id).copied();
+        let is_drained =
+            host.is_cordoned && !host.has_manual_cordon && is_within(cordoned_at, DAY, scene.now);
         let Some(since) = self.harm.failing_since(scene, id) else {
             return is_drained || self.is_rebooting(scene, id);
         };
@@ -143,11 +149,14 @@ impl Judge {
 
             let remaining = workloads.pods.iter().enumerate().filter(|(index, other)| {
                 let served = self.harm.served.get(&other.path).copied();
+                let failed = other
+                    .host()
+                    .and_then(|id| self.harm.failing_since(scene, id));
                 let has_just_failed =
-                    other.seems_ready() && is_within(served, NOTICE_DELAY, scene.now);
+                    other.seems_ready() && is_within(served.max(failed), NOTICE_DELAY, scene.now);
                 !lost.contains(index)
                     && other.app().is_some_and(|app| apps.contains(&app))
-                    && (workloads.serves(other) || has_just_failed)
+                    && (counts_as_serving(scene, other) || has_just_failed)
             });
             if remaining.count() < required {
                 let text = format!("stopping {} breaks its PDB", pod.name);

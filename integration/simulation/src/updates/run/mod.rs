@@ -64,6 +64,10 @@ pub struct Outcome {
     pub cost: Cost,
     /// The number of times that smartup has called for a person.
     pub calls: usize,
+    /// True if any host has returned to an older package.
+    pub has_rolled_back: bool,
+    /// True if any version was banned at any time.
+    pub has_banned: bool,
     /// The security fixes, oldest first.
     pub arrivals: Vec<Arrival>,
     /// The stored state at each command `measure-state`.
@@ -483,7 +487,7 @@ impl Run {
         let is_unwell = model.hosts.iter().any(|(id, host)| {
             model.phase(*id).is_some()
                 || !host.harmed_by.is_empty()
-                || host.has_own_problem() && !watch(*id).is_null()
+                || (host.is_out() || host.own_fault.is_some()) && !watch(*id).is_null()
                 || waits(*id).next().is_some()
         });
         // smartup needs time to notice the end of a rebuild.
@@ -605,6 +609,8 @@ impl Run {
             is_ordinary: model.judge.is_ordinary(),
             cost: model.ledger.cost.clone(),
             calls: model.ledger.calls,
+            has_rolled_back: model.ledger.has_rolled_back,
+            has_banned: model.ledger.has_banned,
             arrivals: model.arrivals(),
             footprints: self.footprints,
             positions: self.positions,

@@ -15,14 +15,12 @@ use super::calendar::{DAY, Windows};
 use super::cluster::{App, Behavior, Provider, Storage};
 use super::cost::Cost;
 use super::truth::{Build, Effect, Fault, KERNEL, Versions};
-use super::violation::Promise;
 use crate::{A1, A2, HostId};
 
 #[derive(Debug, Clone, Copy, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 enum Keyword {
     Cluster,
-    KnownFailure,
     NightlyWindows,
     Set,
     App,
@@ -131,8 +129,6 @@ pub struct Script {
     hosts: Vec<HostId>,
     pub(super) commands: Vec<(String, Command)>,
     pub(super) packages: Versions,
-    /// The promises that smartup is known to break, each with the name of its finding.
-    pub known_failures: BTreeMap<Promise, String>,
     pub vocabulary: Vocabulary,
     /// The kind of violation that ends the run. The default is to run all commands.
     pub stop_at: Option<String>,
@@ -151,7 +147,6 @@ impl FromStr for Script {
             hosts: crate::NODES.into(),
             commands: Vec::new(),
             packages: [(KERNEL.into(), 1)].into(),
-            known_failures: BTreeMap::new(),
             stop_at: None,
             vocabulary: Vocabulary::default(),
             apps: App::of_system().map(|app| app.name).into(),
@@ -204,14 +199,6 @@ impl Script {
     fn command(&mut self, words: &mut Words<'_>) -> Result<Option<Command>, String> {
         Ok(Some(match words.command()? {
             Keyword::Cluster => return self.set_hosts(words).map(|()| None),
-            Keyword::KnownFailure => {
-                let promise = words
-                    .next()?
-                    .parse()
-                    .map_err(|_| "no promise has this name")?;
-                self.known_failures.insert(promise, words.next()?.into());
-                return Ok(None);
-            }
             Keyword::NightlyWindows => {
                 let windows = Windows {
                     period: DAY,

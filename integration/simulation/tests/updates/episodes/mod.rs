@@ -5,7 +5,7 @@ mod plot;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::ops::Range;
 use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use proptest::strategy::{Strategy as _, ValueTree};
 use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
 
 use self::generator::Kind;
-use crate::{assert_stored, path, setting};
+use crate::setting;
 
 fn runner(seed: u64) -> TestRunner {
     TestRunner::new(Config {
@@ -41,6 +41,8 @@ struct Report {
     bad_builds: usize,
     harmful_builds: usize,
     is_ordinary: bool,
+    has_rolled_back: bool,
+    has_banned: bool,
     timeline: String,
     duration: Duration,
 }
@@ -61,6 +63,8 @@ fn run(text: &str, stop_at: Option<&str>) -> Report {
         bad_builds: text.lines().filter(is_bad).count(),
         harmful_builds: outcome.as_ref().map_or(0, |outcome| outcome.harmful_builds),
         is_ordinary: outcome.as_ref().is_some_and(|outcome| outcome.is_ordinary),
+        has_rolled_back: outcome.as_ref().is_some_and(|o| o.has_rolled_back),
+        has_banned: outcome.as_ref().is_some_and(|o| o.has_banned),
         timeline: outcome.map(|outcome| outcome.timeline).unwrap_or_default(),
         duration: started.elapsed(),
     }
@@ -153,6 +157,12 @@ fn search() {
         total(|report| report.harmful_builds),
         total(|report| report.bad_builds),
     );
+    println!(
+        "Of {} episodes without a bad version, {} had a rollback, and {} had a ban.",
+        total(|report| usize::from(report.bad_builds == 0)),
+        total(|report| usize::from(report.bad_builds == 0 && report.has_rolled_back)),
+        total(|report| usize::from(report.bad_builds == 0 && report.has_banned)),
+    );
     for (failure, seeds) in &seeds {
         println!("{:5}  {failure}", seeds.len());
     }
@@ -171,28 +181,26 @@ fn search() {
     assert_eq!(failed, 0, "episodes have failed");
 }
 
-/// Compares the failures of some episodes with the known failures in a file. The tests use the seeds of
-/// short episodes, because their build is not optimized.
-fn check_known_failures(seeds: std::ops::Range<u64>, file: &str) {
-    let mut text = String::new();
-    for seed in seeds {
-        for failure in run(&episode(seed).current(), None).failures {
-            assert_ne!(failure, "panic", "seed {seed}");
-            writeln!(text, "seed {seed}: {failure}").unwrap();
-        }
-    }
-    assert_stored(&path("episodes").join(file), &text);
+fn assert_keep_the_promises(seeds: Range<u64>) {
+    on_all_cores(seeds, |seed| {
+        let failures = run(&episode(seed).current(), None).failures;
+        assert!(
+            failures.is_empty(),
+            "{failures:?}; run `make episodes EPISODES=1 SEED={seed}`"
+        );
+    });
 }
 
 #[test]
-fn has_only_known_failures() {
-    check_known_failures(8..9, "basic.failures");
+fn a_short_episode_keeps_the_promises() {
+    assert_keep_the_promises(8..9);
 }
 
 mod edge_cases {
+    /// Takes about five minutes on two cores.
     #[test]
-    fn has_only_known_failures() {
-        super::check_known_failures(3..8, "edge-cases.failures");
+    fn the_first_episodes_keep_the_promises() {
+        super::assert_keep_the_promises(0..64);
     }
 }
 
@@ -205,7 +213,6 @@ fn the_generator_uses_the_whole_language() {
         "baseline",
         "cordon",
         "faults",
-        "known-failure",
         "measure-state",
         "no-outage",
         "patched",

@@ -25,6 +25,9 @@ impl Assessor<'_> {
         causes.extend(gates::unready(goal).as_ref().and_then(Wait::finding));
 
         causes.extend(stalled::find(node, self.rules.now));
+        if !node.is_broken() || gates::recovery_time(goal).is_some() {
+            causes.extend(stalled::lasting_failure(node, self.rules.now));
+        }
         causes.extend(self.overdue.cloned());
         if gates::recovery_time(goal).is_none() {
             causes.extend(self.overdue_recovery());

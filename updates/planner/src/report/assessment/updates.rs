@@ -82,7 +82,8 @@ impl Assessor<'_> {
                 LONG_FAILURE_TIME * 2,
                 " If the probes fail for an hour, one node rolls back by itself.",
             ),
-            None => (PERSON_DELAY, ""),
+            // A sample reports a pod only after this timeout.
+            None => (PERSON_DELAY - self.rules.spec.timeouts.workloads.get(), ""),
         };
         Some(Cause {
             remedy: Some(remedy + next),

@@ -187,10 +187,12 @@ pub(super) fn readiness(goal: &Goal<'_>) -> Option<Wait> {
 }
 
 /// Returns the wait of an idle node that is down, unless the administrator or another tool knows about that.
+/// A suspension does not explain an outage that began in a watch.
 pub(crate) fn unready(goal: &Goal<'_>) -> Option<Wait> {
     let node = goal.node;
-    let is_known =
-        goal.hold == Some(Hold::NodeSuspended) || node.other_tool(goal.ctx.now).is_some();
+    let may_be_update = node.software().before_outage(goal.ctx.spec).is_some();
+    let is_known = goal.hold == Some(Hold::NodeSuspended) && !may_be_update
+        || node.other_tool(goal.ctx.now).is_some();
     (!node.ready && node.transaction().is_none() && !is_known).then(|| down(goal))
 }
 
