@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use config::PortProtocol;
 use system::{Error, Machine, Result};
 
 use crate::binaries::find_binary;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the ports in the configuration of sshd, and the server port of the current SSH session.
-/// The port of the session can differ if sshd uses a socket unit, or if the configuration has
-/// changed since the login.
+/// Returns the ports in the configuration of sshd, the ports on which sshd listens, and the server port of the
+/// current SSH session. These ports can differ if sshd has a socket unit or the flag `-p`, or if the configuration
+/// has changed since the login.
 ///
 /// # Errors
 /// Refuses if sshd is installed but reports no port, unless this process runs in an SSH session. A
@@ -23,17 +24,29 @@ pub(crate) async fn ssh_ports(machine: &Machine) -> Result<BTreeSet<u16>> {
         return Ok(session.into_iter().collect());
     };
 
-    match (query_sshd(machine, &sshd).await, session) {
-        (Ok(ports), _) => Ok(ports.into_iter().chain(session).collect()),
+    let mut ports = match (query_sshd(machine, &sshd).await, session) {
+        (Ok(ports), _) => ports.into_iter().chain(session).collect(),
         (Err(error), Some(port)) => {
             tracing::warn!(
                 "{}; assuming port 22 and the port of this session",
                 error.chain()
             );
-            Ok(BTreeSet::from([22, port]))
+            BTreeSet::from([22, port])
         }
-        (Err(error), None) => Err(error),
+        (Err(error), None) => return Err(error),
+    };
+
+    // The forwarding of X11 listens on the loopback interface.
+    for listener in system::listeners(machine)? {
+        if listener.protocol == PortProtocol::Tcp
+            && !listener.address.is_loopback()
+            && !ports.contains(&listener.port)
+            && listener.is_used_by(machine, "sshd")
+        {
+            ports.insert(listener.port);
+        }
     }
+    Ok(ports)
 }
 
 async fn query_sshd(machine: &Machine, sshd: &str) -> Result<BTreeSet<u16>> {
@@ -54,7 +67,9 @@ fn unknown_ports(problem: &str) -> Error {
     Error::refused(format!(
         "cannot determine the SSH ports, which the firewall must not block: `sshd -T` {problem}"
     ))
-    .hint("check the output of `sshd -T`, or run smartup in an SSH session")
+    .hint(
+        "start the SSH server and check the output of `sshd -T`, or run smartup in an SSH session",
+    )
 }
 
 /// Parses the ports from the `Port` and `ListenAddress` lines in the output of `sshd -T`. Before

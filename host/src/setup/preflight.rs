@@ -56,23 +56,14 @@ impl HostSetup {
             .0
             .extend(k3s::check_data_mounts(&self.planned, host, &mount_points)?);
 
-        let rules = self.membership.firewall_rules(&self.planned);
         let unit = k3s::paths::unit(&self.planned, self.membership.role);
         let kubelet_runs = self.planned.is_adopted() && host.systemd.is_running(&unit).await?;
 
         // Run the checks concurrently, because one check waits for VRRP advertisements.
-        let (
-            k3s_findings,
-            version_findings,
-            cgroup_finding,
-            firewall_findings,
-            keepalived_findings,
-            cluster_findings,
-        ) = tokio::join!(
+        let (k3s_findings, version_findings, cgroup_finding, keepalived_findings, cluster_findings) = tokio::join!(
             k3s::preflight(&self.planned, host, &self.k3s),
             self.check_version(),
             k3s::check_cgroups(&self.planned, &self.k3s, &self.source),
-            firewall::preflight(host, &rules),
             async {
                 match &self.keepalived {
                     Some(settings) => keepalived::preflight(host, settings).await,
@@ -91,6 +82,7 @@ impl HostSetup {
 
         // A joining node has only now learned the network of the cluster.
         checks.0.push(self.check_overlap(host));
+        let firewall_findings = self.check_firewall(host).await;
         let source = check_source_address(&self.planned, &host.facts, &self.membership, &self.k3s);
         checks.0.push(Box::pin(source).await?);
 
@@ -146,6 +138,10 @@ impl HostSetup {
             files.push((daemon::BINARY_PATH.into(), Box::new(step)));
         }
         Ok(files)
+    }
+
+    async fn check_firewall(&self, host: &Host) -> Vec<PreflightFinding> {
+        firewall::preflight(host, &self.membership.firewall_rules(&self.planned)).await
     }
 
     fn check_overlap(&self, host: &Host) -> PreflightFinding {
@@ -206,6 +202,7 @@ impl HostSetup {
         let has_new_network = self.membership.network() != network;
         if has_new_network {
             findings.push(self.check_overlap(host));
+            findings.extend(self.check_firewall(host).await);
         }
         self.network_changed |= has_new_network
             || self.membership.cni != cni

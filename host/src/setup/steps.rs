@@ -109,6 +109,8 @@ impl HostSetup {
                 start.append(kernel.plan()?);
             }
             start.push(self.membership.write_step()?);
+            let repeated = k3s::plan(&self.planned, host, &self.k3s, &self.source).await?;
+            start.append(repeated.files);
             start.append(firewall::plan(host, &rules).await?);
             start.append(self.payload_plan(host).await?);
         }

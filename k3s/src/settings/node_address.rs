@@ -7,11 +7,14 @@ use system::{Error, Result};
 use crate::EffectiveSettings;
 
 /// The settings with addresses of a node: a k3s key, and the prefix of the relevant items.
-const SETTINGS: [(&str, &str); 5] = [
+const SETTINGS: [(&str, &str); 8] = [
     ("node-ip", ""),
     ("node-external-ip", ""),
     ("advertise-address", ""),
+    ("bind-address", ""),
     ("kubelet-arg", "node-ip="),
+    ("kubelet-arg", "address="),
+    ("kube-apiserver-arg", "bind-address="),
     ("kube-apiserver-arg", "advertise-address="),
 ];
 
@@ -61,6 +64,7 @@ mod tests {
             "--node-ip=fd00::11,10.0.0.10",
             "--node-external-ip=10.0.0.10",
             "--advertise-address=10.0.0.10",
+            "--bind-address=10.0.0.10",
             "--kubelet-arg=node-ip=10.0.0.10,fd00::11",
             "--kube-apiserver-arg=--advertise-address=10.0.0.10",
         ] {

@@ -35,7 +35,16 @@ impl Listener {
     ///
     /// This function scans the open files of all processes, so filter the listeners first.
     pub fn process_name(&self, machine: &Machine) -> String {
-        socket_owner(&machine.fs, self.inode).unwrap_or_else(|| "an unknown process".to_owned())
+        socket_owners(&machine.fs, self.inode).next().map_or_else(
+            || "an unknown process".to_owned(),
+            |(pid, name)| format!("{name} (pid {pid})"),
+        )
+    }
+
+    /// Returns true if a process with the command name `name` has the socket open. systemd shares the socket of a
+    /// socket unit with the service.
+    pub fn is_used_by(&self, machine: &Machine, name: &str) -> bool {
+        socket_owners(&machine.fs, self.inode).any(|(_, owner)| owner == name)
     }
 }
 
@@ -119,19 +128,23 @@ fn parse_listener(row: &str, protocol: PortProtocol) -> Option<Listener> {
     })
 }
 
-fn socket_owner(fs: &FileSystem, inode: u64) -> Option<String> {
+/// Returns the ID and the command name of each visible process that has a socket open.
+fn socket_owners(fs: &FileSystem, inode: u64) -> impl Iterator<Item = (u32, String)> {
     let socket = format!("socket:[{inode}]");
-    fs.entries("/proc").ok()?.into_iter().find_map(|path| {
-        let pid: u32 = path.file_name()?.to_str()?.parse().ok()?;
-        let owns = fs.entries(path.join("fd")).ok()?.iter().any(|fd| {
-            fs.read_link(fd)
-                .is_ok_and(|target| target == Path::new(&socket))
-        });
-        owns.then(|| {
-            let name = fs.read_to_string(path.join("comm")).unwrap_or_default();
-            format!("{} (pid {pid})", name.trim())
+    fs.entries("/proc")
+        .into_iter()
+        .flatten()
+        .filter_map(move |path| {
+            let pid: u32 = path.file_name()?.to_str()?.parse().ok()?;
+            let owns = fs.entries(path.join("fd")).ok()?.iter().any(|fd| {
+                fs.read_link(fd)
+                    .is_ok_and(|target| target == Path::new(&socket))
+            });
+            owns.then(|| {
+                let name = fs.read_to_string(path.join("comm")).unwrap_or_default();
+                (pid, name.trim().to_owned())
+            })
         })
-    })
 }
 
 #[cfg(test)]
@@ -170,6 +183,19 @@ mod tests {
         let mapped = "0000000000000000FFFF00000100007F";
         assert_eq!(parse(mapped).unwrap(), "127.0.0.1");
         assert_eq!(parse("0100007"), None);
+    }
+
+    #[test]
+    fn a_socket_is_used_only_by_its_process() {
+        let machine = Machine::local();
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let expected = (tcp.local_addr().unwrap().port(), PortProtocol::Tcp);
+        let mut all = listeners(&machine).unwrap().into_iter();
+        let socket = all.find(|s| (s.port, s.protocol) == expected).unwrap();
+
+        let name = std::fs::read_to_string("/proc/self/comm").unwrap();
+        assert!(socket.is_used_by(&machine, name.trim()));
+        assert!(!socket.is_used_by(&machine, "sshd"));
     }
 
     #[test]
