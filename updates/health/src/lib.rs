@@ -287,14 +287,15 @@ impl HealthGate {
         if let (Some(baseline), false) = (baseline, is_comparison) {
             let unready = local.iter().filter(|(_, pod)| pod.unready.is_some());
             owners.extend(unready.map(|(owner, _)| owner.clone()));
-            owners.extend(baseline.failing_workloads.iter().cloned());
+            owners.extend(baseline.applications.iter().cloned());
         }
         owners.retain(|owner| !queries::is_excluded(owner, excluded));
         let (workloads, failed_queries) =
             queries::workloads(client, &self.node, owners, &local, now).await;
 
-        let failing_pods =
-            compare::failing_pods(local, &workloads, spec.timeouts.workloads.get(), now);
+        let timeout = spec.timeouts.workloads.get();
+        let failing_pods = compare::failing_pods(local, &workloads, timeout, now);
+        let outages = compare::outages(&workloads, timeout, now);
 
         let mut snapshot = Snapshot {
             node: node_state(&node, csi.as_ref()),
@@ -305,6 +306,7 @@ impl HealthGate {
             network_policies: None,
             workloads,
             failing_pods,
+            outages,
             failed_queries,
         };
 

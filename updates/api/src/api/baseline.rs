@@ -41,9 +41,10 @@ pub struct Baseline {
     pub capacities: BTreeMap<String, u64>,
     /// Workloads that had ready pods on the node.
     pub workloads: Vec<WorkloadBaseline>,
-    /// Workloads without any ready pod, whose pods had been failing on the node.
+    /// Workloads of which a watch reports an outage, wherever their pods run now. Until the watch starts, the list
+    /// has only the workloads that had no ready pod, and a failing pod on the node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub failing_workloads: BTreeSet<WorkloadName>,
+    pub applications: BTreeSet<WorkloadName>,
 }
 
 /// State of a workload before an update.
@@ -95,7 +96,7 @@ impl Baseline {
             skipped_probes: Vec::new(),
             skipped_checks: None,
             reboot_blocked: false,
-            failing_workloads: BTreeSet::new(),
+            applications: BTreeSet::new(),
             network_policies: String::new(),
             faults: Vec::new(),
             capacities: BTreeMap::new(),

@@ -89,7 +89,7 @@ impl Snapshot {
                 .filter_map(record_workload)
                 .filter(|workload| !workload.pods.is_empty())
                 .collect(),
-            failing_workloads: self
+            applications: self
                 .workloads
                 .iter()
                 .filter(|workload| super::workloads::is_down(workload))

@@ -24,4 +24,4 @@ pub use snapshot::{
     Workload, WorkloadSpec,
 };
 pub use startup::{StartStage, Startup};
-pub(crate) use workloads::failing_pods;
+pub(crate) use workloads::{failing_pods, outages};

@@ -101,16 +101,17 @@ fn other_findings(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Problem> {
             .filter_map(|(before, now)| workloads::check_ready(before, now)),
     );
 
-    // A drain can have moved a failing workload to a node that is not watched.
-    for workload in &snapshot.workloads {
-        if baseline.failing_workloads.contains(&workload.name) && workloads::is_down(workload) {
-            findings.push(Problem::unknown(&workload.name, "no pod is ready"));
-        }
+    let failing = snapshot.failing_pods.iter().filter(|(owner, pod)| {
+        !owner.is_daemon_set() && pod.startup.failing_since >= Some(baseline.at.0)
+    });
+    for (owner, pod) in failing.clone() {
+        findings.push(Problem::unknown(owner, pod.describe()));
     }
 
-    for (owner, pod) in &snapshot.failing_pods {
-        if !owner.is_daemon_set() && pod.startup.failing_since >= Some(baseline.at.0) {
-            findings.push(Problem::unknown(owner, pod.describe()));
+    // A drain can have moved a workload to a node that is not watched.
+    for name in &snapshot.outages {
+        if baseline.applications.contains(name) && failing.clone().all(|(owner, _)| owner != name) {
+            findings.push(Problem::unknown(name, "no pod is ready"));
         }
     }
     findings

@@ -21,6 +21,8 @@ pub struct Snapshot {
     pub workloads: Vec<Workload>,
     /// Pods on the node that have failed for longer than `timeouts.workloads`, each with its workload.
     pub failing_pods: Vec<(WorkloadName, PodState)>,
+    /// Workloads without a ready pod on any node, apart from slow starts and from recent failures.
+    pub outages: Vec<WorkloadName>,
     /// Workloads whose state is unknown.
     pub failed_queries: Vec<FailedQuery>,
     /// True if the update changes the node in ways that are reverted only with the uncordon:

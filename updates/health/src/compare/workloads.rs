@@ -238,6 +238,26 @@ pub(crate) fn failing_pods(
     local
 }
 
+/// Returns the workloads that have neither a ready nor a starting pod. A pod that has worked must have been failing
+/// for `timeout`, as in [`failing_pods`]. The replacement of a pod continues the outage.
+pub(crate) fn outages(
+    workloads: &[Workload],
+    timeout: jiff::SignedDuration,
+    now: jiff::Timestamp,
+) -> Vec<WorkloadName> {
+    let is_recent = |at: jiff::Timestamp| now.duration_since(at) <= timeout;
+    let is_excused = |pod: &PodState| {
+        let has_just_failed = pod.startup.failing_since.is_some_and(is_recent);
+        pod.is_starting || has_just_failed && !is_recent(pod.created)
+    };
+
+    workloads
+        .iter()
+        .filter(|workload| is_down(workload) && !workload.pods.iter().any(is_excused))
+        .map(|workload| workload.name.clone())
+        .collect()
+}
+
 /// Returns true if the pods of a workload have left the node, and no pod is ready yet.
 pub(super) fn is_down_after_eviction(before: &WorkloadBaseline, now: &Workload) -> bool {
     is_down(now) && now.local_pods().all(|pod| is_replacement(pod, before))

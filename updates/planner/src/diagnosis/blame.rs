@@ -111,6 +111,11 @@ impl Case {
         !self.candidates.is_empty() && self.failure.aftermath != Aftermath::WorkloadBroken
     }
 
+    /// Returns true if the next trial may start, regardless of maintenance windows.
+    pub(crate) fn is_due(&self, now: Timestamp) -> bool {
+        !self.awaits_rollback() && self.trial_time().is_some_and(|at| at <= now)
+    }
+
     /// Returns the earliest time of the next trial, or `None` if no trial follows.
     pub(crate) fn trial_time(&self) -> Option<Timestamp> {
         match self.ruling {

@@ -24,17 +24,33 @@ pub(super) fn next_part(
     diagnosis: &Diagnosis,
     rules: &UpdateFilter<'_>,
 ) -> Vec<PackageId> {
-    let replaced = replaced_builds(node, case, rules);
-    let mut builds = installable_builds(node, case, diagnosis, &replaced);
+    let remaining = |case: &Case| {
+        installable_builds(node, case, diagnosis, &replaced_builds(node, case, rules))
+    };
 
-    // A replaced version can be the cause. A trial that takes days then tests all others at once.
-    let is_left = |package: &PackageId| builds.iter().any(|build| build.name == *package);
-    let mut candidates = case.candidates.iter().filter_map(Version::os_package);
-    let may_be_rid_of_cause = case.is_slow() && !candidates.all(is_left);
+    // A replaced version can be the cause. A trial that takes days then tests all that is left at once.
+    let may_be_rid_of_cause = |case: &Case| {
+        let builds = remaining(case);
+        let is_left = |package: &PackageId| builds.iter().any(|build| build.name == *package);
+        let mut candidates = case.candidates.iter().filter_map(Version::os_package);
+        case.is_slow() && (case.failure.period.inherited || !candidates.all(is_left))
+    };
+    if may_be_rid_of_cause(case) {
+        let builds = diagnosis
+            .experiments
+            .iter()
+            .filter(|experiment| experiment.node() == Some(node.name()))
+            .map(|experiment| &experiment.case)
+            .filter(|other| other.is_due(rules.now) && may_be_rid_of_cause(other))
+            .flat_map(remaining);
+        let packages: BTreeSet<_> = builds.map(|build| build.name.clone()).collect();
+        return packages.into_iter().collect();
+    }
+
+    let mut builds = remaining(case);
 
     // Only the same trial can confirm a result that concerns the host or a workload.
     let divides = !case.candidates.is_empty()
-        && !may_be_rid_of_cause
         && matches!(
             case.failure.aftermath,
             Aftermath::RollbackHelped | Aftermath::Inconclusive

@@ -30,9 +30,7 @@ pub(crate) fn due_trial(
     // The oldest case has the versions that a later failure has left behind, so those go first.
     cases_of(node, diagnosis)
         .into_iter()
-        .filter(|case| {
-            !case.awaits_rollback() && case.trial_time().is_some_and(|at| at <= rules.now)
-        })
+        .filter(|case| case.is_due(rules.now))
         .find_map(|case| {
             let trial = next_trial(node, case, diagnosis, input, rules)?;
             if !is_approved(&trial, node, rules) {

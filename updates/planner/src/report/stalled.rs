@@ -2,7 +2,7 @@
 //! progress, because an interrupted package manager can leave the host broken.
 
 use jiff::Timestamp;
-use updates_api::api::{Reason, Work};
+use updates_api::api::{Change, Reason, Work};
 
 use crate::input::NodeInput;
 use crate::node_status::Cause;
@@ -23,6 +23,15 @@ pub(super) fn lasting_failure(node: &NodeInput<'_>, now: Timestamp) -> Option<Ca
         None if t.work == Work::Trial => "a trial has not ended",
         None => return None,
     };
+
+    // The installation of a corrected version continues the alarm of a `Broken` node.
+    if t.periods
+        .iter()
+        .any(|period| period.change == Change::Repair)
+    {
+        return Some(Cause::new(Reason::Broken, cause).needs_action(true));
+    }
+
     let message = format!("the node has been disrupted for almost two hours: {cause}");
     Some(Cause {
         remedy: Some(format!(

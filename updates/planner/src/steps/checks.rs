@@ -1,5 +1,6 @@
 //! The steps that decide whether a node is fit to serve: `Verifying`, `Confirming` and `Recovering`.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
     Change, DrainMode, FollowUp, Outcome, PeriodResult, Phase, Reason, RollbackOutcome, Step,
     TrialBootState, UpdateFailure, UpdateTransaction,
@@ -11,6 +12,7 @@ use super::timing::{HISTORY_TIMEOUT, settle_time};
 use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, route, store, wait_until};
 use crate::input::JobState;
 use crate::plan::{NextStep, PlanAction};
+use crate::watch::PERSON_DELAY;
 
 impl ActiveUpdate<'_, '_> {
     pub(super) fn on_verifying(&self) -> NextStep {
@@ -150,6 +152,10 @@ impl ActiveUpdate<'_, '_> {
             return self.next_step(t.clone());
         }
 
+        if let Some(t) = self.with_time_to_start() {
+            return store(t);
+        }
+
         // An alert is no evidence against the update, but the next node is a canary again.
         let alert = if t.failure.is_none()
             && self
@@ -192,6 +198,23 @@ impl ActiveUpdate<'_, '_> {
             }
             _ => self.continue_checks(),
         }
+    }
+
+    /// Returns the transaction with a later deadline if a pod is still starting after half of the timeout. A slow
+    /// start is neither a failure nor a pass, and the pod needs time to become ready afterwards.
+    fn with_time_to_start(&self) -> Option<UpdateTransaction> {
+        let (t, timeout) = (self.transaction, self.ctx.spec.timeouts.workloads.get());
+        let is_waiting = matches!(self.node.health, Some(HealthResult::Waiting(_)));
+        if !is_waiting || !self.is_overdue_by(-timeout / 2) || self.time_in_phase() >= PERSON_DELAY
+        {
+            return None;
+        }
+
+        let deadline = t.deadline.as_ref()?.0.checked_add(timeout / 2).ok()?;
+        Some(UpdateTransaction {
+            deadline: Some(Time(deadline)),
+            ..t.clone()
+        })
     }
 
     /// Returns the next step for a check that keeps failing. The pods leave the node at once, and

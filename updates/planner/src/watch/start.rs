@@ -82,8 +82,8 @@ pub(crate) fn after_transaction(
         hold,
         baseline: if degraded_since.is_some() {
             previous_baseline.map(|mut baseline| {
-                let failing = t.baseline.iter().flat_map(|own| &own.failing_workloads);
-                baseline.failing_workloads.extend(failing.cloned());
+                let failing = t.baseline.iter().flat_map(|own| &own.applications);
+                baseline.applications.extend(failing.cloned());
                 baseline
             })
         } else if is_probed {
@@ -198,13 +198,20 @@ pub(super) fn length(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> SignedD
         .max(soak_time.unwrap_or_default())
 }
 
-/// Returns `baseline` without the applications. A probe or a pod that has failed since the `previous`
-/// baseline still counts.
+/// Returns `baseline` with only the names of the applications. A probe, a pod or an application that has failed
+/// since the `previous` baseline still counts.
 fn node_part(mut baseline: Baseline, previous: Option<Baseline>) -> Baseline {
+    let watched = previous.as_ref().map(|previous| &previous.applications);
     baseline
+        .applications
+        .retain(|failing| watched.is_some_and(|watched| watched.contains(failing)));
+
+    let working = baseline
         .workloads
-        .retain(|workload| workload.owner.is_daemon_set());
-    baseline.failing_workloads.clear();
+        .extract_if(.., |workload| !workload.owner.is_daemon_set());
+    baseline
+        .applications
+        .extend(working.map(|workload| workload.owner));
 
     if let Some(previous) = previous {
         baseline.probes.extend(previous.probes);

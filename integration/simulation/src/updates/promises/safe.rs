@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use super::harm::{counts_as_serving, fails_probes, is_down};
 use super::{Action, Judge, Promise, Scene, is_within};
 use crate::updates::calendar::{DAY, HOUR};
+use crate::updates::cluster::Software;
 use crate::updates::truth::{Effect, Power};
 use crate::{HostId, NAMES, SERVERS};
 
@@ -54,14 +55,19 @@ impl Judge {
         }
     }
 
-    /// Only a host that cannot reach the API still protects itself.
+    /// Only a host that cannot reach the API, or cannot start its update agent, still protects itself.
     fn check_stop(&mut self, scene: &Scene<'_>, id: HostId, action: Action, started: Timestamp) {
         let Some(stop) = self.stopped_at else {
             return;
         };
 
         let is_requested = self.requests.get(&id).is_some_and(|at| *at >= stop);
-        if stop + STOP_DELAY < started && !is_requested && scene.workloads.nodes[&id].is_connected {
+        let node = &scene.workloads.nodes[&id];
+        let mut agents = scene.workloads.pods_with(Software::UpdateAgent);
+        let lacks_agent = node.effects.contains(&Effect::NewPods)
+            && !agents.any(|pod| pod.host() == Some(id) && pod.is_running());
+
+        if stop + STOP_DELAY < started && !is_requested && node.is_connected && !lacks_agent {
             let text = format!(
                 "{} on {} after the emergency stop",
                 action.name(),

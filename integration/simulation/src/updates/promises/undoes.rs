@@ -125,8 +125,22 @@ impl Judge {
             Effect::Volume if fault.needs_load => false,
             // Limit: an application that fails hours after the update is only reported.
             Effect::Application | Effect::Process | Effect::Volume if fault.delay >= HOUR => false,
+            // Limit: an intermittent fault can pass its trial.
+            Effect::Application | Effect::Process | Effect::Volume
+                if scene.builds[bad].harmless_installation.is_some() =>
+            {
+                false
+            }
             Effect::Application | Effect::Process | Effect::Volume => {
+                // Limit: the drain for a reboot can remove the only affected pod before any check.
                 let onset = host.onsets[&Source::Build(bad)];
+                if !scene.builds[bad].is_kernel()
+                    && scene.builds[bad].needs_reboot()
+                    && scene.now < onset + SPREAD_TIMEOUT
+                {
+                    return false;
+                }
+
                 let apps = &scene.workloads.apps;
                 failing_pods(scene, id).any(|pod| {
                     // Limit: the load of other pods can break a `DaemonSet` that has started well.

@@ -199,8 +199,8 @@ fn a_short_episode_keeps_the_promises() {
 mod edge_cases {
     /// Takes about five minutes on two cores.
     #[test]
-    fn the_first_episodes_keep_the_promises() {
-        super::assert_keep_the_promises(0..64);
+    fn a_fixed_set_keeps_the_promises() {
+        super::assert_keep_the_promises(500..564);
     }
 }
 

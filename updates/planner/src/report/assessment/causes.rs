@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::SignedDuration;
-use updates_api::api::{BlockCause, Drain, Reason};
+use updates_api::api::{BlockCause, Drain, Reason, Work};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::recall::Recall;
@@ -47,6 +47,13 @@ impl Assessor<'_> {
                     .iter()
                     .map(|recall| self.recall_cause(recall)),
             );
+        }
+        // The next update does not end an alarm.
+        if node
+            .transaction()
+            .is_some_and(|t| t.work == Work::Install && t.failure.is_none())
+        {
+            causes.extend(self.degradation());
         }
         if !node.is_broken() && (is_up || node.transaction().is_some()) {
             causes.extend(self.possible_blocker());

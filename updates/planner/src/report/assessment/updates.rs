@@ -58,6 +58,12 @@ impl Assessor<'_> {
             });
         }
 
+        self.degradation()
+    }
+
+    /// Returns the checks that have been failing since the node's watch.
+    pub(super) fn degradation(&self) -> Option<Cause> {
+        let (name, watch) = (self.node.name(), self.node.watch()?);
         let (checks, since) = (watch.message.as_ref()?, watch.degraded_since.as_ref()?.0);
         let (message, remedy) = match self.node.software().active().first() {
             Some(update) if watch.subject != WatchSubject::Rollback => (
@@ -82,8 +88,8 @@ impl Assessor<'_> {
                 LONG_FAILURE_TIME * 2,
                 " If the probes fail for an hour, one node rolls back by itself.",
             ),
-            // A sample reports a pod only after this timeout.
-            None => (PERSON_DELAY - self.rules.spec.timeouts.workloads.get(), ""),
+            // By default, a sample reports a pod after ten minutes.
+            None => (PERSON_DELAY - LONG_FAILURE_TIME * 2, ""),
         };
         Some(Cause {
             remedy: Some(remedy + next),
