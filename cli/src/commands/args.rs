@@ -13,7 +13,6 @@ use config::{
     ApiAddress, Endpoint, HostOptions, HostSettings, InvalidInput, JoinToken, K3sArg, K3sConfig,
     K3sMirror, K3sSource, PreflightCheck, ReleaseReference, Role, TcpPort, Timeout, Vip,
 };
-use host::removal::node::RemovalOptions;
 use host::setup::{SetupRequest, VrrpChoice};
 use k3s::ImageSources;
 use system::{Error, Machine, Result};
@@ -111,36 +110,6 @@ pub struct ConfirmArgs {
     /// Skip the confirmation prompt
     #[arg(short, long)]
     pub yes: bool,
-}
-
-/// The flags of the commands that remove a node: `leave` and `remove`.
-#[derive(Debug, Args)]
-pub struct RemovalArgs {
-    #[command(flatten)]
-    pub dry_run: DryRunArgs,
-    #[command(flatten)]
-    pub confirm: ConfirmArgs,
-    /// Continue even if the node has pods without a controller, or local volumes. These pods and
-    /// volumes are lost
-    #[arg(long)]
-    pub force: bool,
-    /// Maximum time to wait for the drain, e.g. 90s or 10m
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
-    pub timeout: Duration,
-    /// Also uninstall the packages that smartup installed on the removed host
-    #[arg(long)]
-    pub packages: bool,
-}
-
-impl RemovalArgs {
-    /// Returns the options for the node removal jobs, from `--force`, `--timeout` and `--packages`.
-    pub fn options(&self) -> RemovalOptions {
-        RemovalOptions {
-            force: self.force,
-            timeout: self.timeout,
-            packages: self.packages,
-        }
-    }
 }
 
 /// A host's role.

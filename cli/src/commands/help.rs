@@ -21,7 +21,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "reset",
         ],
     ),
-    ("Nodes", &["join", "reboot", "run", "remove", "leave"]),
+    ("Nodes", &["join", "reboot", "run", "remove"]),
     (
         "Updates",
         &[
@@ -115,7 +115,6 @@ mod tests {
           reboot          Drain and reboot nodes safely (requires the operator)
           run             Run a command on all hosts, in parallel or as a rolling operation
           remove          Remove a running or dead node from the cluster
-          leave           Remove this server from its cluster
 
         Updates:
           updates         Manage the automatic patching of the nodes

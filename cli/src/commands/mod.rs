@@ -21,7 +21,6 @@ mod image;
 mod init;
 mod join;
 mod kubeconfig;
-mod leave;
 mod local_run;
 mod man;
 mod node;
@@ -133,7 +132,6 @@ enum Command {
     Upgrade(Box<upgrade::UpgradeCommand>),
     Run(Box<run::RunCommand>),
     Reboot(reboot::RebootCommand),
-    Leave(leave::LeaveCommand),
     Remove(remove::RemoveCommand),
     Reset(reset::ResetCommand),
     Snapshot(snapshot::SnapshotCommand),
@@ -162,7 +160,6 @@ impl Command {
         match self {
             Self::Init(_) => Some("smartup init"),
             Self::Join(_) => Some("smartup join"),
-            Self::Leave(_) => Some("smartup leave"),
             Self::Node(_) => Some("smartup node"),
             Self::Daemon(_) => Some("smartup daemon"),
             Self::Handover(_) => Some("smartup handover"),
@@ -196,7 +193,6 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Upgrade(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Run(c) => c.run().boxed_local(),
         Command::Reboot(c) => c.run().boxed_local(),
-        Command::Leave(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Remove(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Reset(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Snapshot(c) => c.run(machine, cli.verbose).boxed_local(),

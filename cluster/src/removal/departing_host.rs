@@ -9,13 +9,24 @@ use crate::hosts::set::HostSet;
 use crate::removal::host_removal::DepartingHost;
 
 /// Checks the identity of all servers and of the host to remove, and returns the host to remove.
-/// `name` is a node name, an IP address, or a host from the cluster config.
+/// `name` is a node name, an IP address, or a host from the cluster config. A local run reaches only
+/// this host, and only by its node name.
 ///
 /// # Errors
 /// Returns `Refused` if an involved host belongs to another cluster.
 pub async fn find_departing_host(hosts: &dyn HostSet, name: &str) -> Result<DepartingHost> {
     let mut identifiers = vec![name.to_owned()];
     let is_departing = |host: &HostSpec| host.host.as_str().eq_ignore_ascii_case(name);
+    if let Some(local) = hosts.local()
+        && is_departing(local)
+    {
+        return Ok(DepartingHost {
+            name: local.host.as_str().to_owned(),
+            identifiers,
+            reached: Ok(local.clone()),
+        });
+    }
+
     let (involved, agents): (Vec<&HostSpec>, Vec<&HostSpec>) = hosts
         .config()
         .into_iter()

@@ -58,6 +58,8 @@ pub async fn remove_host(
     };
 
     let spec = match &host.reached {
+        // A local run reaches no other server that could take over after a failure.
+        Ok(spec) if hosts.is_local() => return leave_cluster(hosts, spec, options, reporter).await,
         Ok(spec) => spec,
         Err(error) => {
             let NodeRemoval {
@@ -81,17 +83,7 @@ pub async fn remove_host(
     let role = identity.member.as_ref().map(|member| member.role);
 
     if role == Some(Role::Server) {
-        let job = LeaveCluster(options);
-        let departure = if hosts.is_dry_run() {
-            hosts.dry_run(spec, &job).await
-        } else {
-            hosts
-                .run(spec, &job, reporter)
-                .await
-                .map(|done| [done.changes, describe_kept(name, &done.reverted)].concat())
-        };
-
-        match departure {
+        match leave_cluster(hosts, spec, options, reporter).await {
             Err(e) if e.is(ErrorReason::EtcdUnavailable) => {
                 let message = format!(
                     "{name} cannot remove itself, so another server performs the removal: {}",
@@ -139,6 +131,27 @@ pub async fn remove_host(
         changes.extend(describe_kept(name, &reverted));
     }
 
+    Ok(changes)
+}
+
+/// Makes a server remove itself from the cluster and reset its host. Returns a description of each
+/// change.
+async fn leave_cluster(
+    hosts: &dyn HostSet,
+    server: &HostSpec,
+    options: RemovalOptions,
+    reporter: &EventReporter,
+) -> Result<Vec<String>> {
+    let job = LeaveCluster(options);
+    if hosts.is_dry_run() {
+        return hosts.dry_run(server, &job).await;
+    }
+
+    let name = server.host.as_str();
+    let departure = hosts.run(server, &job, reporter).await?;
+    let mut changes = departure.changes;
+    changes.push(format!("reverted smartup's changes on {name}"));
+    changes.extend(describe_kept(name, &departure.reverted));
     Ok(changes)
 }
 

@@ -85,7 +85,8 @@ fn confirm_reset(local: &LocalHost, host: &Host, removed: bool) -> Result<()> {
     if !stays_member && Membership::load(host)?.is_some_and(|m| m.role == Role::Server) {
         text.push_str(
             "This host is a server, and a reset does not remove its etcd member.\n\
-             To remove the server from a running cluster, run `smartup leave` instead.\n",
+             To remove the server from a running cluster, run `smartup remove --local NODE` \
+             instead.\n",
         );
     }
 

@@ -113,7 +113,9 @@ pub async fn remove_node(
         return Err(Error::invalid(format!(
             "cannot remove {name}: the command is running on that node"
         ))
-        .hint("run `smartup leave` to remove this host from the cluster"));
+        .hint(format!(
+            "to remove this host from the cluster, run `smartup remove --local {name}`"
+        )));
     }
 
     let mut removal = Removal::begin(k3s, host, client, &target, name).await?;

@@ -450,7 +450,8 @@ fn check_witness_unchanged(saved: &Membership, role: Role, witness: bool) -> Res
         "cannot change this host from {current} to {requested}"
     ))
     .hint(format!(
-        "run `smartup leave` on the host, and then join the host again as {requested}"
+        "run `smartup remove --local NODE` on the host, and then join the host again as \
+         {requested}"
     )))
 }
 

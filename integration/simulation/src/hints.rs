@@ -84,7 +84,7 @@ impl World {
             ["hostnamectl", "set-hostname", name] => self.state().hosts[host].name = name.into(),
             ["systemctl", "daemon-reload"] => self.state().daemon_reload(host),
             ["mv", from, to] => std::fs::rename(disk.path(from), disk.path(to)).unwrap(),
-            ["smartup", "remove" | "leave" | "reset", ..] => {
+            ["smartup", "remove" | "reset", ..] => {
                 self.execute_removal(host, &words[1..])?;
             }
             ["kubectl", "delete", "node", name] => {

@@ -5,7 +5,7 @@ use cluster::removal::departing_host::find_departing_host;
 use cluster::removal::host_removal::remove_host;
 use cluster::removal::local_reset::reset_this_host;
 use cluster::removal::prune::REMOVAL_OPTIONS;
-use host::job::removal::{LeaveCluster, ResetHost};
+use host::job::removal::ResetHost;
 use host::removal::reset::ResetMode;
 use system::{EventReporter, Result};
 
@@ -18,14 +18,6 @@ pub async fn remove(hosts: &dyn HostSet, name: &str) -> Result<String> {
 }
 
 impl World {
-    pub async fn leave(&self, host: HostId) -> Result<()> {
-        let local = self.local(host).await?;
-        local
-            .change(&local.spec, &LeaveCluster(REMOVAL_OPTIONS))
-            .await
-            .map(drop)
-    }
-
     pub async fn reset(&self, host: HostId, mode: ResetMode) -> Result<()> {
         let job = ResetHost {
             packages: false,
@@ -36,12 +28,11 @@ impl World {
             .map(drop)
     }
 
-    /// Executes the arguments of `smartup remove`, `smartup leave` or `smartup reset`.
+    /// Executes the arguments of `smartup remove` or `smartup reset`.
     pub(crate) fn execute_removal(&self, host: HostId, args: &[&str]) -> Result<()> {
         self.run(async |w| match args {
             ["remove", "--local", name] => remove(&w.local(host).await?, name).await.map(drop),
             ["remove", "-f", _, name] => remove(&w.hosts()?, name).await.map(drop),
-            ["leave"] => w.leave(host).await,
             ["reset", .., "--removed"] => w.reset(host, ResetMode::Removed).await,
             ["reset", .., "--force"] => w.reset(host, ResetMode::Force).await,
             ["reset", "--local"] => w.reset(host, ResetMode::KeepQuorum).await,

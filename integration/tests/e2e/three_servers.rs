@@ -29,7 +29,7 @@ fn server_rejoins_as_a_witness(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
     let (h3, h4) = (lab.host("h3")?, lab.host("h4")?);
 
-    smartup_ok(h3, &["leave", "--yes"])?;
+    smartup_ok(h3, &["remove", "--local", "h3", "--yes"])?;
     wait_for_healthy_cluster(&[h1, h2], &[h4])?;
     let left = h3.sh(
         "find /var/lib/rancher /etc/rancher -type f ! -path '*/agent/images/*' 2> /dev/null || true",

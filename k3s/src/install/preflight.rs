@@ -444,8 +444,8 @@ fn check_role(k3s: &K3sHost, settings: &K3sSettings) -> Result<PreflightFinding>
         return Ok(role_refusal(
             "cannot initialize a cluster: this host has already joined a cluster".into(),
             "run `smartup join --role ROLE --join-token-file FILE` instead. To create a new \
-             cluster, first run `smartup leave`, \
-             which deletes the k3s data on this host",
+             cluster, first run `smartup remove --local NODE` with the name of this node, which \
+             deletes the k3s data on this host",
         ));
     }
     if !settings.first && first && settings.role == Role::Server {

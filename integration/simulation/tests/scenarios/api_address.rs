@@ -183,7 +183,7 @@ fn the_server_at_the_api_address_cannot_leave() {
     set_address(&world, "endpoint", address);
     world.run(World::apply).unwrap();
 
-    let error = world.execute(S1, "smartup leave").unwrap_err();
+    let error = world.execute(S1, "smartup remove --local s1").unwrap_err();
     assert_eq!(error.kind, ErrorKind::Refused, "{}", error.chain());
     assert!(world.state().node("s1").is_some());
     assert_eq!(world.state().cluster().members.len(), SERVERS.len());

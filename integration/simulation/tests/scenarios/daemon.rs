@@ -117,7 +117,7 @@ fn a_failed_move_to_a_load_balancer_keeps_the_daemon_running() {
 fn reset_removes_the_binary_and_the_filter() {
     let world = cluster_with_load_balancer();
 
-    world.execute(S2, "smartup leave").unwrap();
+    world.execute(S2, "smartup remove --local s2").unwrap();
     world.wait(5);
 
     assert!(!world.disk(S2).exists(BINARY));

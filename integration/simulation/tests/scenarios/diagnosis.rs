@@ -376,7 +376,10 @@ fn a_lost_server_is_removed_before_a_healthy_server() {
 fn the_only_server_is_reset_instead_of_removed() {
     let world = single_server();
     world.run(World::apply).unwrap();
-    let report = failure(world.execute(S1, "smartup leave"), "the only etcd member");
+    let report = failure(
+        world.execute(S1, "smartup remove --local s1"),
+        "the only etcd member",
+    );
 
     follow(&world, S1, &report, RESET);
     assert!(world.state().stored_member(S1).is_none());

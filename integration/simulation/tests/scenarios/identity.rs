@@ -463,9 +463,9 @@ fn the_hint_for_init_on_a_joined_server_leaves_the_cluster() {
         .run(async |w| init_on(w, S2, K3sConfig::default()).await)
         .unwrap_err()
         .message;
-    assert!(report.contains("`smartup leave`"), "{report}");
+    assert!(report.contains("`smartup remove --local NODE`"), "{report}");
 
-    world.execute(S2, "smartup leave").unwrap();
+    world.execute(S2, "smartup remove --local s2").unwrap();
     assert_eq!(world.state().cluster().members.len(), 2);
     assert!(!world.disk(S2).exists(k3s::paths::env(Role::Server)));
 }

@@ -181,7 +181,7 @@ fn a_local_volume_is_deleted_or_given_up() {
             .cluster_mut()
             .objects
             .put(path, volume.clone());
-        hint(world.execute(S3, "smartup leave"), remedy);
+        hint(world.execute(S3, "smartup remove --local s3"), remedy);
 
         let mut options = REMOVAL_OPTIONS;
         options.force = force;
@@ -204,11 +204,14 @@ fn a_renamed_server_leaves_under_its_original_name() {
     world.disk(S3).remove(PINNED_NAME);
     rename(&world, S3);
     world.execute(S3, "hostnamectl set-hostname s3").unwrap();
-    hint(world.execute(S3, "smartup leave"), "restart k3s");
+    hint(
+        world.execute(S3, "smartup remove --local s3"),
+        "restart k3s",
+    );
 
     world.execute(S3, "systemctl restart k3s-server").unwrap();
     world.wait(60);
-    world.execute(S3, "smartup leave").unwrap();
+    world.execute(S3, "smartup remove --local s3").unwrap();
 
     assert_eq!(world.state().cluster().members.len(), 2);
     world.assert_safe();
@@ -218,7 +221,10 @@ fn a_renamed_server_leaves_under_its_original_name() {
 fn another_server_deletes_the_node_of_a_server_that_has_left() {
     let world = World::cluster();
     world.fail(S3, Layer::Api, "DELETE /api/v1/nodes");
-    let text = hint(world.execute(S3, "smartup leave"), "run `smartup remove");
+    let text = hint(
+        world.execute(S3, "smartup remove --local s3"),
+        "run `smartup remove",
+    );
 
     follow(&world, S3, &text);
     is_removed(&world.state(), S3).unwrap();
@@ -340,11 +346,11 @@ fn a_server_joins_again_as_a_witness() {
     let world = World::cluster();
     world.edit_config(|yaml| yaml.replace(".13, role: server", ".13, role: witness"));
 
-    follow(
-        &world,
-        S3,
-        &hint(world.run(World::apply), "run `smartup leave`"),
+    let text = hint(
+        world.run(World::apply),
+        "run `smartup remove --local NODE` on the host",
     );
+    crate::diagnosis::follow(&world, S3, &text, "smartup remove");
     assert_applies(&world, &NODES);
 }
 
@@ -447,7 +453,7 @@ fn one_of_two_unfinished_first_servers_is_reset() {
 #[test]
 fn a_restore_moves_from_the_witness_to_a_server() {
     let world = damaged_cluster(S1);
-    world.execute(S3, "smartup leave").unwrap();
+    world.execute(S3, "smartup remove --local s3").unwrap();
     world.edit_config(|yaml| yaml.replace(".13, role: server", ".13, role: witness"));
     world.run(World::apply).unwrap();
     std::fs::copy(world.disk(S1).path(SNAPSHOT), world.disk(S3).path(SNAPSHOT)).unwrap();

@@ -1,4 +1,4 @@
-//! `smartup remove`, `leave`, `reset` and `apply --prune`, and the rejoin of a
+//! `smartup remove`, `reset` and `apply --prune`, and the rejoin of a
 //! reinstalled host.
 
 use cluster::apply::setup::set_up_hosts;
@@ -219,11 +219,23 @@ fn the_advice_after_a_local_removal_completes_the_removal() {
 }
 
 #[test]
+fn a_server_removes_itself_only_by_its_node_name() {
+    let world = World::cluster();
+
+    let by_address = format!("smartup remove --local {}", address(S3));
+    let refusal = world.execute(S3, &by_address).unwrap_err();
+    assert!(world.state().node("s3").is_some());
+    world.follow_hint(S3, &refusal);
+
+    is_removed(&world.state(), S3).unwrap();
+    world.assert_safe();
+}
+
+#[test]
 fn the_hints_of_a_host_that_cannot_remove_itself_work() {
     for (host, preparation, command) in [
-        (A1, "smartup status", "smartup leave"),
-        (S3, "smartup status", "smartup remove --local s3"),
-        (S1, "systemctl stop k3s-server", "smartup leave"),
+        (A1, "smartup status", "smartup remove --local a1"),
+        (S1, "systemctl stop k3s-server", "smartup remove --local s1"),
     ] {
         let world = World::cluster();
         world.execute(host, preparation).unwrap();
@@ -245,10 +257,10 @@ fn the_hint_after_an_interrupted_leave_completes_the_removal() {
     ] {
         let world = World::cluster();
         world.interrupt_at(S3, layer, change);
-        world.execute(S3, "smartup leave").unwrap_err();
+        world.execute(S3, "smartup remove --local s3").unwrap_err();
         world.wait(90);
 
-        if let Err(error) = world.execute(S3, "smartup leave") {
+        if let Err(error) = world.execute(S3, "smartup remove --local s3") {
             follow(&world, S3, &error.hint.unwrap());
         }
         is_removed(&world.state(), S3).unwrap();

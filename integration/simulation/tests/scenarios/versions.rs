@@ -60,7 +60,7 @@ fn a_server_with_an_unknown_component_does_not_leave() {
         .disk(S2)
         .write(JOURNAL, format!("{journal}{record}\n"));
 
-    let error = world.execute(S2, "smartup leave").unwrap_err();
+    let error = world.execute(S2, "smartup remove --local s2").unwrap_err();
     assert_eq!(error.kind, ErrorKind::Refused, "{error}");
     world.state().check_healthy(&NODES).unwrap();
 }

@@ -168,8 +168,8 @@ pub fn check_volumes(name: &str, volumes: &[String], force: bool) -> Result<()> 
         volumes.join(", ")
     ))
     .hint(
-        "migrate the data and delete the volumes, or run the same `smartup leave` or \
-         `smartup remove` command with --force to accept the loss",
+        "migrate the data and delete the volumes, or run the same `smartup remove` command with \
+         --force to accept the loss",
     ))
 }
 
