@@ -325,7 +325,7 @@ mod tests {
     }
 
     /// The commands that change no host, no cluster object and no kubeconfig.
-    const READ_ONLY_COMMANDS: [&str; 18] = [
+    const READ_ONLY_COMMANDS: [&str; 17] = [
         "completion",
         "config example",
         "config schema",
@@ -339,7 +339,6 @@ mod tests {
         "status",
         "support",
         "ui",
-        "updates bans",
         "updates history",
         "updates plan",
         "updates report",

@@ -112,7 +112,7 @@ fn plan_unban(
             }
             None if !is_suspect => {
                 return Err(Error::invalid(format!("{version} is not suspect"))
-                    .hint("run `smartup updates bans` to list the suspect versions"));
+                    .hint("run `smartup updates status --bans` to list the suspect versions"));
             }
             _ => {}
         }

@@ -50,7 +50,7 @@ pub(crate) async fn stop_after_restore(k3s: &K3sHost) -> Option<String> {
         Ok(false) => None,
         Ok(true) => Some(
             "suspended updates, because the snapshot lacks later bans and suspensions. Check \
-             `smartup updates bans`, and then run `smartup updates resume`"
+             `smartup updates status --bans`, and then run `smartup updates resume`"
                 .into(),
         ),
         Err(error) => Some(format!(

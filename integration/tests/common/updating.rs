@@ -242,9 +242,17 @@ impl<'a> Admin<'a> {
         .checked()
     }
 
-    /// Returns the versions that `smartup updates bans` lists in a state: `banned` or `suspect`.
+    /// Returns the versions that `smartup updates status --bans` lists in a state: `banned` or `suspect`.
     pub fn withheld(&self, state: &str) -> Result<Vec<String>> {
-        let args = ["updates", "bans", "-o", "json", "--kubeconfig", KUBECONFIG];
+        let args = [
+            "updates",
+            "status",
+            "--bans",
+            "-o",
+            "json",
+            "--kubeconfig",
+            KUBECONFIG,
+        ];
         let listed: Vec<Value> =
             serde_json::from_str(&smartup(self.control.host, &args)?.checked()?)?;
         Ok(listed

@@ -167,7 +167,7 @@ fn roll_back_a_version(admin: &Admin<'_>, host: &Host) -> Result<()> {
         preview.contains("roll back other=3 to other=2"),
         "{preview}"
     );
-    ensure!(!admin.updates(&["bans"])?.contains("other=3"));
+    ensure!(!admin.updates(&["status", "--bans"])?.contains("other=3"));
 
     admin.updates(&["suspend"])?;
     admin.updates(&["rollback", "--package", "other=3", "--yes"])?;

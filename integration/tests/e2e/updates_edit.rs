@@ -215,7 +215,7 @@ fn check_bans(host: &Host) -> Result<()> {
         .run("ban 124-1-r1 bash-4.2.46-34.vl7.x86_64 vim-minimal-8.0.1763-19.el8_6.4.x86_64")?;
     transcript.run("unban 124-1-r2")?;
     transcript.run("unban 124-1-r1 123-4-r5")?;
-    transcript.run("bans")?;
+    transcript.run("status --bans")?;
     insta::assert_snapshot!(transcript.text(), @r"
     $ ban bash-4.2.46-34.vl7.x86_64 123-4-r5
     [0] bash-4.2.46-34.vl7.x86_64 banned
@@ -236,7 +236,7 @@ fn check_bans(host: &Host) -> Result<()> {
     $ unban 124-1-r1 123-4-r5
     [0] 124-1-r1 unbanned
     123-4-r5 unbanned
-    $ bans
+    $ status --bans
     [0] ITEM                                     KIND      STATE
     bash-4.2.46-34.vl7.x86_64                package   banned
     vim-minimal-8.0.1763-19.el8_6.4.x86_64   package   banned

@@ -1,9 +1,8 @@
-//! `smartup updates ban`, `unban` and `bans`.
+//! `smartup updates ban` and `unban`.
 
 use clap::Args;
-use cluster::updates::bans::{ban, describe_bans, list_bans, unban};
+use cluster::updates::bans::{ban, unban};
 use cluster::updates::client::REQUEST_TIMEOUT;
-use jiff::Zoned;
 use system::Result;
 
 use crate::commands::api_target::ApiTargetArgs;
@@ -26,7 +25,7 @@ impl BanCommand {
 
 #[derive(Debug, Args)]
 pub struct UnbanCommand {
-    /// Banned or suspect version, as listed by `smartup updates bans`
+    /// Banned or suspect version, as listed by `smartup updates status --bans`
     #[arg(value_name = "VERSION", required = true)]
     versions: Vec<String>,
 }
@@ -35,21 +34,5 @@ impl UnbanCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
         unban(&objects, &self.versions, output::print_progress).await
-    }
-}
-
-#[derive(Debug, Args)]
-pub struct ListBansCommand {
-    #[command(flatten)]
-    format: output::FormatArgs,
-}
-
-impl ListBansCommand {
-    pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
-        let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        let bans = list_bans(&objects.read_manager().await?)?;
-        output::print_data(&bans, self.format.output, |_| {
-            describe_bans(&bans, Zoned::now().time_zone())
-        })
     }
 }

@@ -47,6 +47,9 @@ Examples:
   # Follow the progress of a rollout
   smartup updates status --watch
 
+  # List all banned and suspect versions
+  smartup updates status --bans
+
   # Print the UpdateManager of another kubeconfig context
   smartup updates status --context production -o yaml")]
     Status(WithTarget<status::UpdatesStatusCommand>),
@@ -75,12 +78,6 @@ Examples:
   # Try a kernel again that failed to boot on a node
   smartup updates unban kernel/6.12.2-amd64")]
     Unban(WithDryRun<bans::UnbanCommand>),
-    /// List the banned and the suspect versions
-    #[command(after_help = "\
-Examples:
-  # List all bans
-  smartup updates bans")]
-    Bans(WithTarget<bans::ListBansCommand>),
     /// Pause updates for the cluster or for specific nodes
     ///
     /// No new update starts until you run `smartup updates resume`. Updates in progress continue,
@@ -302,7 +299,6 @@ impl UpdatesCommand {
             UpdatesAction::Status(c) => c.command.run(&c.target).await,
             UpdatesAction::Ban(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Unban(c) => c.command.run(&c.api.into_target()).await,
-            UpdatesAction::Bans(c) => c.command.run(&c.target).await,
             UpdatesAction::Suspend(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Resume(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Check(c) => c.command.run(&c.api.into_target()).await,

@@ -3,9 +3,11 @@
 use std::io::IsTerminal as _;
 
 use clap::Args;
+use cluster::updates::bans::{describe_bans, list_bans};
 use cluster::updates::client::{REQUEST_TIMEOUT, WATCH_TIMEOUT};
 use cluster::updates::status::{read_status, watch_status};
 use cluster::updates::view::{StatusView, format_status};
+use jiff::tz::TimeZone;
 use system::Result;
 
 use crate::commands::api_target::ApiTargetArgs;
@@ -19,11 +21,14 @@ pub struct UpdatesStatusCommand {
     /// Keep running, and print the status after every change
     #[arg(short, long)]
     watch: bool,
+    /// Print the complete list of banned and suspect versions instead of the nodes
+    #[arg(long)]
+    bans: bool,
 }
 
 impl UpdatesStatusCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
-        let with_reports = self.format.output == OutputFormat::Table;
+        let with_reports = self.format.output == OutputFormat::Table && !self.bans;
 
         if self.watch {
             let objects = target.open_objects(WATCH_TIMEOUT).await?;
@@ -40,6 +45,13 @@ impl UpdatesStatusCommand {
     }
 
     fn print_status(&self, view: StatusView<'_>) -> Result<()> {
+        if self.bans {
+            let bans = list_bans(view.manager)?;
+            return output::print_data(&bans, self.format.output, |_| {
+                describe_bans(&bans, &TimeZone::system())
+            });
+        }
+
         output::print_data(&view.manager.json, self.format.output, |_| {
             format_status(view)
         })

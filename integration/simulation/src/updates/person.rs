@@ -19,9 +19,8 @@ use crate::{HostId, NAMES, State};
 
 /// The commands of `smartup updates` that a person does not run. The first three give up a fix or a node, and
 /// the next two are needless with the default settings. The others only read.
-const SKIPPED_VERBS: [&str; 10] = [
-    "ban", "rollback", "suspend", "approve", "resume", "status", "report", "history", "bans",
-    "plan",
+const SKIPPED_VERBS: [&str; 9] = [
+    "ban", "rollback", "suspend", "approve", "resume", "status", "report", "history", "plan",
 ];
 
 impl Model {

@@ -153,7 +153,7 @@ fn describe_decision(reason: StopReason, case: &Case, exposed_nodes: &[String]) 
         Some(Version::Kernel(_)) => "To skip the kernel, remove it from the hosts".to_owned(),
         Some(Version::Plan { .. }) => "Alternatively, change the Plan".to_owned(),
         _ if case.versions.len() > 1 => {
-            "To skip a version that `smartup updates bans` lists, ban it first".to_owned()
+            "To skip a version that `smartup updates status --bans` lists, ban it first".to_owned()
         }
         _ => format!("To skip the version, run `smartup updates ban {version}`"),
     };

@@ -98,7 +98,7 @@ fn suspect(goal: &Goal<'_>) -> Wait {
             TRIAL_GRACE_PERIOD,
         )
         .since(Some(own.case.failure.cause.at.0))
-        .with_remedy("To decide without a trial, see `smartup updates bans`."),
+        .with_remedy("To decide without a trial, see `smartup updates status --bans`."),
     }
 }
 
