@@ -32,7 +32,6 @@ pub fn drain_rules(drain: &DrainSettings, clock: &Clock) -> DrainRules {
         clock: clock.clone(),
         force: drain.force,
         delete_empty_dir_data: drain.delete_empty_dir_data,
-        ignore_daemon_sets: drain.ignore_daemon_sets,
         disable_eviction: drain.disable_eviction,
         grace_period_seconds: drain.grace_period_seconds,
         skip_wait_for_delete: drain

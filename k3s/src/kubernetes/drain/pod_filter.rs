@@ -72,8 +72,6 @@ pub struct DrainRules {
     /// If true (the default), pods with an emptyDir volume are evicted and the volume's data is
     /// lost. If false, such pods block the drain.
     pub delete_empty_dir_data: bool,
-    /// If true (the default), `DaemonSet` pods are skipped. If false, such pods block the drain.
-    pub ignore_daemon_sets: bool,
     /// If true, pods are deleted instead of evicted, which bypasses every `PodDisruptionBudget`.
     /// Defaults to false.
     pub disable_eviction: bool,
@@ -132,7 +130,6 @@ impl Default for DrainRules {
             clock: Clock::default(),
             force: false,
             delete_empty_dir_data: true,
-            ignore_daemon_sets: true,
             disable_eviction: false,
             grace_period_seconds: None,
             skip_wait_for_delete: None,
@@ -171,10 +168,6 @@ pub(super) enum DrainBlocker {
     /// created on another node.
     #[display("is not managed by a controller")]
     Unmanaged,
-    /// The pod blocks the drain because the pod belongs to a `DaemonSet` and
-    /// [`DrainRules::ignore_daemon_sets`] is false.
-    #[display("is managed by a DaemonSet")]
-    DaemonSet,
     /// The pod blocks the drain because the pod has an emptyDir volume, whose data would be lost.
     #[display("uses an emptyDir volume")]
     EmptyDir,
@@ -210,10 +203,6 @@ impl<'a> DrainPlan<'a> {
         let mut plan = Self::default();
         for pod in pods {
             match skip_reason(pod, initial_uids, rules) {
-                Some(SkipReason::DaemonSet) if !rules.ignore_daemon_sets => {
-                    plan.blocked
-                        .push((PodName::of_pod(pod), DrainBlocker::DaemonSet));
-                }
                 Some(reason) => plan.skipped.push((PodName::of_pod(pod), reason)),
                 None => match &pod.metadata.deletion_timestamp {
                     Some(since)

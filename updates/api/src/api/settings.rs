@@ -305,9 +305,6 @@ pub struct DrainSettings {
     /// If true, pods with `emptyDir` volumes are evicted, and the data in those volumes is lost. If
     /// false, such pods block the drain. Defaults to true.
     pub delete_empty_dir_data: bool,
-    /// If true, `DaemonSet` pods stay on the node. If false, such pods block the drain. Defaults to
-    /// true.
-    pub ignore_daemon_sets: bool,
     /// If true, pods without a controller are evicted and are not recreated. If false, such pods
     /// block the drain. Defaults to false.
     pub force: bool,
@@ -349,7 +346,6 @@ impl Default for DrainSettings {
         Self {
             grace_period_seconds: None,
             delete_empty_dir_data: true,
-            ignore_daemon_sets: true,
             force: false,
             disable_eviction: false,
             skip_wait_for_delete_timeout_seconds: None,

@@ -276,7 +276,6 @@ fn drain_settings(drain: &PlanDrain) -> Result<DrainSettings, String> {
             .delete_emptydir_data
             .or(drain.delete_local_data)
             .unwrap_or(true),
-        ignore_daemon_sets: drain.ignore_daemon_sets.unwrap_or(true),
         force: drain.force,
         disable_eviction: drain.disable_eviction,
         skip_wait_for_delete_timeout_seconds: Some(drain.skip_wait_for_delete_timeout)

@@ -120,14 +120,13 @@ fn kubectl_options_change_the_plan() {
         ..DrainRules::default()
     };
     assert_eq!(plan(&rules), (0, 1, 2, String::new()));
-    let blocked = "n/p1 is managed by a DaemonSet; n/p2 uses an emptyDir volume".to_owned();
+    let blocked = "n/p2 uses an emptyDir volume".to_owned();
     assert_eq!(
         plan(&DrainRules {
             delete_empty_dir_data: false,
-            ignore_daemon_sets: false,
             ..DrainRules::default()
         }),
-        (0, 1, 0, blocked)
+        (0, 1, 1, blocked)
     );
     let waits = |seconds| {
         plan(&DrainRules {
