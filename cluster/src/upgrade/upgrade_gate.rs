@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use system::{Context as _, Error, Result, RetryPolicy, RunEvent};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use updates_api::api::{UpdateManager, UpdateManagerSpec};
+use updates_api::api::{PhaseTimeouts, UpdateManager, UpdateManagerSpec};
 use updates_api::names::{INSTANCE, NAMESPACE};
 use updates_api::{HealthResult, ResourceHealth};
 use updates_health::HealthGate;
@@ -220,7 +220,7 @@ impl UpgradeGate {
         };
 
         let spec = self.settings.clone().unwrap_or_default();
-        let deadline = Instant::now() + spec.timeouts.check.get().unsigned_abs();
+        let deadline = Instant::now() + PhaseTimeouts::CHECK.unsigned_abs();
         let measure = async |gate: &mut HealthGate| {
             let node = gate.record_baseline(&spec).await?;
             let found = Resources::query(&self.client, &spec).await;

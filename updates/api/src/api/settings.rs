@@ -362,8 +362,6 @@ impl Default for DrainSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PhaseTimeouts {
-    /// Timeout for the pre-update checks of pods, alerts and etcd quorum. Defaults to `5m`.
-    pub check: WindowDuration,
     /// Timeout for downloading the updates. Applies to the download before an update starts, and
     /// again to the `Downloading` phase. Defaults to `1h`.
     pub download: WindowDuration,
@@ -391,6 +389,9 @@ pub struct PhaseTimeouts {
 }
 
 impl PhaseTimeouts {
+    /// Timeout for the pre-update checks of pods, alerts and etcd quorum.
+    pub const CHECK: SignedDuration = SignedDuration::from_mins(5);
+
     /// Returns the limits that a host enforces without the controller. The controller has decided
     /// on a trial boot before the timer on the host expires.
     pub fn host_limits(&self, only_server: bool) -> HostLimits {
@@ -407,7 +408,6 @@ impl PhaseTimeouts {
 impl Default for PhaseTimeouts {
     fn default() -> Self {
         Self {
-            check: WindowDuration::minutes::<5>(),
             download: WindowDuration::minutes::<60>(),
             drain: WindowDuration::minutes::<30>(),
             pre_drain: WindowDuration::minutes::<5>(),

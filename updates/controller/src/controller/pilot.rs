@@ -114,7 +114,7 @@ impl KuredBlocker {
     }
 
     /// Withholds the pre-update check of the pods while the labels are incomplete, so that the planner
-    /// defers the update after `timeouts.check`. A rollback continues.
+    /// defers the update after the timeout of the `Checking` phase. A rollback continues.
     pub(super) fn hold_updates(
         &self,
         cluster: &ObservedCluster,

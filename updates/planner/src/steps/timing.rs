@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::WindowDuration;
-use updates_api::api::{DrainMode, Step, UpdateTransaction};
+use updates_api::api::{DrainMode, PhaseTimeouts, Step, UpdateTransaction};
 
 use super::ActiveUpdate;
 use crate::context::PlanContext;
@@ -44,7 +44,7 @@ fn step_timeout(t: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> Option<Sign
         // The Job of an upgrade Plan has its own deadline.
         Step::Installing if t.plan.is_some() => return None,
         Step::Verifying if t.is_broken() => return None,
-        Step::Checking => timeouts.check.get(),
+        Step::Checking => PhaseTimeouts::CHECK,
         Step::Downloading => timeouts.download.get(),
         Step::ReleasingVip | Step::PreparingDrain => timeouts.pre_drain.get(),
         Step::Draining { mode } => drain_timeout(t, mode, ctx),

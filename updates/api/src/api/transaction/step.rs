@@ -16,7 +16,7 @@ choice! {
     /// `Installing`, for which the update agent records the intent on the host's disk in advance.
     Phase, "phase", "Kind of step." {
         /// The controller checks whether pods, `PodDisruptionBudgets`, alerts and etcd quorum allow
-        /// the update to start, for at most `timeouts.check`.
+        /// the update to start, for at most 5 minutes.
         #[default]
         Checking = "Checking",
         /// The update agent downloads any missing package, or the `prepare` Job of an upgrade Plan
