@@ -94,7 +94,6 @@ impl<'a> Server<'a> {
             "spec": {
                 "suspend": true,
                 "maxUnavailable": max_unavailable,
-                "rollout": { "download": { "maxConcurrent": max_unavailable } },
                 "stageDelays": { "fast": 0, "slow": 0, "stable": 0 },
                 "healthChecks": { "watchTime": "0m" },
             },

@@ -36,6 +36,7 @@ pub use self::plan::{NextStep, PlanAction, UpdatePlan, WatchStep};
 use self::node_status::NodeAssessment;
 pub use self::report::overdue::track_exposures;
 pub use self::report::{overview, simulation};
+use self::start::download::{DownloadBudget, DownloadLimit};
 pub use self::start::estimate::estimate_duration;
 use self::start::goal::Goal;
 use self::start::scheduler;
@@ -45,7 +46,7 @@ pub use self::wait::{End, Wait};
 /// Returns the next step for every node. The planner keeps no state. Call this function again after
 /// applying the plan to get the following steps.
 pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a> {
-    run_pass(input, now, |_, plan| plan)
+    run_pass(input, now, DownloadLimit::Enforced, |_, plan| plan)
 }
 
 /// Returns the result of [`plan_updates`], and the assessment of each node in the order of the input.
@@ -53,16 +54,23 @@ pub fn plan_and_assess<'a>(
     input: &PlanInput<'a>,
     now: Timestamp,
 ) -> (UpdatePlan<'a>, Vec<NodeAssessment>) {
-    run_pass(input, now, |goals, plan| {
+    run_pass(input, now, DownloadLimit::Enforced, |goals, plan| {
         let assessments = report::assessment::assess_nodes(goals, &plan);
         (plan, assessments)
     })
+}
+
+/// Like [`plan_updates`], but lets all nodes download at the same time. Simulated downloads take no
+/// time, so the limit would only add passes.
+fn plan_with_instant_downloads<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a> {
+    run_pass(input, now, DownloadLimit::Ignored, |_, plan| plan)
 }
 
 /// Runs one pass of the planner. `report` receives the goal of each node, and the plan.
 fn run_pass<'a, T>(
     input: &PlanInput<'a>,
     now: Timestamp,
+    download_limit: DownloadLimit,
     report: impl for<'g> FnOnce(&'g [Goal<'g>], UpdatePlan<'a>) -> T,
 ) -> T {
     let default = UpdateManagerSpec::default();
@@ -95,7 +103,8 @@ fn run_pass<'a, T>(
             )
         })
         .collect();
-    let queue = scheduler::schedule_updates(&goals, &ctx, &mut slots);
+    let downloads = DownloadBudget::new(&ctx, download_limit);
+    let queue = scheduler::schedule_updates(&goals, &ctx, &mut slots, downloads);
     for (goal, turn) in goals.iter_mut().zip(queue.turns) {
         goal.turn = turn;
     }

@@ -9,27 +9,6 @@ use super::transaction::Outcome;
 use crate::schema;
 use crate::{PackageId, TransactionId};
 
-/// Settings for downloading packages before an update starts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DownloadSettings {
-    /// Maximum number of nodes that download packages at the same time. Defaults to 3.
-    #[schemars(range(min = 1, max = 1000))]
-    pub max_concurrent: u32,
-    /// If true, nodes also download due packages while no maintenance window is open. The
-    /// installation still waits for a window. Defaults to false.
-    pub outside_window: bool,
-}
-
-impl Default for DownloadSettings {
-    fn default() -> Self {
-        Self {
-            max_concurrent: 3,
-            outside_window: false,
-        }
-    }
-}
-
 /// Request to download packages without installing them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

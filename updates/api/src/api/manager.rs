@@ -12,7 +12,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::diagnosis::Ban;
-use super::download::DownloadSettings;
 use super::group_status::RolloutStatuses;
 use super::overview::{Notified, Overview};
 use super::reason::{Reason, State};
@@ -118,7 +117,7 @@ pub struct UpdateManagerSpec {
     #[serde(default, skip_serializing_if = "NodeGroups::is_empty")]
     #[schemars(with = "Vec<NodeGroup>", length(max = 64))]
     pub groups: NodeGroups,
-    /// Additional conditions for the start of an update, and settings for downloads.
+    /// Additional conditions for the start of an update.
     #[serde(default)]
     pub rollout: RolloutSettings,
     /// Days to wait after an update is published, per stage.
@@ -312,7 +311,7 @@ impl Default for SuspensionSettings {
     }
 }
 
-/// Additional conditions for the start of an update, and settings for downloads.
+/// Additional conditions for the start of an update.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RolloutSettings {
@@ -339,9 +338,6 @@ pub struct RolloutSettings {
     /// that status. Defaults to false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub share_status: bool,
-    /// Settings for downloading packages. A node downloads its due packages before its update
-    /// starts, and does not count toward `maxUnavailable` during the download.
-    pub download: DownloadSettings,
 }
 
 /// Updates and reboots that are allowed with `approval: manual`.

@@ -32,7 +32,7 @@ pub use condition::{
 };
 pub use diagnosis::watch::{CanaryHold, Watch, WatchSubject, WatchTime};
 pub use diagnosis::{Ban, DiagnosisStatus, Suspect, Symptom, describe_versions};
-pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
+pub use download::{DownloadProgress, DownloadRequest};
 pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
 pub use group_status::{Exposure, GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};
 pub use listing::{

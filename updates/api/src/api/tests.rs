@@ -201,7 +201,7 @@ fn empty_groups(schema: &Value) -> Value {
 fn an_absent_and_an_empty_group_of_settings_have_the_same_defaults() {
     let (_, root) = schemas().remove(0);
     let empty = empty_groups(&root["properties"]["spec"]);
-    assert!(empty["rollout"]["download"].is_object(), "{empty}");
+    assert!(empty["rollout"].is_object(), "{empty}");
 
     for spec in [serde_json::json!({}), empty] {
         let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();

@@ -21,9 +21,11 @@ use updates_api::{MoveObservation, Sample, SampleResult};
 pub use self::forecast::{PassedOver, PlannedUpdate, SimulatedNode, UpdateForecast};
 use crate::node_status;
 use crate::report::assessment::report_fixes;
+use crate::start::download::DownloadLimit;
 use crate::{
     AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
-    PlanAction, PlanInput, UpdatePlan, Wait, estimate_duration, plan_updates, run_pass,
+    PlanAction, PlanInput, UpdatePlan, Wait, estimate_duration, plan_with_instant_downloads,
+    run_pass,
 };
 
 impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
@@ -100,11 +102,8 @@ pub fn simulate_updates(
         .max()
         .unwrap_or(DEFAULT_DURATION);
 
-    // Simulated downloads take no time, so a limit would only add rounds.
-    let mut spec = spec.clone();
-    spec.rollout.download.max_concurrent = u32::MAX;
     let mut simulation = Simulation {
-        spec: &spec,
+        spec,
         rollout_statuses,
         nodes,
         locks,
@@ -173,7 +172,7 @@ pub fn current_fixes(
         .iter()
         .map(|node| (node.id.as_str(), &node.rpm_packages))
         .collect();
-    let reports = run_pass(&input, now, |goals, mut plan| {
+    let reports = run_pass(&input, now, DownloadLimit::Enforced, |goals, mut plan| {
         for (name, next) in &mut plan.nodes {
             if let Some(items) = reasons.get(name)
                 && let Some(reason @ (Reason::ClusterUnhealthy | Reason::Deferred)) = &items.reason
@@ -309,7 +308,7 @@ impl Simulation<'_> {
             operation: &OperationState::Idle,
             alerts: &AlertState::Quiet,
         };
-        SimulatedDecision::from_plan(plan_updates(&input, self.now))
+        SimulatedDecision::from_plan(plan_with_instant_downloads(&input, self.now))
     }
 
     /// Applies only the download actions of the planner's decision, and finishes all simulated

@@ -25,6 +25,16 @@ use crate::wait::Wait;
 /// host may have cleaned its cache.
 const DOWNLOAD_TTL: SignedDuration = SignedDuration::from_hours(24);
 
+/// Number of nodes that may download at the same time, unless `maxUnavailable` is higher.
+const CONCURRENT_DOWNLOADS: usize = 3;
+
+/// Whether a pass of the planner limits the number of concurrent downloads.
+#[derive(Clone, Copy)]
+pub(crate) enum DownloadLimit {
+    Enforced,
+    Ignored,
+}
+
 /// Returns true if the next update of a node installs packages, and the maintenance windows allow
 /// a download now. `requested` is true after `smartup updates run`.
 pub(crate) fn may_download(
@@ -35,7 +45,7 @@ pub(crate) fn may_download(
 ) -> bool {
     let scope = ctx.rules.node_scope(node);
     let is_closed = matches!(scope.group.gate, WindowGate::Closed(_));
-    if is_closed && !requested && !ctx.spec.rollout.download.outside_window {
+    if is_closed && !requested {
         return false;
     }
     eligibility::due_packages(status, scope, ctx.rules)
@@ -59,11 +69,15 @@ pub(crate) struct DownloadBudget {
 }
 
 impl DownloadBudget {
-    pub(crate) fn new(ctx: &PlanContext<'_, '_>) -> Self {
+    pub(crate) fn new(ctx: &PlanContext<'_, '_>, limit: DownloadLimit) -> Self {
+        let slots = ctx.spec.max_unavailable.count_of(ctx.input.nodes.len());
         let running = ctx.input.nodes.iter().filter(|node| is_downloading(node));
         Self {
             running: running.map(|node| node.name().to_owned()).collect(),
-            limit: usize::try_from(ctx.spec.rollout.download.max_concurrent).unwrap_or(usize::MAX),
+            limit: match limit {
+                DownloadLimit::Enforced => slots.max(CONCURRENT_DOWNLOADS),
+                DownloadLimit::Ignored => usize::MAX,
+            },
         }
     }
 

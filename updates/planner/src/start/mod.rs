@@ -1,7 +1,7 @@
 //! Decides which nodes may start their due work, and why the other nodes wait. [`gates`] lists every wait.
 
 mod canary_order;
-mod download;
+pub(crate) mod download;
 pub(crate) mod estimate;
 pub(crate) mod gates;
 pub(crate) mod goal;

@@ -29,7 +29,7 @@ use super::describe_action;
 use crate::report::simulation::finish_download;
 use crate::{
     AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
-    PlanAction, PlanInput, UpdatePlan, node_status, plan_updates,
+    PlanAction, PlanInput, UpdatePlan, node_status, plan_updates, plan_with_instant_downloads,
 };
 
 fn now() -> Timestamp {
@@ -170,20 +170,17 @@ fn decided_during(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> String {
 
 /// Returns copies of `hosts` in which each idle host has downloaded its due packages.
 fn with_finished_downloads(spec: &UpdateManagerSpec, hosts: &[Host]) -> Vec<Host> {
-    let mut spec = spec.clone();
-    spec.rollout.download.max_concurrent = u32::MAX;
     // The downloads happened before any update started.
     let mut idle = hosts.to_vec();
     for host in &mut idle {
         host.update.spec.transaction = None;
     }
-    let steps: Vec<_> = with_plan(
-        &AlertState::Quiet,
-        &OperationState::Idle,
-        &spec,
-        &idle,
-        |plan| plan.nodes.into_iter().map(|(_, next)| next).collect(),
-    );
+    let state = (&AlertState::Quiet, &OperationState::Idle);
+    let stored = with_canary_results(state, spec, &idle);
+    let steps: Vec<_> = with_input(state, &stored, spec, &idle, |input| {
+        let plan = plan_with_instant_downloads(input, now());
+        plan.nodes.into_iter().map(|(_, next)| next).collect()
+    });
     let mut hosts = hosts.to_vec();
     for (host, next) in hosts.iter_mut().zip(steps) {
         if let NextStep::Act(PlanAction::SetDownload(request)) = next
@@ -204,11 +201,21 @@ fn with_plan<T>(
     hosts: &[Host],
     read: impl FnOnce(UpdatePlan<'_>) -> T,
 ) -> T {
-    let (state, mut stored) = ((alerts, operation), RolloutStatuses::default());
-    stored.diagnosis = with_stored_plan(state, &stored, spec, hosts, |plan| {
+    let stored = with_canary_results((alerts, operation), spec, hosts);
+    with_stored_plan((alerts, operation), &stored, spec, hosts, read)
+}
+
+/// Returns the statuses in which a first pass of the planner has stored the results of the canaries.
+fn with_canary_results(
+    state: (&AlertState, &OperationState),
+    spec: &UpdateManagerSpec,
+    hosts: &[Host],
+) -> RolloutStatuses {
+    let empty = RolloutStatuses::default();
+    let diagnosis = with_stored_plan(state, &empty, spec, hosts, |plan| {
         plan.rollout_statuses.diagnosis
     });
-    with_stored_plan(state, &stored, spec, hosts, read)
+    RolloutStatuses { diagnosis, ..empty }
 }
 
 /// Returns the backoff with which the planner ends the update or the download of `host`.
@@ -243,11 +250,23 @@ fn next_transaction(host: Host) -> UpdateTransaction {
 
 /// Runs the planner once, and passes the plan to `read`.
 fn with_stored_plan<T>(
-    (alerts, operation): (&AlertState, &OperationState),
+    state: (&AlertState, &OperationState),
     rollout_statuses: &RolloutStatuses,
     spec: &UpdateManagerSpec,
     hosts: &[Host],
     read: impl FnOnce(UpdatePlan<'_>) -> T,
+) -> T {
+    with_input(state, rollout_statuses, spec, hosts, |input| {
+        read(plan_updates(input, now()))
+    })
+}
+
+fn with_input<T>(
+    (alerts, operation): (&AlertState, &OperationState),
+    rollout_statuses: &RolloutStatuses,
+    spec: &UpdateManagerSpec,
+    hosts: &[Host],
+    read: impl FnOnce(&PlanInput<'_>) -> T,
 ) -> T {
     let nodes: Vec<_> = hosts.iter().map(Host::input).collect();
     let locks: Vec<_> = hosts
@@ -261,21 +280,17 @@ fn with_stored_plan<T>(
         })
         .collect();
     let etcd = EtcdState::External;
-    let decision = plan_updates(
-        &PlanInput {
-            spec: Some(spec),
-            is_stopped: spec.is_stopped(),
-            rollout_statuses,
-            cluster_reports: &[],
-            nodes: &nodes,
-            locks: &locks,
-            etcd: &etcd,
-            operation,
-            alerts,
-        },
-        now(),
-    );
-    read(decision)
+    read(&PlanInput {
+        spec: Some(spec),
+        is_stopped: spec.is_stopped(),
+        rollout_statuses,
+        cluster_reports: &[],
+        nodes: &nodes,
+        locks: &locks,
+        etcd: &etcd,
+        operation,
+        alerts,
+    })
 }
 
 /// Returns the planner's decision as text for snapshot tests.

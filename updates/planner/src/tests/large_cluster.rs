@@ -14,7 +14,8 @@ use super::describe_action;
 use crate::node_status::{StatusInput, desired_specs};
 use crate::report::simulation::{SimulatedNode, finish_download};
 use crate::{
-    AlertState, EtcdState, NextStep, NodeInput, OperationState, PlanAction, PlanInput, plan_updates,
+    AlertState, EtcdState, NextStep, NodeInput, OperationState, PlanAction, PlanInput,
+    plan_updates, plan_with_instant_downloads,
 };
 
 fn now() -> Timestamp {
@@ -152,14 +153,12 @@ impl Cluster {
         })
     }
 
-    /// Finishes the download of every node that may download, regardless of `maxConcurrent`.
+    /// Finishes the download of every node that may download, regardless of the limit.
     fn finish_downloads(&mut self) {
-        let mut unlimited = self.spec.clone();
-        if let Some(spec) = &mut unlimited {
-            spec.rollout.download.max_concurrent = u32::MAX;
-        }
-
-        let (steps, _) = self.plan(unlimited.as_ref());
+        let steps: Vec<_> = self.with_input(self.spec.as_ref(), |input| {
+            let plan = plan_with_instant_downloads(input, now());
+            plan.nodes.into_iter().map(|(_, next)| next).collect()
+        });
         for (node, next) in self.nodes.iter_mut().zip(steps) {
             if let NextStep::Act(PlanAction::SetDownload(request)) = next {
                 let update = node.update.as_mut().unwrap();

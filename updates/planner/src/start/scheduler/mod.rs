@@ -43,6 +43,7 @@ pub(crate) fn schedule_updates<'c>(
     goals: &'c [Goal<'c>],
     ctx: &'c PlanContext<'c, 'c>,
     slots: &mut FreeSlots,
+    mut downloads: DownloadBudget,
 ) -> ScheduleResult {
     let mut steps = Vec::with_capacity(goals.len());
     let (mut candidates, mut queued) = (Vec::new(), Vec::new());
@@ -77,7 +78,6 @@ pub(crate) fn schedule_updates<'c>(
             .map(|c| c.at),
     );
 
-    let mut downloads = DownloadBudget::new(ctx);
     for candidate in &mut candidates {
         candidate.download_step = if candidate.may_download {
             downloads.next_step(

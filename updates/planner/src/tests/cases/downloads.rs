@@ -22,11 +22,8 @@ fn due(name: &'static str) -> Host {
 
 /// Returns an `UpdateManager` spec for tests whose maintenance window is closed and opens in two
 /// hours.
-fn closed_window(outside_window: bool) -> Value {
-    json!({
-        "maintenanceWindows": [{ "schedule": "0 14 * * *", "duration": "1h" }],
-        "rollout": { "download": { "outsideWindow": outside_window } },
-    })
+fn closed_window() -> Value {
+    json!({ "maintenanceWindows": [{ "schedule": "0 14 * * *", "duration": "1h" }] })
 }
 
 fn names(packages: &[&str]) -> Vec<String> {
@@ -96,10 +93,6 @@ fn failed_download_backs_off_without_a_slot() {
     let third = "h1 backs off for 20m after DownloadFailed";
     assert_eq!(step(failed().after_failures("DownloadFailed")), third);
     assert_eq!(step(failed().after_failures("Crashed")), third);
-    assert_eq!(
-        next_steps(&closed_window(true), &[failed()]),
-        "h1 backs off for 5m after DownloadFailed"
-    );
 }
 
 #[test]
@@ -174,7 +167,7 @@ fn requested_update_downloads_first_and_starts_despite_a_failure() {
     let step = |h1: Host| {
         let run_requested = Some(now());
         next_steps(
-            &closed_window(false),
+            &closed_window(),
             &[Host {
                 run_requested,
                 ..h1
@@ -193,20 +186,29 @@ fn requested_update_downloads_first_and_starts_despite_a_failure() {
 }
 
 #[test]
-fn closed_window_allows_a_download_only_with_outside_window() {
-    let step = |outside_window, h1: Host| next_steps(&closed_window(outside_window), &[h1]);
-    let running = || due("h1").downloading(&["a"], 5);
-    assert_eq!(step(false, due("h1")), "h1 WindowClosed");
-    assert_eq!(step(false, running()), "h1 withdraws its download");
-    assert_eq!(step(true, due("h1")), "h1 downloads a");
-    assert_eq!(step(true, running()), "h1 Queued");
-    assert_eq!(step(true, due("h1").downloaded()), "h1 WindowClosed");
+fn closed_window_allows_no_download() {
+    let step = |h1: Host| next_steps(&closed_window(), &[h1]);
+    let running = due("h1").downloading(&["a"], 5);
+    assert_eq!(step(due("h1")), "h1 WindowClosed");
+    assert_eq!(step(running), "h1 withdraws its download");
 }
 
 #[test]
-fn max_concurrent_limits_downloads_in_the_order_of_priority() {
-    let spec = json!({ "rollout": { "download": { "maxConcurrent": 1 } } });
-    let step = |h1: Host, h2: Host| next_steps(&spec, &[h1, h2]);
+fn max_unavailable_raises_the_limit_of_three_downloads() {
+    let downloads = |max_unavailable: u32| {
+        let spec = json!({ "maxUnavailable": max_unavailable });
+        let steps = next_steps(&spec, &["h1", "h2", "h3", "h4", "h5"].map(due));
+        steps.matches("downloads a").count()
+    };
+    assert_eq!([1, 4].map(downloads), [3, 4]);
+}
+
+#[test]
+fn the_last_download_goes_to_the_node_with_priority() {
+    let step = |h1: Host, h2: Host| {
+        let [h3, h4] = ["h3", "h4"].map(|name| due(name).downloading(&["a"], 5));
+        next_steps(&json!({}), &[h1, h2, h3, h4]).replace("; h3 Queued; h4 Queued", "")
+    };
     let running = |name| due(name).downloading(&["a"], 5);
     let obsolete = |name| due(name).downloading(&["old"], 5);
     let requested = Host {
