@@ -78,7 +78,7 @@ jobs:
       - run: echo "${{ github.token }}" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
       - name: Push the operator image
         run: |
-          ./smartup image save image.tar
+          ./smartup operator image image.tar
           loaded=$(docker load --quiet --input image.tar | sed 's/^Loaded image: //')
           docker tag "$loaded" "$IMAGE-${{ matrix.arch }}"
           docker push "$IMAGE-${{ matrix.arch }}"

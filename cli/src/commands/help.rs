@@ -24,14 +24,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Nodes", &["join", "reboot", "run", "remove"]),
     (
         "Updates",
-        &[
-            "updates",
-            "enable-updates",
-            "disable",
-            "ui",
-            "operator",
-            "image",
-        ],
+        &["updates", "enable-updates", "disable", "ui", "operator"],
     ),
     ("Backup", &["snapshot"]),
     ("Diagnostics", &["status", "doctor", "drill", "support"]),
@@ -121,8 +114,7 @@ mod tests {
           enable-updates  Install the operator, which keeps the nodes patched
           disable         Uninstall the operator and stop patching the nodes
           ui              Open the status page in a browser (requires the operator)
-          operator        Generate the manifest or the Helm chart of the operator
-          image           Export the container image of the operator
+          operator        Generate the manifest, the Helm chart or the image of the operator
 
         Backup:
           snapshot        Save and restore etcd snapshots

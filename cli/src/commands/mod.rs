@@ -17,7 +17,6 @@ mod drill;
 mod enable_updates;
 mod handover;
 mod help;
-mod image;
 mod init;
 mod join;
 mod kubeconfig;
@@ -138,7 +137,6 @@ enum Command {
     EnableUpdates(Box<enable_updates::EnableUpdatesCommand>),
     Disable(disable::DisableCommand),
     Config(config::ConfigCommand),
-    Image(image::ImageCommand),
     Operator(operator::OperatorCommand),
     Updates(Box<updates::UpdatesCommand>),
     Ui(ui::UiCommand),
@@ -199,7 +197,6 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::EnableUpdates(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Disable(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Config(c) => return c.run(),
-        Command::Image(c) => return c.run(),
         Command::Operator(c) => c.run(machine).boxed_local(),
         Command::Updates(c) => c.run(machine).boxed_local(),
         Command::Ui(c) => c.run().boxed_local(),
@@ -331,8 +328,8 @@ mod tests {
         "config schema",
         "config validate",
         "doctor",
-        "image save",
         "operator chart",
+        "operator image",
         "operator manifest",
         "plan",
         "snapshot list",

@@ -1,6 +1,7 @@
-//! `smartup operator`: generates the manifest and the Helm chart of the operator, and provides the
-//! entry points of the operator's pods.
+//! `smartup operator`: generates the manifest, the Helm chart and the image of the operator, and
+//! provides the entry points of the operator's pods.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use updates_runtime::{ClusterClients, PodContext};
 use crate::output;
 use crate::signals::stop_on_signal;
 
-/// Generate the manifest or the Helm chart of the operator
+/// Generate the manifest, the Helm chart or the image of the operator
 ///
 /// The operator keeps the nodes patched. Use these commands to install the operator with kubectl,
 /// Helm or a GitOps tool. To install the operator directly, run `smartup enable-updates`.
@@ -69,6 +70,25 @@ Examples:
         /// that smartup installs on each host
         #[arg(long, value_name = "IMAGE")]
         image: Option<ImageReference>,
+    },
+    /// Save the container image of the operator to a tar archive
+    ///
+    /// The image contains only the smartup binary. k3s, `ctr images import` and `docker load` can
+    /// import the archive.
+    ///
+    /// You need the archive only to publish the image in your own registry, or to import the image
+    /// manually. `smartup apply`, `smartup init` and `smartup join` already install the image on each
+    /// host.
+    #[command(after_help = "\
+Examples:
+  # Save the image to a file
+  smartup operator image operator.tar
+
+  # Load the image into Docker
+  smartup operator image - | docker load")]
+    Image {
+        /// Path of the archive, or '-' for stdout
+        file: PathBuf,
     },
     /// Run the controller (inside its pod)
     #[command(hide = true)]
@@ -163,13 +183,34 @@ fn write_chart(directory: &Path, image: &ImageReference) -> Result<()> {
     Ok(())
 }
 
+/// Writes the archive of the operator's image to `file`, and prints the reference and the digest.
+fn write_image(file: &Path) -> Result<()> {
+    let image = operator_image(&Machine::local())?;
+    let message = format!("cannot write the image to {}", file.display());
+    let digest = if file == Path::new("-") {
+        image
+            .write_archive(std::io::stdout().lock())
+            .context(&message)?
+    } else {
+        let mut writer = std::io::BufWriter::new(std::fs::File::create(file).context(&message)?);
+        image
+            .write_archive(&mut writer)
+            .and_then(|digest| writer.flush().map(|()| digest))
+            .context(&message)?
+    };
+    anstream::eprintln!("{} ({digest})", image.reference());
+    Ok(())
+}
+
 impl OperatorCommand {
     /// Returns true for the entry points of the operator, and false for the commands that only
     /// generate files.
     pub fn runs_operator(&self) -> bool {
         !matches!(
             self.command,
-            OperatorAction::Manifest { .. } | OperatorAction::Chart { .. }
+            OperatorAction::Manifest { .. }
+                | OperatorAction::Chart { .. }
+                | OperatorAction::Image { .. }
         )
     }
 
@@ -196,6 +237,7 @@ impl OperatorCommand {
             OperatorAction::Chart { directory, image } => {
                 write_chart(&directory, &image_or_default(image)?)?;
             }
+            OperatorAction::Image { file } => write_image(&file)?,
             OperatorAction::Controller { pod, plans } => {
                 let stop = stop_on_signal()?;
                 let clients = ClusterClients::in_cluster()?;

@@ -85,7 +85,7 @@ fn check_reports(h1: &Host) -> Result<()> {
 /// Checks that `apply` copies the operator image to every node, that containerd imports the image,
 /// and that a second run changes nothing.
 pub fn check_image_on_all_nodes(control: &Control<'_>, all: &[&Host]) -> Result<()> {
-    smartup_ok(control.host, &["image", "save", "/root/operator.tar"])
+    smartup_ok(control.host, &["operator", "image", "/root/operator.tar"])
         .context("run `make lab-binaries`, which links smartup statically")?;
 
     let name = |host: &Host| -> Result<String> {
@@ -110,7 +110,7 @@ pub fn check_image_on_all_nodes(control: &Control<'_>, all: &[&Host]) -> Result<
             host.name()
         );
     }
-    // The archive is identical on every node, and equals the output of `smartup image save`.
+    // The archive is identical on every node, and equals the output of `smartup operator image`.
     let mut sums = BTreeSet::new();
     for (host, file) in all
         .iter()
@@ -166,7 +166,7 @@ case \"$1 $2\" in
 esac
 ";
     h1.write("/usr/local/bin/docker", 0o755, docker)?;
-    let image = h1.sh("smartup image save - 2>/root/called | sha256sum")?;
+    let image = h1.sh("smartup operator image - 2>/root/called | sha256sum")?;
     let image_name = h1.sh("cut -d' ' -f1 /root/called")?.trim().to_owned();
     let (_, build) = image_name
         .rsplit_once('-')

@@ -89,7 +89,7 @@ impl OperatorImage {
             "os": "linux",
             "config": { "Entrypoint": [format!("/{BINARY_NAME}")], "WorkingDir": "/" },
             "rootfs": { "type": "layers", "diff_ids": [layer.digest()] },
-            "history": [{ "created": CREATED, "created_by": "smartup image save" }],
+            "history": [{ "created": CREATED, "created_by": "smartup operator image" }],
         });
         let config = config.to_string().into_bytes();
         let manifest = json!({
