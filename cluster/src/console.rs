@@ -9,6 +9,28 @@ use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
 use system::{Error, EventReporter, Result, RunEvent, RunMode, StateChange, StepOutcome};
 use tokio_util::sync::CancellationToken;
 
+/// Whether `smartup apply` makes its changes, and whether the user must confirm the changes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ApplyMode {
+    /// Only reports the changes.
+    Plan,
+    /// Prompts for confirmation before the first change.
+    Prompt,
+    /// Makes the changes without a prompt.
+    Confirmed,
+}
+
+impl ApplyMode {
+    /// Returns the mode that the flags `--dry-run` and `--yes` select.
+    pub fn from_flags(dry_run: bool, yes: bool) -> Self {
+        match (dry_run, yes) {
+            (true, _) => Self::Plan,
+            (false, false) => Self::Prompt,
+            (false, true) => Self::Confirmed,
+        }
+    }
+}
+
 /// The interface through which an operation shows messages and progress to the user, and prompts
 /// for confirmation. The CLI implements this trait with the terminal.
 pub trait Console: Send + Sync {

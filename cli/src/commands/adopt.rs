@@ -8,6 +8,7 @@ use cluster::adopt::config_files::write_config;
 use cluster::adopt::generated_config::{GeneratedConfig, generate_config};
 use cluster::adopt::upstream_cluster::describe_cluster;
 use cluster::apply::setup::run_apply;
+use cluster::console::ApplyMode;
 use cluster::hosts::deployment::{Deployment, Goal};
 use config::{ApiAddress, Endpoint, SshDestination, Vip};
 use system::{Context as _, Error, Result};
@@ -100,10 +101,10 @@ impl AdoptCommand {
         let remote = self.connect.load_hosts(&path, !self.dry_run)?;
         let remote = Deployment::new(remote, Goal::Adoption)?;
 
-        let agreed = (!self.dry_run).then_some(self.confirm.yes);
+        let mode = ApplyMode::from_flags(self.dry_run, self.confirm.yes);
         let progress = self.output.progress(verbose);
 
-        let (orchestrator, hosts) = run_apply(&[], progress, &remote, None, agreed).await?;
+        let (orchestrator, hosts) = run_apply(&[], progress, &remote, None, mode).await?;
 
         let results = orchestrator.results();
         print_report(

@@ -8,6 +8,7 @@ use clap::Args;
 use cluster::apply::report::{ApplyFailure, first_failure};
 use cluster::apply::setup::run_apply;
 use cluster::apply::watch::apply_changes;
+use cluster::console::ApplyMode;
 use cluster::hosts::deployment::{Deployment, Goal};
 use host::operator_image::operator_image;
 use system::Result;
@@ -165,7 +166,7 @@ impl ApplyCommand {
             self.common.output.progress(verbose),
             remote,
             self.timeout,
-            Some(self.confirm.yes),
+            ApplyMode::from_flags(self.dry_run, self.confirm.yes),
         )
         .await?;
         let code = print_report(
@@ -190,7 +191,7 @@ impl PlanCommand {
             output.progress(verbose),
             &remote,
             None,
-            None,
+            ApplyMode::Plan,
         )
         .await?;
         let results = orchestrator.results();

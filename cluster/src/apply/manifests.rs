@@ -11,7 +11,7 @@ use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
 use system::{Result, RunEvent, StateChange, StepOutcome};
 use tokio::time::Instant;
 
-use crate::console::{HostProgress, relay_events};
+use crate::console::{ApplyMode, HostProgress, relay_events};
 use crate::hosts::deployment::Deployment;
 use crate::hosts::prompt_target;
 
@@ -23,8 +23,7 @@ const PLAN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Applies the manifests through one server, and adds the result to the report of that server. With
 /// `--prune`, also deletes the objects that no manifest contains anymore.
 ///
-/// `agreed` is true if no prompt is needed, and `None` for a plan. `timeout` overrides the timeout
-/// of the server.
+/// `timeout` overrides the timeout of the server.
 ///
 /// # Errors
 /// Fails if the prompt fails. Failures of the jobs become the result of the server.
@@ -33,10 +32,10 @@ pub async fn sync_from_file(
     orchestrator: &mut Orchestrator,
     hosts: &mut dyn HostProgress,
     timeout: Option<Duration>,
-    agreed: Option<bool>,
+    mode: ApplyMode,
 ) -> Result<()> {
     let started = Instant::now();
-    let plan = agreed.is_none();
+    let plan = mode == ApplyMode::Plan;
     let prune = orchestrator.prunes();
 
     if remote.cluster.manifests.is_empty() && !prune {
@@ -79,7 +78,7 @@ pub async fn sync_from_file(
         return Ok(());
     }
 
-    if agreed == Some(false) && !confirm(remote, &changes)? {
+    if mode == ApplyMode::Prompt && !confirm(remote, &changes)? {
         let reason = "the changes of the manifests were not confirmed";
         orchestrator.set_outcome(id, HostOutcome::NotStarted(reason.into()));
         return Ok(());

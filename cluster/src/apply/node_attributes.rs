@@ -9,7 +9,7 @@ use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
 use system::{Error, EventReporter, Result, StateChange, StepOutcome};
 use tokio::time::Instant;
 
-use crate::console::HostProgress;
+use crate::console::{ApplyMode, HostProgress};
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
 
@@ -31,8 +31,7 @@ struct AttributeTarget {
 type Changes = BTreeMap<NodeName, Vec<String>>;
 
 /// Sets the labels and taints from cluster.yaml on the nodes whose setup has succeeded, and adds
-/// the changes to the results of the hosts. `agreed` is true if no prompt is needed, and `None` for
-/// a plan.
+/// the changes to the results of the hosts.
 ///
 /// # Errors
 /// Fails if the user cannot be prompted.
@@ -40,7 +39,7 @@ pub async fn set_from_file(
     remote: &RemoteHosts,
     orchestrator: &mut Orchestrator,
     hosts: &mut dyn HostProgress,
-    agreed: Option<bool>,
+    mode: ApplyMode,
 ) -> Result<()> {
     let started = Instant::now();
     let targets = attribute_targets(&remote.cluster, orchestrator);
@@ -51,28 +50,29 @@ pub async fn set_from_file(
     let was_confirmed = orchestrator
         .host_outcomes()
         .any(|(_, _, result)| matches!(result, Some(HostOutcome::Changed)));
-    let (changes, outcome) = if agreed == Some(true) || agreed.is_some() && was_confirmed {
-        (set_attributes(remote, &targets).await, StepOutcome::Changed)
-    } else {
-        let found = compare_attributes(remote, &targets).await;
-        match (&found, agreed) {
-            (Ok(changes), Some(_)) if !changes.is_empty() => {
-                if !remote.console.confirm(
-                    &prompt_target::config(&remote.file),
-                    &confirm_question(changes),
-                )? {
-                    for target in targets.iter().filter(|t| changes.contains_key(&t.node)) {
-                        let reason = "the changes to labels and taints were not confirmed";
-                        orchestrator
-                            .set_outcome(target.host, HostOutcome::NotStarted(reason.into()));
+    let (changes, outcome) =
+        if mode == ApplyMode::Confirmed || mode == ApplyMode::Prompt && was_confirmed {
+            (set_attributes(remote, &targets).await, StepOutcome::Changed)
+        } else {
+            let found = compare_attributes(remote, &targets).await;
+            match (&found, mode) {
+                (Ok(changes), ApplyMode::Prompt) if !changes.is_empty() => {
+                    if !remote.console.confirm(
+                        &prompt_target::config(&remote.file),
+                        &confirm_question(changes),
+                    )? {
+                        for target in targets.iter().filter(|t| changes.contains_key(&t.node)) {
+                            let reason = "the changes to labels and taints were not confirmed";
+                            orchestrator
+                                .set_outcome(target.host, HostOutcome::NotStarted(reason.into()));
+                        }
+                        return Ok(());
                     }
-                    return Ok(());
+                    (set_attributes(remote, &targets).await, StepOutcome::Changed)
                 }
-                (set_attributes(remote, &targets).await, StepOutcome::Changed)
+                _ => (found, StepOutcome::WouldChange),
             }
-            _ => (found, StepOutcome::WouldChange),
-        }
-    };
+        };
 
     let duration = started.elapsed();
     for target in &targets {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use updates_api::StoredSpec;
 
 use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
-use crate::console::{HostProgress, relay_events};
+use crate::console::{ApplyMode, HostProgress, relay_events};
 use crate::hosts::deployment::Deployment;
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
@@ -93,9 +93,8 @@ fn refuse_custom_operator(preview: EnablePreview) -> Result<EnablePreview> {
 }
 
 /// Installs or updates the operator according to the key `updates` in cluster.yaml after all hosts
-/// have succeeded, and adds the result to the report of a server. `agreed` is true if no prompt is
-/// needed, and `None` for a plan. If `awaits_cni` is true, the operator is installed without
-/// waiting for its pods.
+/// have succeeded, and adds the result to the report of a server. If `awaits_cni` is true, the
+/// operator is installed without waiting for its pods.
 ///
 /// # Errors
 /// Fails if the user cannot be prompted.
@@ -104,7 +103,7 @@ pub async fn enable_from_config(
     orchestrator: &mut Orchestrator,
     hosts: &mut dyn HostProgress,
     timeout: Option<Duration>,
-    agreed: Option<bool>,
+    mode: ApplyMode,
     awaits_cni: bool,
 ) -> Result<()> {
     let start = Instant::now();
@@ -121,7 +120,7 @@ pub async fn enable_from_config(
         ..EnableRequest::default()
     };
 
-    let mut preview = if agreed.is_none() && !orchestrator.is_member(id) {
+    let mut preview = if mode == ApplyMode::Plan && !orchestrator.is_member(id) {
         Ok(EnablePreview::for_new_cluster(spec.clone(), &request))
     } else {
         remote.call(server, &PreviewUpdates(request.clone())).await
@@ -139,7 +138,7 @@ pub async fn enable_from_config(
         // An unchanged operator takes over only the hosts that a plan would add.
         let new: Vec<_> = orchestrator
             .host_outcomes()
-            .filter(|(id, ..)| agreed.is_none() && !orchestrator.is_member(*id))
+            .filter(|(id, ..)| mode == ApplyMode::Plan && !orchestrator.is_member(*id))
             .map(|(_, host, _)| host.name.as_str())
             .collect();
         let affected: Vec<_> = (remote.cluster.hosts.iter())
@@ -152,16 +151,16 @@ pub async fn enable_from_config(
     }
 
     let notice = preview.as_ref().map(installed_notice).unwrap_or_default();
-    let result = match (preview.and_then(refuse_custom_operator), agreed) {
+    let result = match (preview.and_then(refuse_custom_operator), mode) {
         (Ok(preview), _) if preview.changes.is_empty() => return Ok(()),
-        (Ok(preview), None) => {
+        (Ok(preview), ApplyMode::Plan) => {
             remote.console.notice(&describe_schedule(&preview.spec));
             Ok((StepOutcome::WouldChange, preview.changes))
         }
-        (Ok(preview), Some(agreed)) => {
+        (Ok(preview), ApplyMode::Prompt | ApplyMode::Confirmed) => {
             let target = prompt_target::config(&remote.file);
             let question = install_question(&preview);
-            if !agreed && !remote.console.confirm(&target, &question)? {
+            if mode == ApplyMode::Prompt && !remote.console.confirm(&target, &question)? {
                 let reason = "the changes to smart updates were not confirmed";
                 orchestrator.set_outcome(id, HostOutcome::NotStarted(reason.into()));
                 return Ok(());

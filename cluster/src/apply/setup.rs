@@ -11,7 +11,7 @@ use system::{Error, Result};
 use super::operator_setup::{enable_from_config, warn_about_other_build};
 use super::report::{describe_failures, failed_hosts};
 use super::{cni, manifests, node_attributes};
-use crate::console::{HostProgress, ProgressOptions};
+use crate::console::{ApplyMode, HostProgress, ProgressOptions};
 use crate::hosts::deployment::Deployment;
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
@@ -31,7 +31,7 @@ pub async fn set_up_hosts(
     only: &[String],
     progress: ProgressOptions,
 ) -> Result<()> {
-    let (orchestrator, _) = run_apply(only, progress, remote, None, Some(true)).await?;
+    let (orchestrator, _) = run_apply(only, progress, remote, None, ApplyMode::Confirmed).await?;
     require_success(remote, &orchestrator)
 }
 
@@ -59,26 +59,25 @@ fn require_success(remote: &Deployment, orchestrator: &Orchestrator) -> Result<(
     }
 }
 
-/// Runs all phases of `apply` on the hosts in `only`, or on all hosts if `only` is empty. `agreed`
-/// is true if no prompt is needed, and `None` for a plan.
+/// Runs all phases of `apply` on the hosts in `only`, or on all hosts if `only` is empty.
 pub async fn run_apply(
     only: &[String],
     progress: ProgressOptions,
     remote: &Deployment,
     timeout: Option<Duration>,
-    agreed: Option<bool>,
+    mode: ApplyMode,
 ) -> Result<(Orchestrator, Box<dyn HostProgress>)> {
-    let plan = agreed.is_none();
+    let plan = mode == ApplyMode::Plan;
     let reconciles = remote.reconciles_cluster() && only.is_empty();
 
-    let set_up = async |upgrade_to: Option<&K3sVersion>, agreed: Option<bool>| {
+    let set_up = async |upgrade_to: Option<&K3sVersion>, mode: ApplyMode| {
         let work = remote.setup_work(only, timeout, plan, upgrade_to)?;
         let listed = work.iter().map(|work| work.listed.clone()).collect();
         let orchestrator = Orchestrator::new(listed, remote.parallel, plan)
             .with_token(remote.token.clone())
             .adopting(remote.adopts())
             .pruning(remote.prunes());
-        run_setup(remote, work, orchestrator, progress, agreed).await
+        run_setup(remote, work, orchestrator, progress, mode).await
     };
 
     // If the config has no single k3s version, each host refuses a version change.
@@ -91,7 +90,7 @@ pub async fn run_apply(
         None
     };
     let upgrade_to = releases.as_ref().map(|releases| &releases.target);
-    let (mut orchestrator, mut hosts, upgrade_is_due) = set_up(upgrade_to, agreed).await?;
+    let (mut orchestrator, mut hosts, upgrade_is_due) = set_up(upgrade_to, mode).await?;
 
     if upgrade_is_due && let Some(releases) = releases {
         // Hosts that still have the previous API address accept only jobs that carry the CA.
@@ -112,7 +111,7 @@ pub async fn run_apply(
         if !plan {
             let upgraded = orchestrator.hosts_to_upgrade();
             // The prompt before the upgrade has covered the remaining changes.
-            (orchestrator, hosts, _) = set_up(None, Some(true)).await?;
+            (orchestrator, hosts, _) = set_up(None, ApplyMode::Confirmed).await?;
             mark_changed(&mut orchestrator, &upgraded);
         }
     }
@@ -132,14 +131,13 @@ pub async fn run_apply(
     }
 
     if reconciles {
-        let sync =
-            manifests::sync_from_file(remote, &mut orchestrator, &mut *hosts, timeout, agreed);
+        let sync = manifests::sync_from_file(remote, &mut orchestrator, &mut *hosts, timeout, mode);
         Box::pin(sync).await?;
     }
 
-    node_attributes::set_from_file(remote, &mut orchestrator, &mut *hosts, agreed).await?;
+    node_attributes::set_from_file(remote, &mut orchestrator, &mut *hosts, mode).await?;
     let awaits_cni = !plan && cni::report(remote, &orchestrator, &mut *hosts).await;
-    prune::remove_unlisted(remote, &mut orchestrator, &mut *hosts, agreed).await?;
+    prune::remove_unlisted(remote, &mut orchestrator, &mut *hosts, mode).await?;
 
     if reconciles {
         let updates = enable_from_config(
@@ -147,7 +145,7 @@ pub async fn run_apply(
             &mut orchestrator,
             &mut *hosts,
             timeout,
-            agreed,
+            mode,
             awaits_cni,
         );
         Box::pin(updates).await?;
@@ -173,15 +171,14 @@ fn mark_changed(orchestrator: &mut Orchestrator, upgraded: &[HostId]) {
     }
 }
 
-/// Checks the hosts, and sets up the hosts after a confirmation. `agreed` is true if no prompt is
-/// needed, and `None` for a plan. If the returned flag is true, no host was changed because k3s
-/// must be upgraded first.
+/// Checks the hosts, and sets up the hosts after a confirmation. If the returned flag is true, no
+/// host was changed because k3s must be upgraded first.
 async fn run_setup(
     remote: &Deployment,
     work: Vec<HostWork>,
     orchestrator: Orchestrator,
     progress: ProgressOptions,
-    agreed: Option<bool>,
+    mode: ApplyMode,
 ) -> Result<(Orchestrator, Box<dyn HostProgress>, bool)> {
     let names = work.iter().map(|work| work.listed.name.clone()).collect();
     let hosts = std::cell::RefCell::new(remote.console.host_progress(names, progress));
@@ -198,7 +195,7 @@ async fn run_setup(
         remote.pin_ca(orchestrator.cluster_ca());
         let stale = find_stale_nodes(remote, orchestrator).await;
         let changes = pending_changes(orchestrator, &**hosts.borrow(), &stale, &remote.cluster.api);
-        if agreed != Some(true) && !confirm_changes(remote, &changes, "smartup plan") {
+        if mode != ApplyMode::Confirmed && !confirm_changes(remote, &changes, "smartup plan") {
             return false;
         }
 
@@ -232,7 +229,7 @@ async fn run_setup(
     let mut hosts = hosts.into_inner();
     hosts.finish();
 
-    let planned = agreed.is_none()
+    let planned = mode == ApplyMode::Plan
         && !orchestrator.has_to_stop()
         && !orchestrator.hosts_to_upgrade().is_empty();
     Ok((orchestrator, hosts, planned || deferred.get()))

@@ -13,7 +13,7 @@ use remote::protocol::ClusterNode;
 use system::{Error, EventReporter, Result, StateChange, StepOutcome};
 use tokio::time::Instant;
 
-use crate::console::{HostProgress, relay_events};
+use crate::console::{ApplyMode, HostProgress, relay_events};
 use crate::hosts::cluster_nodes::{list_nodes, query_node_name, wait_until_ready};
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
@@ -74,8 +74,7 @@ pub fn describe_departing(orchestrator: &Orchestrator) -> Vec<String> {
 }
 
 /// Removes the nodes that cluster.yaml does not list, one at a time, if all listed hosts have
-/// succeeded. Adds the outcome of each node to the report. `agreed` is `Some(true)` if no prompt is
-/// needed, and `None` for a plan.
+/// succeeded. Adds the outcome of each node to the report.
 ///
 /// # Errors
 /// Fails if the user cannot be prompted.
@@ -83,7 +82,7 @@ pub async fn remove_unlisted(
     remote: &RemoteHosts,
     orchestrator: &mut Orchestrator,
     hosts: &mut dyn HostProgress,
-    agreed: Option<bool>,
+    mode: ApplyMode,
 ) -> Result<()> {
     let nodes = departing_nodes(orchestrator);
     if nodes.is_empty() {
@@ -92,7 +91,7 @@ pub async fn remove_unlisted(
 
     let blocker = if !orchestrator.results().all_succeeded() {
         Some("nodes are removed only after the changes have succeeded on all hosts in cluster.yaml")
-    } else if agreed == Some(false) && !orchestrator.has_started() {
+    } else if mode == ApplyMode::Prompt && !orchestrator.has_started() {
         let question = format!(
             "Planned changes:\n{}\n",
             describe_departing(orchestrator).join("\n")
@@ -117,7 +116,7 @@ pub async fn remove_unlisted(
         return Ok(());
     }
 
-    if agreed.is_none() {
+    if mode == ApplyMode::Plan {
         forecast_removals(remote, orchestrator, hosts, &nodes).await;
         return Ok(());
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cluster::apply::report::{describe_causes, exit_code};
 use cluster::apply::setup::run_apply;
-use cluster::console::ProgressOptions;
+use cluster::console::{ApplyMode, ProgressOptions};
 use cluster::hosts::deployment::{Deployment, Goal};
 use cluster::hosts::local::LocalHost;
 use cluster::hosts::remote::{ConnectOptions, RemoteHosts};
@@ -80,9 +80,12 @@ impl World {
     /// has the causes of all hosts, and the kind and the hint of the host that set the exit code.
     pub async fn deploy(&self, goal: Goal, mode: RunMode) -> Result<()> {
         let deployment = Deployment::new(self.hosts_in(mode)?, goal)?;
-        let agreed = (mode == RunMode::Apply).then_some(false);
-        let (orchestrator, _) =
-            Box::pin(run_apply(&[], PROGRESS, &deployment, None, agreed)).await?;
+        let mode = if mode == RunMode::Apply {
+            ApplyMode::Prompt
+        } else {
+            ApplyMode::Plan
+        };
+        let (orchestrator, _) = Box::pin(run_apply(&[], PROGRESS, &deployment, None, mode)).await?;
 
         let results = orchestrator.results();
         let code = exit_code(&results);
