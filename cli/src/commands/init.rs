@@ -1,4 +1,6 @@
 //! `smartup init`: sets up this host as the first server of a new cluster.
+//!
+//! This module builds the request. `SetUpHost::run` in the `host` crate performs the setup.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
