@@ -1,4 +1,4 @@
-//! smartup builds highly available k3s clusters and keeps their hosts patched.
+//! smartup patches the hosts of a k3s cluster, and can also build the cluster.
 
 mod commands;
 mod exit;

@@ -7,6 +7,10 @@ use super::Cli;
 /// The headings of the top-level help, each with the names of its commands.
 const GROUPS: [(&str, &[&str]); 6] = [
     (
+        "Updates",
+        &["updates", "enable-updates", "disable", "ui", "operator"],
+    ),
+    (
         "Cluster",
         &[
             "apply",
@@ -22,10 +26,6 @@ const GROUPS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Nodes", &["join", "reboot", "run", "remove"]),
-    (
-        "Updates",
-        &["updates", "enable-updates", "disable", "ui", "operator"],
-    ),
     ("Backup", &["snapshot"]),
     ("Diagnostics", &["status", "doctor", "drill", "support"]),
     ("Other", &["completion"]),
@@ -87,9 +87,17 @@ mod tests {
     fn top_level_help_is_grouped() {
         let help = command_with_grouped_help().term_width(110).render_help();
         insta::assert_snapshot!(help.to_string(), @"
-        Create highly available k3s clusters and keep the hosts patched
+        smartup patches the hosts of a k3s cluster, one node at a time. If an update breaks a node, smartup rolls the
+        node back, bans the bad version, and installs the rest
 
         Usage: smartup [OPTIONS] <COMMAND>
+
+        Updates:
+          updates         Manage the automatic patching of the nodes
+          enable-updates  Install the operator, which keeps the nodes patched
+          disable         Uninstall the operator and stop patching the nodes
+          ui              Open the status page in a browser (requires the operator)
+          operator        Generate the manifest, the Helm chart or the image of the operator
 
         Cluster:
           apply           Create or update a cluster from a cluster config
@@ -108,13 +116,6 @@ mod tests {
           reboot          Drain and reboot nodes safely (requires the operator)
           run             Run a command on all hosts, in parallel or as a rolling operation
           remove          Remove a running or dead node from the cluster
-
-        Updates:
-          updates         Manage the automatic patching of the nodes
-          enable-updates  Install the operator, which keeps the nodes patched
-          disable         Uninstall the operator and stop patching the nodes
-          ui              Open the status page in a browser (requires the operator)
-          operator        Generate the manifest, the Helm chart or the image of the operator
 
         Backup:
           snapshot        Save and restore etcd snapshots

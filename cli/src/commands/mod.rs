@@ -52,14 +52,18 @@ pub use usage_tip::parse_command_line;
 /// The help heading of the flags that every command accepts.
 const GLOBAL_OPTIONS: &str = "Global options";
 
-/// Create highly available k3s clusters and keep the hosts patched
+/// smartup patches the hosts of a k3s cluster, one node at a time. If an update breaks a node,
+/// smartup rolls the node back, bans the bad version, and installs the rest.
 ///
-/// Most commands connect over SSH to the hosts in a cluster config, a YAML file that describes the
-/// cluster. smartup takes the path of the config from -f or `$SMARTUP_CONFIG`, and otherwise reads
-/// ./cluster.yaml. On a k3s node without a config, smartup acts on the local host. Commands that
-/// need only the Kubernetes API can also use a kubeconfig.
+/// To see what would block an update, run `smartup updates plan`. To patch one node first, run
+/// `smartup enable-updates --pilot NODE`. Both commands accept a kubeconfig.
 ///
-/// To create a cluster, write a config with `smartup config example`, and then run `smartup apply`.
+/// smartup can also build a highly available cluster. Run `smartup init` on the first server, or
+/// write a config with `smartup config example`, and then run `smartup apply`.
+///
+/// Commands for hosts connect over SSH to the hosts in a cluster config, a YAML file that describes
+/// the cluster. smartup takes the path of the config from -f or `$SMARTUP_CONFIG`, and otherwise
+/// reads ./cluster.yaml. On a k3s node without a config, smartup acts on the local host.
 #[derive(Debug, Parser)]
 #[command(
     name = "smartup",

@@ -98,6 +98,8 @@ fn command_tip(error: &clap::Error) -> Option<&'static str> {
         "uninstall" => "to uninstall k3s and revert smartup's changes, use 'smartup reset'",
         "backup" => "to back up etcd, use 'smartup snapshot save'",
         "restore" => "to restore an etcd snapshot, use 'smartup snapshot restore'",
+        "patch" => "to patch the nodes automatically, use 'smartup enable-updates'",
+        "rollback" => "to roll back an update, use 'smartup updates rollback'",
         "disable-updates" => "to uninstall the operator, use 'smartup disable'",
         "version" => "to print the version, use 'smartup --version'",
         _ => return None,
@@ -212,6 +214,7 @@ mod tests {
             ("uninstall", "'smartup reset'"),
             ("backup", "'smartup snapshot save'"),
             ("restore", "'smartup snapshot restore'"),
+            ("patch", "'smartup enable-updates'"),
             ("disable-updates", "'smartup disable'"),
         ] {
             let error = parse(&format!("smartup {word}")).unwrap_err();

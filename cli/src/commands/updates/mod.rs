@@ -114,11 +114,12 @@ Examples:
   smartup updates check
   smartup updates status --watch")]
     Check(WithDryRun<check::CheckCommand>),
-    /// Show the updates that are planned for the next seven days
+    /// Preview the next updates, and show what would block a drain
     ///
-    /// Shows when each node would be updated, which packages would be installed, and whether the
-    /// node would be drained or rebooted. Also shows whether the node could undo a bad update. The
-    /// times are estimates. A failed update or an unhealthy cluster can delay the remaining updates.
+    /// Shows when each node would be updated in the next seven days, which packages would be
+    /// installed, and whether the node would be drained or rebooted. Also shows whether the node
+    /// could undo a bad update. The times are estimates. A failed update or an unhealthy cluster can
+    /// delay the remaining updates.
     ///
     /// If smart updates are not enabled, shows what would block the drain of each node, and which
     /// applications would be down. A read-only kubeconfig suffices for that.
