@@ -28,7 +28,7 @@ pub struct HostArgs {
     /// IP address of this node [default: the address of the interface]
     #[arg(long, value_name = "ADDR")]
     pub node_ip: Option<IpAddr>,
-    /// Local k3s binary to install [default: the k3s binary that is already installed]
+    /// Local k3s binary to install [default: the installed k3s binary, or else a download]
     #[arg(long, value_name = "PATH", conflicts_with = "k3s_version")]
     pub k3s_binary: Option<PathBuf>,
     /// k3s release to download and install, e.g. v1.36.3+k3s1. smartup verifies the checksum

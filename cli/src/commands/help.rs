@@ -1,4 +1,4 @@
-//! The top-level help, which lists the commands in groups.
+//! The top-level help, which lists the commands in groups, and the short help of the basic commands.
 
 use clap::{Command, CommandFactory as _};
 
@@ -31,9 +31,59 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Other", &["completion"]),
 ];
 
+/// The commands that a new user runs first, each with the flags that `-h` shows. `--help` shows all
+/// flags.
+const SHORT_HELP_FLAGS: [(&str, &[&str]); 4] = [
+    (
+        "init",
+        &[
+            "vip",
+            "endpoint",
+            "interface",
+            "k3s-version",
+            "k3s-binary",
+            "dry-run",
+        ],
+    ),
+    (
+        "join",
+        &[
+            "role",
+            "join-token-file",
+            "interface",
+            "node-ip",
+            "k3s-binary",
+            "dry-run",
+        ],
+    ),
+    (
+        "enable-updates",
+        &[
+            "window",
+            "time-zone",
+            "any-time",
+            "pilot",
+            "all-nodes",
+            "notify",
+            "yes",
+            "dry-run",
+            "file",
+            "kubeconfig",
+        ],
+    ),
+    (
+        "disable",
+        &["dry-run", "yes", "no-wait", "file", "kubeconfig"],
+    ),
+];
+
 /// Returns the definition of the command line with grouped top-level help.
 pub fn command_with_grouped_help() -> Command {
-    let root = Cli::command();
+    let mut root = Cli::command();
+    for (name, flags) in SHORT_HELP_FLAGS {
+        root = root.mut_subcommand(name, |command| shorten_help(command, flags));
+    }
+
     let header = *root.get_styles().get_header();
     // clap cannot group subcommands, so the template shows the groups instead of clap's list.
     let template = format!(
@@ -43,6 +93,28 @@ pub fn command_with_grouped_help() -> Command {
     );
     let groups = render_groups(&root);
     root.before_help(groups).help_template(template)
+}
+
+/// Limits the short help of `command` to `flags` and to the first example.
+fn shorten_help(command: Command, flags: &[&str]) -> Command {
+    let examples = command
+        .get_after_help()
+        .cloned()
+        .unwrap_or_default()
+        .to_string();
+    let first_example = examples.split("\n\n").next().unwrap_or_default();
+    let short_ending = format!(
+        "{first_example}\n\nRun 'smartup {} --help' for all flags and more examples.",
+        command.get_name()
+    );
+
+    command
+        .mut_args(|arg| {
+            let is_shown = arg.get_long().is_some_and(|long| flags.contains(&long));
+            arg.hide_short_help(!is_shown)
+        })
+        .after_help(short_ending)
+        .after_long_help(examples)
 }
 
 fn render_groups(root: &Command) -> String {
@@ -81,6 +153,32 @@ mod tests {
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);
+    }
+
+    /// Returns the help that `smartup NAME FLAG` prints if stdout is not a terminal.
+    fn help_of(name: &str, flag: &str) -> String {
+        let root = command_with_grouped_help().term_width(100);
+        let help = root.try_get_matches_from(["smartup", name, flag]);
+        help.unwrap_err().to_string()
+    }
+
+    #[test]
+    fn the_short_help_of_a_basic_command_has_at_most_50_lines() {
+        for (name, flags) in SHORT_HELP_FLAGS {
+            let help = help_of(name, "-h");
+            assert!(help.lines().count() <= 50, "{help}");
+            for flag in flags {
+                assert!(help.contains(&format!("--{flag}")), "{flag}: {help}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_long_help_keeps_all_flags_and_examples() {
+        let (short, long) = (help_of("init", "-h"), help_of("init", "--help"));
+        for text in ["--router-id", "# Create a cluster behind a load balancer"] {
+            assert!(long.contains(text) && !short.contains(text), "{text}");
+        }
     }
 
     #[test]
