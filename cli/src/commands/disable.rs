@@ -83,7 +83,7 @@ impl DisableCommand {
         if dry_run {
             return output.print_dry_run(done.map(|_| planned));
         }
-        output.print(done, describe_result)?;
+        output.print(done, |done| describe_result(done, verbose > 0))?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -96,7 +96,7 @@ impl DisableCommand {
                  windows and bans.\n",
             )?;
         }
-        Ok(ProgressDisplay::start(
+        Ok(ProgressDisplay::start_brief(
             self.output.events,
             verbose > 0,
             dry_run,

@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use cluster::console::ProgressOptions;
 use config::{ApiAddress, Role};
 use host::job::single_host::SetUpHost;
 use host::setup::SetupRequest;
@@ -12,27 +11,23 @@ use system::{Error, Machine, Result, RunSummary};
 
 use super::args::HostArgs;
 use crate::exit;
-use crate::output;
+use crate::output::{self, ProgressDisplay};
 
 /// The next steps after `smartup init` has created a cluster at the address of this host.
 const SINGLE_NODE_STEPS: &str = "
 
 To see the node, and to install OS updates every night, run as root:
   k3s kubectl get nodes
-  smartup enable-updates --local
+  smartup enable-updates
 To add servers later, list all hosts and a `vip` in cluster.yaml, and run `smartup apply`.";
 
 /// The next steps after `smartup init` has created a cluster with a VIP or a load balancer.
 const JOIN_STEPS: &str = "
 
-To add a node, create a join token on this server. Keep the token secret:
-  (umask 077; smartup token create --role server > server.token)
-Then run this command on the new host:
-  smartup join --role server --join-token-file server.token
-For an agent node, pass `--role agent` to both commands.
-
-To install OS updates every night, run as root on this server:
-  smartup enable-updates --local";
+To add a node, run this command as root. For another server, pass `--role server` twice:
+  smartup token create --role agent | ssh HOST smartup join --role agent --join-token-file -
+To install OS updates every night, run:
+  smartup enable-updates";
 
 /// The result of `smartup init` or `smartup join`, as `-o` prints it.
 #[derive(Debug, Serialize)]
@@ -60,14 +55,13 @@ pub async fn run_setup(
     args: &HostArgs,
     verbose: u8,
 ) -> Result<ExitCode> {
-    let progress = ProgressOptions {
-        events: args.output.events.is_some(),
-        verbose: verbose > 0,
-    };
+    let progress = args.output.progress(verbose);
     let local = crate::local::this_host(machine, args.dry_run, progress).await?;
     let job = SetUpHost::new(request, &args.ignore, args.timeout, args.dry_run);
 
-    let done = local.perform(&local.spec, &job).await;
+    let display = ProgressDisplay::start_brief(args.output.events, verbose > 0, args.dry_run);
+    let done = local.run(&local.spec, &job, &display.reporter()).await;
+    display.finish().await;
     if args.output.events.is_some() {
         print_host_done_event(done.as_ref().map(|setup| setup.steps), args.dry_run);
     }

@@ -1,6 +1,6 @@
 //! Shows the progress of a run on this host.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::termios::tcgetwinsize;
 use system::{EventReporter, RunEvent, StateChange, StepOutcome};
@@ -8,6 +8,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
 
 use super::EventFormat;
+
+/// The time for which a brief display hides the reason of a wait. During a healthy start, that reason
+/// is often a temporary error of k3s or of the kubelet.
+const WAIT_REASON_DELAY: Duration = Duration::from_secs(60);
 
 /// A progress display that shows the events of a run as they arrive. A single background task
 /// writes to the terminal.
@@ -24,16 +28,32 @@ pub struct ViewOptions {
     /// True in a dry run, in which the progress display shows the planned changes of each step,
     /// with diffs.
     dry_run: bool,
+    /// If true, the progress display prints only warnings, failed steps and long waits.
+    brief: bool,
 }
 
 impl ProgressDisplay {
     pub fn start(events: Option<EventFormat>, verbose: bool, dry_run: bool) -> Self {
-        let (sender, receiver) = unbounded_channel();
-        let view = ViewOptions {
+        Self::with_view(ViewOptions {
             events,
             verbose,
             dry_run,
-        };
+            brief: false,
+        })
+    }
+
+    /// Like [`Self::start`], but a healthy run leaves no lines unless `verbose` or `dry_run` is true.
+    pub fn start_brief(events: Option<EventFormat>, verbose: bool, dry_run: bool) -> Self {
+        Self::with_view(ViewOptions {
+            events,
+            verbose,
+            dry_run,
+            brief: !verbose && !dry_run,
+        })
+    }
+
+    fn with_view(view: ViewOptions) -> Self {
+        let (sender, receiver) = unbounded_channel();
         let reporter = EventReporter::new(move |event| {
             // Ignore send errors, because a stopped display must not interrupt the run.
             let _ = sender.send(event);
@@ -59,17 +79,39 @@ impl ProgressDisplay {
 
 async fn show_events(mut events: UnboundedReceiver<RunEvent>, view: ViewOptions) {
     let mut screen = ProgressScreen::new(view);
-    let mut tick = tokio::time::interval(std::time::Duration::from_millis(250));
+    let mut tick = tokio::time::interval(Duration::from_millis(250));
     loop {
         tokio::select! {
             event = events.recv() => match event {
                 None => break,
                 Some(event) => screen.show_event(&event),
             },
-            _ = tick.tick() => screen.redraw(),
+            _ = tick.tick() => {
+                screen.show_long_wait();
+                screen.redraw();
+            }
         }
     }
     screen.clear();
+}
+
+/// The latest reason for which a step waits, which a brief display shows only after
+/// [`WAIT_REASON_DELAY`].
+struct HiddenWait {
+    step: String,
+    since: Instant,
+    /// `None` after the reason has been shown.
+    reason: Option<String>,
+}
+
+impl HiddenWait {
+    /// Returns the line to show if the wait has become long, and the reason has not been shown yet.
+    fn take_line(&mut self, now: Instant) -> Option<String> {
+        if now.duration_since(self.since) < WAIT_REASON_DELAY {
+            return None;
+        }
+        Some(format!("{}: {}", self.step, self.reason.take()?))
+    }
 }
 
 struct ProgressScreen {
@@ -77,6 +119,7 @@ struct ProgressScreen {
     /// True if the status line is redrawn in place, which requires a terminal on stderr.
     live: bool,
     line: Option<(String, Instant)>,
+    wait: Option<HiddenWait>,
 }
 
 impl ProgressScreen {
@@ -86,6 +129,7 @@ impl ProgressScreen {
             view,
             live,
             line: None,
+            wait: None,
         }
     }
 
@@ -99,8 +143,10 @@ impl ProgressScreen {
 
         match event {
             RunEvent::StepStarted { step, index, total } => {
+                self.wait = None;
                 self.show_activity(format!("[{index}/{total}] {step}"), false);
             }
+            RunEvent::Waiting { step, message } if self.view.brief => self.hide_wait(step, message),
             RunEvent::Waiting { step, message } => {
                 self.show_activity(format!("{step}: {message}"), true);
             }
@@ -109,8 +155,37 @@ impl ProgressScreen {
                     self.clear();
                     anstream::eprintln!("{line}");
                 }
+                self.clear();
                 self.line = None;
+                if matches!(other, RunEvent::StepDone { .. }) {
+                    self.wait = None;
+                }
             }
+        }
+    }
+
+    /// Stores the reason of a wait for [`Self::show_long_wait`]. A terminal shows only the step.
+    fn hide_wait(&mut self, step: &str, reason: &str) {
+        if let Some(wait) = &mut self.wait
+            && wait.step == step
+        {
+            wait.reason = Some(reason.to_owned());
+            return;
+        }
+
+        self.show_activity(format!("{step}: waiting"), false);
+        self.wait = Some(HiddenWait {
+            step: step.to_owned(),
+            since: Instant::now(),
+            reason: Some(reason.to_owned()),
+        });
+    }
+
+    fn show_long_wait(&mut self) {
+        if let Some(wait) = &mut self.wait
+            && let Some(line) = wait.take_line(Instant::now())
+        {
+            self.show_activity(line, true);
         }
     }
 
@@ -151,6 +226,9 @@ fn event_lines(event: &RunEvent, view: ViewOptions) -> Vec<String> {
     let bold = anstyle::Style::new().bold();
     match event {
         RunEvent::StepStarted { .. } | RunEvent::Waiting { .. } => Vec::new(),
+        RunEvent::StepDone { outcome, .. } if view.brief && *outcome != StepOutcome::Failed => {
+            Vec::new()
+        }
         RunEvent::StepDone {
             step,
             outcome,
@@ -196,11 +274,52 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_brief_display_prints_only_the_failed_steps() {
+        let view = ViewOptions {
+            events: None,
+            verbose: false,
+            dry_run: false,
+            brief: true,
+        };
+        let lines = |outcome| {
+            let event = RunEvent::StepDone {
+                step: "k3s".into(),
+                outcome,
+                changes: Vec::new(),
+                duration_ms: 3,
+            };
+            event_lines(&event, view).len()
+        };
+        let outcomes = [
+            StepOutcome::Unchanged,
+            StepOutcome::Changed,
+            StepOutcome::Failed,
+        ];
+        assert_eq!(outcomes.map(lines), [0, 0, 1]);
+    }
+
+    #[test]
+    fn the_reason_of_a_wait_appears_once_after_the_delay() {
+        let since = Instant::now();
+        let mut wait = HiddenWait {
+            step: "node".into(),
+            since,
+            reason: Some("not Ready".into()),
+        };
+        assert_eq!(wait.take_line(since + WAIT_REASON_DELAY / 2), None);
+
+        let late = since + WAIT_REASON_DELAY;
+        assert_eq!(wait.take_line(late).unwrap(), "node: not Ready");
+        assert_eq!(wait.take_line(late), None);
+    }
+
+    #[test]
     fn event_lines_are_readable_without_color() {
         let view = ViewOptions {
             events: None,
             verbose: false,
             dry_run: true,
+            brief: false,
         };
         let change = StateChange::new("write /etc/x").with_diff(Some("+a\n".into()));
         let event = RunEvent::StepDone {

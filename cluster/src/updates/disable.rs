@@ -56,13 +56,13 @@ pub async fn disable(
     Ok(done)
 }
 
-/// Lists the objects that uninstalling the operator deleted or kept, followed by a summary line.
-pub fn describe_result(result: &DisableResult) -> String {
-    let mut lines: Vec<String> = result
-        .deleted
-        .iter()
-        .map(|object| format!("deleted: {object}"))
-        .collect();
+/// Lists the objects that uninstalling the operator kept, followed by a summary line. The deleted
+/// objects are listed only if `verbose` is true.
+pub fn describe_result(result: &DisableResult, verbose: bool) -> String {
+    let mut lines = Vec::new();
+    if verbose {
+        lines.extend(result.deleted.iter().map(|name| format!("deleted: {name}")));
+    }
     lines.extend(result.kept.iter().map(|object| format!("kept: {object}")));
     lines.push(if result.deleted.is_empty() {
         "Smart updates are already disabled.".into()
@@ -70,4 +70,27 @@ pub fn describe_result(result: &DisableResult) -> String {
         "Smart updates are disabled. The hosts' own automatic updates can run again.".into()
     });
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_objects_are_listed_only_if_verbose() {
+        let result = DisableResult {
+            deleted: vec!["DaemonSet smartup-agent".into()],
+            kept: vec!["Namespace a".into()],
+        };
+
+        let brief = describe_result(&result, false);
+        insta::assert_snapshot!(brief, @"
+        kept: Namespace a
+        Smart updates are disabled. The hosts' own automatic updates can run again.
+        ");
+        assert_eq!(
+            describe_result(&result, true),
+            format!("deleted: DaemonSet smartup-agent\n{brief}")
+        );
+    }
 }
