@@ -5,6 +5,7 @@ mod exit;
 mod local;
 mod logging;
 mod output;
+mod release;
 mod signals;
 
 use std::ffi::OsStr;

@@ -28,13 +28,15 @@ use super::api_target::ApiTargetArgs;
 use super::args::{ConfirmArgs, DryRunArgs, parse_duration};
 use super::target::TARGET_OPTIONS;
 use crate::output::{self, OutputArgs, ProgressDisplay, Terminal};
+use crate::release::released_image;
 
 /// Install the operator, which keeps the nodes patched
 ///
 /// The smartup operator drains, patches and reboots the nodes. The operator disables the hosts' own
 /// automatic updates, such as unattended-upgrades, and keeps their allowed origins and excluded
-/// packages. With a cluster config, smartup first installs the operator's image on every host. The
-/// command then waits up to a minute for the first check for updates, and prints the verdict.
+/// packages. With a kubeconfig, the nodes pull the operator's image from the registry of the release.
+/// With a cluster config or --server, smartup first installs the image on every host. The command
+/// then waits up to a minute for the first check for updates, and prints the verdict.
 ///
 /// By default, the command proposes a maintenance window from 01:00 to 05:00 every night, in this
 /// machine's time zone. To choose another time, pass --window, --any-time or --update-manager, or
@@ -54,18 +56,18 @@ Examples:
   smartup enable-updates -f cluster.yaml --any-time
 
   # Patch one node of an existing k3s cluster, without adopting the cluster
-  smartup enable-updates --server node1 --pilot node3
+  smartup enable-updates --kubeconfig ~/.kube/config --pilot node3
 
   # End the pilot, and patch all nodes
-  smartup enable-updates --server node1 --all-nodes")]
+  smartup enable-updates --kubeconfig ~/.kube/config --all-nodes")]
 pub struct EnableUpdatesCommand {
     /// Operator manifest to apply [default: /usr/share/smart-updates/maintenance-operator.yaml on
     /// the server if the file exists and is not from the smartup package, otherwise the built-in
     /// manifest]
     #[arg(long, value_name = "FILE")]
     manifest: Option<PathBuf>,
-    /// Container image of this smartup version to pull from a registry. Required with a kubeconfig,
-    /// unless the operator already runs the imported image of this binary
+    /// Container image of this smartup version to pull from a registry [default: the released image
+    /// if a release binary uses a kubeconfig, otherwise the image that smartup imports over SSH]
     #[arg(long, value_name = "IMAGE", conflicts_with = "manifest")]
     image: Option<ImageReference>,
     /// UpdateManager manifest to apply. Overrides the existing update settings
@@ -291,10 +293,18 @@ impl EnableUpdatesCommand {
         installer: &ApiInstaller<'_>,
         verbose: u8,
     ) -> Result<EnableResult> {
-        let request = EnableRequest {
+        let mut request = EnableRequest {
             notify_url: self.notify.as_deref().map(read_notify_url).transpose()?,
             ..self.request(None)?
         };
+        if request.needs_imported_image()
+            && let Some(image) = released_image()
+            && installer.may_use_release(&image.parse()?).await?
+        {
+            Terminal.notice(&format!("The nodes pull the operator's image {image}."));
+            request.image = Some(image.to_owned());
+        }
+
         let preview = installer.prepare(&request).await?;
         let job = self.confirmed_job(&self.target.describe_target()?, &preview, request)?;
 

@@ -10,6 +10,7 @@ use host::version::Build;
 
 use super::Cli;
 use super::help::command_with_grouped_help;
+use crate::release::released_image;
 
 /// The command-line flags that select the target cluster and take a value.
 const TARGET_FLAGS: [&str; 4] = ["-f", "--file", "--kubeconfig", "--context"];
@@ -18,7 +19,11 @@ const TARGET_FLAGS: [&str; 4] = ["-f", "--file", "--kubeconfig", "--context"];
 static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     let Build { version, id } = Build::own();
     let commit = env!("SMARTUP_COMMIT");
-    format!("{version}\ncommit: {commit}\nbuild: {id}")
+    let image = released_image().map(|image| format!("\nimage: {image}"));
+    format!(
+        "{version}\ncommit: {commit}\nbuild: {id}{}",
+        image.unwrap_or_default()
+    )
 });
 
 /// Parses the command line. The first word is the name of the binary.

@@ -7,12 +7,13 @@ use host::job::operator::{DisableUpdates, EnableUpdates};
 use host::operator_image::operator_image;
 use host::operator_install::{
     DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, disable_updates,
-    installed_build, preview_updates,
+    installed_build, installed_image, preview_updates,
 };
 use kube::Client;
 use system::{Error, EventReporter, Machine, Result, Waiter};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use updates_installer::image::ImageReference;
 
 use super::enable::warnings;
 use crate::console::Console;
@@ -45,6 +46,17 @@ impl<'a> ApiInstaller<'a> {
         self.machine.dry_run.skipped()
     }
 
+    /// Returns true if the operator may run `released` although the user has named no image.
+    ///
+    /// # Errors
+    /// Fails if the API is unreachable.
+    pub async fn may_use_release(&self, released: &ImageReference) -> Result<bool> {
+        let installed = installed_image(&self.client)
+            .await
+            .map_err(|e| k3s::api_failure("cannot read the operator's image", &e))?;
+        Ok(keeps_registry(installed.as_deref(), released))
+    }
+
     /// Predicts the changes of [`Self::enable`], and shows the warnings.
     ///
     /// # Errors
@@ -58,9 +70,9 @@ impl<'a> ApiInstaller<'a> {
                     "cannot import the operator's image on the hosts through a kubeconfig",
                 )
                 .hint(format!(
-                    "pass `--server HOST` or `-f FILE` to import the image over SSH, or pass \
-                     `--image IMAGE` with an image in a registry. If every host already has the \
-                     image, pass `--image {}`",
+                    "pass `--image IMAGE` with an image in a registry, or pass `--server HOST` or \
+                     `-f FILE` to import the image over SSH. If every host already has the image, \
+                     pass `--image {}`",
                     own.reference()
                 )));
             }
@@ -131,6 +143,37 @@ impl<'a> ApiInstaller<'a> {
             reporter,
             stop,
             deadline: Instant::now() + timeout,
+        }
+    }
+}
+
+/// Returns false if `released` would replace an imported image or an image from a mirror. The nodes
+/// of such a cluster may be unable to reach the registry of the release.
+fn keeps_registry(installed: Option<&str>, released: &ImageReference) -> bool {
+    installed.is_none_or(|image| {
+        image
+            .parse::<ImageReference>()
+            .is_ok_and(|image| image.has_repository_of(released))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_released_image_replaces_only_an_image_of_its_repository() {
+        let released = "example.com/operator:v0.2.0".parse().unwrap();
+        for (installed, expected) in [
+            (None, true),
+            (Some("example.com/operator:v0.2.0"), true),
+            (Some("example.com/operator:v0.1.0"), true),
+            (Some("example.com/operator:v0.1.0@sha256:00ff"), false),
+            (Some("mirror.example.com/operator:v0.2.0"), false),
+            (Some("smartup.local/operator:0.2.0-1a2b3c4d5e6f"), false),
+        ] {
+            let result = keeps_registry(installed, &released);
+            assert_eq!(result, expected, "{installed:?}");
         }
     }
 }

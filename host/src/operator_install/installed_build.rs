@@ -17,3 +17,16 @@ pub async fn installed_build(client: &Client) -> kube::Result<Option<String>> {
 
     Ok(agents.and_then(|agents| agents.labels().get(VERSION_LABEL).cloned()))
 }
+
+/// Returns the container image of the update agents, or `None` if smartup's operator is not
+/// installed.
+///
+/// # Errors
+/// Fails if the API request fails.
+pub async fn installed_image(client: &Client) -> kube::Result<Option<String>> {
+    let api = Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE);
+    let agents = api.get_opt(names::AGENT_DAEMON_SET).await?;
+
+    let pod = agents.and_then(|agents| agents.spec?.template.spec);
+    Ok(pod.and_then(|pod| pod.containers.into_iter().next()?.image))
+}

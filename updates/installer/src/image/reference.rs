@@ -46,6 +46,12 @@ impl ImageReference {
             .unwrap_or((self.name.as_str(), ""))
     }
 
+    /// Returns true if the references differ at most in their tags. A reference with a digest matches
+    /// only itself.
+    pub fn has_repository_of(&self, other: &Self) -> bool {
+        self.repository_and_tag().0 == other.repository_and_tag().0
+    }
+
     /// Returns the operator version. For smartup's own image, the version is the tag, which
     /// distinguishes two builds of the same release. For any other image, the version is the
     /// smartup version.
