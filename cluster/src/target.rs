@@ -6,6 +6,7 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use config::SshDestination;
 use system::platform::require_linux;
 use system::{Error, Host, Result};
 
@@ -22,6 +23,8 @@ pub enum Target {
     /// The target is the API server of a context in these kubeconfig files, which are merged in
     /// order.
     Kubeconfig(Vec<PathBuf>),
+    /// The target is the API server on this k3s server, which smartup reaches over SSH.
+    Server(SshDestination),
     /// The target is the host on which smartup runs.
     Local,
 }

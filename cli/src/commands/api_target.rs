@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use cluster::adopt::upstream_cluster::single_server;
 use cluster::console::ProgressOptions;
 use cluster::hosts::cluster_nodes::resolve_node_names;
 use cluster::hosts::prompt_target;
@@ -14,6 +15,7 @@ use cluster::updates::audit::AuditSources;
 use cluster::updates::client::{
     ApiRoute, REQUEST_TIMEOUT, UpdateObjects, describe_context, local_kubeconfig,
 };
+use config::{InvalidInput, SshDestination};
 use kube::Client;
 use system::{Error, ErrorReason, Result};
 
@@ -43,9 +45,29 @@ pub struct ApiTargetArgs {
         help_heading = TARGET_OPTIONS
     )]
     context: Option<String>,
+    /// Any server of the cluster, as `[USER@]HOST[:PORT]` for SSH. Replaces a kubeconfig for a k3s
+    /// cluster that smartup does not manage
+    #[arg(
+        long,
+        value_name = "SERVER",
+        value_parser = parse_server,
+        conflicts_with_all = ["file", "local", "kubeconfig", "context"],
+        help_heading = TARGET_OPTIONS
+    )]
+    server: Option<SshDestination>,
     /// If true, patches of the [`UpdateObjects`] are server-side dry runs.
     #[arg(skip)]
     dry_run: bool,
+}
+
+/// Parses `--server`. kubectl and k3s have a flag of the same name, which takes a URL.
+fn parse_server(text: &str) -> Result<SshDestination, String> {
+    if text.contains("://") {
+        return Err(
+            "must be an SSH destination, e.g. root@node1. For an API URL, use --kubeconfig".into(),
+        );
+    }
+    text.parse().map_err(|e: InvalidInput| e.reason)
 }
 
 impl ApiTargetArgs {
@@ -97,8 +119,16 @@ impl ApiTargetArgs {
     /// On a server, the URL contains the VIP or the endpoint.
     ///
     /// # Errors
-    /// Fails if the cluster is unreachable, or if smart updates are not enabled.
+    /// Fails if the cluster is unreachable, if smart updates are not enabled, or with `--server`.
     pub async fn open_shared(&self, timeout: Duration) -> Result<(UpdateObjects, String)> {
+        if self.server.is_some() {
+            return Err(
+                Error::invalid("cannot determine the cluster's API address with --server").hint(
+                    "pass `--kubeconfig PATH` with an address that the other cluster can reach",
+                ),
+            );
+        }
+
         let (route, _) = Box::pin(self.find_route(timeout)).await?;
         let url = route.external_url(self.resolve()? == Target::Local)?;
         Ok((
@@ -122,7 +152,7 @@ impl ApiTargetArgs {
                 .await?,
             ),
             Target::Config(file) => Box::new(self.target.connect().load_hosts(&file, false)?),
-            Target::Kubeconfig(_) => {
+            Target::Kubeconfig(_) | Target::Server(_) => {
                 return match self.open_objects(REQUEST_TIMEOUT).await {
                     Err(e) if e.is(ErrorReason::UpdatesNotEnabled) => {
                         Err(e.hint("pass `-f FILE` or `--local` to query the hosts directly"))
@@ -139,15 +169,17 @@ impl ApiTargetArgs {
     /// # Errors
     /// Fails if the target is not a cluster config, or if the config is unreadable or invalid.
     pub fn load_hosts(&self) -> Result<RemoteHosts> {
-        let has_kubeconfig_flag = self.kubeconfig.is_some() || self.context.is_some();
-        let remote = if has_kubeconfig_flag {
+        let has_api_flag =
+            self.kubeconfig.is_some() || self.context.is_some() || self.server.is_some();
+        let remote = if has_api_flag {
             None
         } else {
             self.target.load_remote_in(Scope::Config, false)?
         };
         remote.ok_or_else(|| {
-            Error::invalid("running a command over SSH requires a cluster config")
-                .hint("pass `-f FILE` instead of `--local`, `--kubeconfig` or `--context`")
+            Error::invalid("running a command over SSH requires a cluster config").hint(
+                "pass `-f FILE` instead of `--local`, `--kubeconfig`, `--context` or `--server`",
+            )
         })
     }
 
@@ -161,17 +193,20 @@ impl ApiTargetArgs {
             Target::Config(file) => prompt_target::config(&file),
             Target::Local => prompt_target::local_cluster(),
             Target::Kubeconfig(paths) => describe_context(&paths, self.context.as_deref())?,
+            Target::Server(server) => format!("the cluster of {server}"),
         })
     }
 
-    /// Returns a client if a command with this `scope` targets a kubeconfig. Otherwise,
+    /// Returns a client if a command with this `scope` targets a kubeconfig or `--server`. Otherwise,
     /// [`Self::host_args`] selects the hosts.
     ///
     /// # Errors
     /// Fails if there is no target, or if the kubeconfig is invalid.
-    pub async fn kubeconfig_client(&self, scope: Scope) -> Result<Option<Client>> {
+    pub async fn api_client(&self, scope: Scope) -> Result<Option<Client>> {
         match self.resolve_in(scope)? {
-            Target::Kubeconfig(_) => self.open_client(REQUEST_TIMEOUT).await.map(Some),
+            Target::Kubeconfig(_) | Target::Server(_) => {
+                self.open_client(REQUEST_TIMEOUT).await.map(Some)
+            }
             Target::Config(_) | Target::Local => Ok(None),
         }
     }
@@ -179,6 +214,10 @@ impl ApiTargetArgs {
     /// Returns the flags that select a cluster config or this host.
     pub fn host_args(&self) -> &TargetArgs {
         &self.target
+    }
+
+    pub fn server(&self) -> Option<&SshDestination> {
+        self.server.as_ref()
     }
 
     pub fn is_local(&self) -> bool {
@@ -190,6 +229,10 @@ impl ApiTargetArgs {
     }
 
     fn resolve_in(&self, scope: Scope) -> Result<Target> {
+        if let Some(server) = &self.server {
+            return Ok(Target::Server(server.clone()));
+        }
+
         let scope = match self.context {
             Some(_) => Scope::Kubeconfig,
             None => scope,
@@ -209,8 +252,45 @@ impl ApiTargetArgs {
             Target::Kubeconfig(paths) => {
                 ApiRoute::from_kubeconfigs(&paths, self.context.as_deref()).await?
             }
+            Target::Server(server) => {
+                let connect = self.target.connect();
+                let remote = single_server(&server, &|file, keep| connect.load_hosts(file, keep))?;
+                Box::pin(ApiRoute::through_server(&remote)).await?
+            }
             Target::Local => ApiRoute::from_kubeconfigs(&[local_kubeconfig()?], None).await?,
         };
         Ok((route.with_timeout(timeout), hosts))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct TestCommand {
+        #[command(flatten)]
+        target: ApiTargetArgs,
+    }
+
+    fn parse(flags: &str) -> Result<ApiTargetArgs, clap::Error> {
+        let words = std::iter::once("smartup").chain(flags.split(' '));
+        TestCommand::try_parse_from(words).map(|command| command.target)
+    }
+
+    #[test]
+    fn a_server_selects_the_cluster_and_accepts_ssh_options() {
+        let target = parse("--server root@node1 --accept-new-host-keys").unwrap();
+        let server = "root@node1".parse().unwrap();
+        assert_eq!(target.resolve().unwrap(), Target::Server(server));
+        assert!(parse("--server node1 --kubeconfig k").is_err());
+    }
+
+    #[test]
+    fn a_url_as_the_server_recommends_a_kubeconfig() {
+        let error = parse("--server https://node1:6443").unwrap_err();
+        assert!(error.to_string().contains("use --kubeconfig"), "{error}");
     }
 }

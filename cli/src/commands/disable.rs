@@ -61,24 +61,23 @@ impl DisableCommand {
             now: self.no_wait,
         };
 
-        let (done, planned) =
-            if let Some(client) = self.target.kubeconfig_client(Scope::Operator).await? {
-                let installer = ApiInstaller::new(client, machine, &Terminal, dry_run);
-                let progress = self.confirm_and_start(&self.target.describe_target()?, verbose)?;
-                let done = installer.disable(&job, progress.reporter()).await;
-                progress.finish().await;
-                (done, installer.planned())
-            } else {
-                let hosts = self
-                    .target
-                    .host_args()
-                    .hosts(machine, Scope::Operator, dry_run, output.progress(verbose))
-                    .await?;
-                let progress = self.confirm_and_start(&prompt_target::cluster(&*hosts), verbose)?;
-                let done = disable(&*hosts, &job, &progress.reporter()).await;
-                progress.finish().await;
-                (done, hosts.planned())
-            };
+        let (done, planned) = if let Some(client) = self.target.api_client(Scope::Operator).await? {
+            let installer = ApiInstaller::new(client, machine, &Terminal, dry_run);
+            let progress = self.confirm_and_start(&self.target.describe_target()?, verbose)?;
+            let done = installer.disable(&job, progress.reporter()).await;
+            progress.finish().await;
+            (done, installer.planned())
+        } else {
+            let hosts = self
+                .target
+                .host_args()
+                .hosts(machine, Scope::Operator, dry_run, output.progress(verbose))
+                .await?;
+            let progress = self.confirm_and_start(&prompt_target::cluster(&*hosts), verbose)?;
+            let done = disable(&*hosts, &job, &progress.reporter()).await;
+            progress.finish().await;
+            (done, hosts.planned())
+        };
 
         if dry_run {
             return output.print_dry_run(done.map(|_| planned));

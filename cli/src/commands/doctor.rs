@@ -55,7 +55,7 @@ pub struct DoctorCommand {
 
 impl DoctorCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        let client = self.target.kubeconfig_client(Scope::HostsOrApi).await?;
+        let client = self.target.api_client(Scope::HostsOrApi).await?;
         let remote = match client {
             Some(_) => None,
             None => self

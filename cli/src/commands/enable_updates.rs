@@ -15,7 +15,7 @@ use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
 use cluster::updates::api_installer::ApiInstaller;
 use cluster::updates::enable::{prepare, summary};
-use config::{SecretText, SshDestination};
+use config::SecretText;
 use host::job::operator::EnableUpdates;
 use host::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
 use jiff::tz::TimeZone;
@@ -26,7 +26,6 @@ use updates_installer::image::ImageReference;
 
 use super::api_target::ApiTargetArgs;
 use super::args::{ConfirmArgs, DryRunArgs, parse_duration};
-use super::target::TARGET_OPTIONS;
 use crate::output::{self, OutputArgs, ProgressDisplay, Terminal};
 use crate::release::released_image;
 
@@ -119,15 +118,6 @@ pub struct EnableUpdatesCommand {
     /// Stop running system-upgrade-controller Plans
     #[arg(long = "no-upgrade-plans", conflicts_with = "plans")]
     no_plans: bool,
-    /// Any server in a k3s cluster that smartup does not manage, as `[USER@]HOST[:PORT]` for SSH.
-    /// smartup discovers the other nodes, so you need no cluster config
-    #[arg(
-        long,
-        value_name = "SERVER",
-        conflicts_with_all = ["file", "local", "kubeconfig", "context"],
-        help_heading = TARGET_OPTIONS
-    )]
-    server: Option<SshDestination>,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -145,15 +135,16 @@ impl EnableUpdatesCommand {
     pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         let dry_run = self.dry_run.enabled;
 
-        if self.server.is_none()
-            && let Some(client) = self.target.kubeconfig_client(Scope::Operator).await?
+        // With --server, this command also reaches the other hosts, to import the image.
+        if self.target.server().is_none()
+            && let Some(client) = self.target.api_client(Scope::Operator).await?
         {
             let installer = ApiInstaller::new(client, machine, &Terminal, dry_run);
             let done = self.enable_through_api(&installer, verbose).await;
             return self.print(done, installer.planned(), verbose);
         }
 
-        let hosts: Box<dyn HostSet> = match &self.server {
+        let hosts: Box<dyn HostSet> = match self.target.server() {
             Some(server) => {
                 let connect = self.target.host_args().connect();
                 Box::new(
@@ -276,7 +267,7 @@ impl EnableUpdatesCommand {
     ) -> Result<EnableResult> {
         let (surveyed, preview) = prepare(hosts, &request).await?;
 
-        let target = match &self.server {
+        let target = match self.target.server() {
             Some(server) => format!("the cluster of {server}"),
             None => prompt_target::cluster(hosts),
         };

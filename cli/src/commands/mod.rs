@@ -362,6 +362,22 @@ mod tests {
     }
 
     #[test]
+    fn every_command_for_the_api_selects_the_cluster_with_the_same_flags() {
+        for (name, command) in leaf_commands("smartup", &Cli::command()) {
+            let has = |flag: &str| {
+                command
+                    .get_arguments()
+                    .any(|arg| arg.get_long() == Some(flag))
+            };
+            if has("context") || has("server") {
+                for flag in ["file", "local", "kubeconfig", "context", "server"] {
+                    assert!(has(flag), "{name} lacks --{flag}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn shared_flags_are_consistent() {
         let mut root = Cli::command();
         root.build();

@@ -47,7 +47,7 @@ pub struct StatusCommand {
 
 impl StatusCommand {
     pub async fn run(self, machine: &Machine) -> Result<ExitCode> {
-        if let Some(client) = self.target.kubeconfig_client(Scope::HostsOrApi).await? {
+        if let Some(client) = self.target.api_client(Scope::HostsOrApi).await? {
             let target = self.target.describe_target()?;
             return self
                 .repeat(async || Box::pin(self.show_api(&client, &target)).await)

@@ -126,7 +126,7 @@ impl TargetArgs {
     pub fn load_remote_in(&self, scope: Scope, keep: bool) -> Result<Option<RemoteHosts>> {
         match self.resolve(scope, None)? {
             Target::Config(file) => self.connect().load_hosts(&file, keep).map(Some),
-            Target::Kubeconfig(_) | Target::Local => Ok(None),
+            Target::Kubeconfig(_) | Target::Server(_) | Target::Local => Ok(None),
         }
     }
 }

@@ -13,7 +13,7 @@ use super::help::command_with_grouped_help;
 use crate::release::released_image;
 
 /// The command-line flags that select the target cluster and take a value.
-const TARGET_FLAGS: [&str; 4] = ["-f", "--file", "--kubeconfig", "--context"];
+const TARGET_FLAGS: [&str; 5] = ["-f", "--file", "--kubeconfig", "--context", "--server"];
 
 /// The output of `--version` after the name of the binary. `-V` prints only the version.
 static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {

@@ -43,6 +43,14 @@ pub async fn describe_cluster(
         .map_err(|e| e.on_host(&server.host))
 }
 
+/// Returns a host set that contains only `server`, for jobs that run in any cluster.
+///
+/// # Errors
+/// Fails if `load` fails.
+pub fn single_server(server: &SshDestination, load: LoadHosts<'_>) -> Result<RemoteHosts> {
+    load_text(&discovery_config(server), load, false)
+}
+
 /// Returns a cluster config that lists only `server`.
 fn discovery_config(server: &SshDestination) -> String {
     let host = &server.host;

@@ -109,7 +109,7 @@ impl<'a> ApiInstaller<'a> {
     ) -> Result<DisableResult> {
         if self.read_build().await?.is_some() {
             self.console.warn(
-                "with a kubeconfig, a host gets its own automatic updates back only if its update \
+                "a host gets its own automatic updates back only if its update \
                  agent is running, so all nodes must be Ready",
             );
         }

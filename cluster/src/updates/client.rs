@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use host::Membership;
+use host::job::cluster::GetServerKubeconfig;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 use k3s::ApiService;
@@ -117,11 +118,7 @@ async fn config_of_a_server(
     always_tunnel: bool,
 ) -> Result<(Config, Option<SshTunnel>)> {
     let (admin, server) = fetch_admin_access(remote).await?;
-    let context = "cannot use the server's kubeconfig";
-    let kubeconfig = Kubeconfig::from_yaml(&admin.expose()?).context(context)?;
-    let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
-        .await
-        .context(context)?;
+    let config = parse_server_kubeconfig(&admin.expose()?).await?;
 
     let Some(ssh) = remote.transport.ssh_options() else {
         return Ok((config, None));
@@ -136,6 +133,14 @@ async fn config_of_a_server(
     let targets = targets.into_iter().map(|host| remote.ssh_target(host));
     let tunnel = SshTunnel::new(targets.collect(), ssh.clone());
     Ok((config, Some(tunnel)))
+}
+
+async fn parse_server_kubeconfig(text: &str) -> Result<Config> {
+    let context = "cannot use the server's kubeconfig";
+    let kubeconfig = Kubeconfig::from_yaml(text).context(context)?;
+    Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
+        .await
+        .context(context)
 }
 
 /// The client configuration and the transport for the Kubernetes API of a cluster.
@@ -160,6 +165,29 @@ impl ApiRoute {
     /// Fails if no server provides a valid kubeconfig.
     pub async fn from_hosts(remote: &RemoteHosts) -> Result<Self> {
         Self::from_a_server(remote, false).await
+    }
+
+    /// Returns the route to the Kubernetes API of the first server of `remote`, which smartup does
+    /// not have to manage. The route is an SSH tunnel, because the kubeconfig of k3s has a loopback
+    /// address.
+    ///
+    /// # Errors
+    /// Fails if the host is unreachable, or is not a k3s server.
+    pub async fn through_server(remote: &RemoteHosts) -> Result<Self> {
+        let server = remote.cluster.servers().next();
+        let (Some(server), Some(ssh)) = (server, remote.transport.ssh_options()) else {
+            return Err(Error::failed("no server is reachable over SSH"));
+        };
+
+        let kubeconfig = remote
+            .call(server, &GetServerKubeconfig)
+            .await
+            .map_err(|e| e.on_host(&server.host))?;
+        let tunnel = SshTunnel::new(vec![remote.ssh_target(server)], ssh.clone());
+        Ok(Self {
+            config: parse_server_kubeconfig(&kubeconfig.0).await?,
+            transport: Transport::Ssh(tunnel),
+        })
     }
 
     /// Returns a client for single requests to the cluster of `remote`. Set `always_tunnel` for a

@@ -25,20 +25,35 @@ impl Job for GetKubeconfig {
     type Output = KubeconfigResponse;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let path = k3s::paths::KUBECONFIG;
-        let text = context
-            .k3s
-            .fs
-            .read_to_string(path)
-            .context(format!("cannot read {path}"))?;
+        let text = read_kubeconfig(&context.k3s)?;
         let membership = Membership::require(&context.k3s)?;
         Ok(KubeconfigResponse {
-            text: WireSecret(text),
+            text,
             api: membership.api,
             port: membership.port,
             dns_name: membership.dns_name,
         })
     }
+}
+
+/// A job that returns the administrator's kubeconfig as k3s has written it. The user names the
+/// server, so the server can belong to any cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct GetServerKubeconfig;
+
+impl Job for GetServerKubeconfig {
+    type Output = WireSecret;
+    const RUNS_IN_ANY_CLUSTER: bool = true;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        read_kubeconfig(&context.k3s).map_err(|e| e.hint("specify a host that runs a k3s server"))
+    }
+}
+
+fn read_kubeconfig(k3s: &K3sHost) -> Result<WireSecret> {
+    let path = k3s::paths::KUBECONFIG;
+    let text = k3s.fs.read_to_string(path);
+    text.map(WireSecret).context(format!("cannot read {path}"))
 }
 
 /// A job that lists the Nodes through the API of the server that runs the job.

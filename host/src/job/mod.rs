@@ -51,7 +51,7 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 pub trait Job: NamedJob + Serialize + DeserializeOwned {
     type Output: Serialize + DeserializeOwned;
 
-    /// If true, a host of another cluster also runs the job. Only diagnostic jobs set this value.
+    /// If true, a host of another cluster also runs the job. Only read-only jobs set this value.
     const RUNS_IN_ANY_CLUSTER: bool = false;
 
     /// True if the job installs this binary as a service or as the operator, or starts an operation
@@ -123,6 +123,7 @@ jobs! {
     "collect-support-bundle" => host::CollectSupport,
     "describe-cluster" => describe::DescribeCluster,
     "get-kubeconfig" => cluster::GetKubeconfig,
+    "get-server-kubeconfig" => cluster::GetServerKubeconfig,
     "list-nodes" => cluster::ListNodes,
     "set-labels-and-taints" => cluster::SetAttributes,
     "compare-manifests" => manifests::CompareManifests,

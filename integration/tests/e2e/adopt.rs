@@ -27,6 +27,7 @@ fn the_adoption_guide_works() -> Result<()> {
     let reader = common::reader::PageReader::on(&lab, Control::on(&lab, "h2", "")?.host);
     reader.laptop.sh("rm /root/cluster.yaml")?;
     reader.run_page(&updates_alone)?;
+    smartup_ok(reader.laptop, &["updates", "status", "--server", "h1"])?;
     reader.run_page(&adoption)?;
     // The server stays on SQLite until the first `apply`.
     smartup_ok(reader.laptop, &["apply", "--yes", "-f", FILE])?;

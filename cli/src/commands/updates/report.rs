@@ -38,7 +38,7 @@ pub struct ReportCommand {
         value_name = "[USER@]HOST[:PORT]",
         value_delimiter = ',',
         value_parser = parse_argument::<SshDestination>,
-        conflicts_with_all = ["nodes", "file", "local", "kubeconfig", "context"],
+        conflicts_with_all = ["nodes", "file", "local", "kubeconfig", "context", "server"],
         help_heading = TARGET_OPTIONS
     )]
     host: Vec<SshDestination>,

@@ -32,7 +32,7 @@ pub struct RollbackCommand {
     package: Option<PackageId>,
     /// Roll back this host without the Kubernetes API, and therefore without a drain, health checks
     /// or a reboot
-    #[arg(long, conflicts_with_all = ["nodes", "file", "kubeconfig", "context"])]
+    #[arg(long, conflicts_with_all = ["nodes", "file", "kubeconfig", "context", "server"])]
     offline: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
