@@ -125,7 +125,7 @@ fn follows_a_repository(reader: &PageReader<'_>) -> Result<()> {
         git -c user.name=me -c user.email=me@example.com commit -qm first",
     )?;
     reader.run_page_with(
-        include_str!("../../../docs/guides/setup/gitops.md"),
+        include_str!("../../../docs/guides/setup/apply-from-git.md"),
         &[("git@git.example.org:ops/cluster.git", "/srv/cluster")],
     )
 }
