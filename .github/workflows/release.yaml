@@ -48,6 +48,8 @@ jobs:
     needs: [prepare]
     continue-on-error: true
     timeout-minutes: 60
+    env:
+      SMARTUP_RELEASE_IMAGE: ${{ needs.prepare.outputs.registry }}/smartup-operator:${{ github.ref_name }}
     runs-on: macos-15
     steps:
       - uses: actions/checkout@v5

@@ -25,10 +25,8 @@ pub(super) fn lasting_failure(node: &NodeInput<'_>, now: Timestamp) -> Option<Ca
     };
 
     // The installation of a corrected version continues the alarm of a `Broken` node.
-    if t.periods
-        .iter()
-        .any(|period| period.change == Change::Repair)
-    {
+    let was_broken = t.periods.iter().any(|p| p.change == Change::Repair);
+    if was_broken && !t.is_broken() {
         return Some(Cause::new(Reason::Broken, cause).needs_action(true));
     }
 
