@@ -48,6 +48,7 @@ fn run(args: &[&str], heartbeat: Option<&str>, unhealthy: &str, codes: &str) -> 
         cluster_ca_file: "/nonexistent",
         heartbeat_file: heartbeat_file.to_str().unwrap(),
         only_server_file: "/nonexistent",
+        flannel_subnet_file: "/nonexistent",
         unready_file: unready_file.to_str().unwrap(),
         unhealthy_file: unhealthy_file.to_str().unwrap(),
     };
@@ -128,6 +129,7 @@ fn a_server_with_an_unrelated_ca_is_unhealthy() {
         cluster_ca_file: "recorded",
         heartbeat_file: "heartbeat",
         only_server_file: "only-server",
+        flannel_subnet_file: "/nonexistent",
         unready_file: "unready",
         unhealthy_file: "unhealthy",
     };
@@ -161,6 +163,7 @@ fn a_timeout_does_not_release_the_vip_of_the_only_server() {
         cluster_ca_file: "recorded",
         heartbeat_file: "heartbeat",
         only_server_file: "only-server",
+        flannel_subnet_file: "/nonexistent",
         unready_file: "unready",
         unhealthy_file: "unhealthy",
     };
@@ -176,4 +179,49 @@ fn a_timeout_does_not_release_the_vip_of_the_only_server() {
         assert_eq!(status.unwrap().success(), keeps_vip);
         assert_eq!(directory.path().join("unhealthy").exists(), !keeps_vip);
     }
+}
+
+/// Runs the two commands of the k3s unit, and returns true if they have waited for flannel. `address` is the
+/// output of `ip`, and `agent_configs` are the directories that an earlier start of k3s has left.
+fn waits_for_flannel(address: &str, agent_configs: &[&str]) -> bool {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| format!("{}/{name}", directory.path().display());
+    fs::create_dir_all(path("server/tls")).unwrap();
+    for name in agent_configs {
+        fs::create_dir_all(path(&format!("agent/etc/{name}"))).unwrap();
+    }
+
+    let script = CheckScript {
+        port: 9443,
+        tls_dir: &path("server/tls"),
+        cluster_ca_file: "",
+        heartbeat_file: &path("heartbeat"),
+        only_server_file: "",
+        flannel_subnet_file: &path("subnet.env"),
+        unready_file: "",
+        unhealthy_file: "",
+    };
+    fs::write(path("check"), script.render().unwrap()).unwrap();
+
+    // The subnet file is from an earlier start, until flannel starts during the first pause.
+    let commands = format!(
+        "ip() {{ echo '{address}'; }}; sleep() {{ touch -t 209901010000 subnet.env waited; }}
+         touch -t 200101010000 subnet.env
+         (set -- before-k3s; . ./check) && set -- await-flannel && . ./check"
+    );
+    let mut shell = Command::new("sh");
+    let status = shell.args(["-c", &commands]).current_dir(&directory);
+    assert!(status.status().unwrap().success());
+    directory.path().join("waited").exists()
+}
+
+/// flannel 0.28.4 in k3s 1.36.3 prefers a permanent address (`compareAddrs` in `pkg/ip/iface.go`). On a host
+/// with DHCP, flannel announces the VIP as the node's address, if keepalived has been faster.
+#[test]
+fn only_a_host_with_dhcp_and_flannel_holds_the_vip_back() {
+    let dynamic = "inet 10.0.0.11/24 scope global dynamic eth0";
+    assert!(waits_for_flannel(dynamic, &[]));
+    assert!(waits_for_flannel(dynamic, &["containerd", "flannel"]));
+    assert!(!waits_for_flannel(dynamic, &["containerd"]));
+    assert!(!waits_for_flannel("", &["containerd", "flannel"]));
 }

@@ -131,6 +131,7 @@ impl KeepalivedSettings {
             cluster_ca_file: paths::CLUSTER_CA,
             heartbeat_file: paths::HEARTBEAT,
             only_server_file: paths::ONLY_SERVER,
+            flannel_subnet_file: "/run/flannel/subnet.env",
             unready_file: paths::UNREADY,
             unhealthy_file: paths::UNHEALTHY,
         }
@@ -154,6 +155,7 @@ pub(crate) fn drop_in() -> Result<String> {
 
 pub(crate) fn k3s_drop_in() -> Result<String> {
     K3sDropIn {
+        check_script: paths::CHECK,
         runtime_directory: runtime_directory(),
         state_file: paths::STATE,
     }

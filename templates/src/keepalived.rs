@@ -70,6 +70,8 @@ pub struct CheckScript<'a> {
     pub heartbeat_file: &'a str,
     /// The path of the file that is not empty while this host is the only API server.
     pub only_server_file: &'a str,
+    /// The path of the file that flannel writes at each start, after it has chosen the node's address.
+    pub flannel_subnet_file: &'a str,
     /// The path of the keepalived track file that lowers the VRRP priority. The health check script
     /// writes 0 to the file if the node daemon has no heartbeat and the API server is live.
     pub unready_file: &'a str,
@@ -116,6 +118,8 @@ pub struct K3sDropIn<'a> {
     /// The path of the file to which the k3s unit writes the state of k3s, and which keepalived
     /// tracks.
     pub state_file: &'a str,
+    /// The path of the [`CheckScript`].
+    pub check_script: &'a str,
 }
 
 impl K3sDropIn<'_> {
@@ -220,6 +224,7 @@ mod tests {
             cluster_ca_file: "/var/lib/smartup/server-ca.crt",
             heartbeat_file: "/run/keepalived-smartup/heartbeat",
             only_server_file: "/run/keepalived-smartup/only-server",
+            flannel_subnet_file: "/run/flannel/subnet.env",
             unready_file: "/run/keepalived-smartup/api-unready",
             unhealthy_file: "/run/keepalived-smartup/api-unhealthy",
         };
@@ -241,6 +246,7 @@ mod tests {
         insta::assert_snapshot!(
             "k3s_drop_in",
             K3sDropIn {
+                check_script: "/usr/libexec/keepalived/check_apiserver.sh",
                 runtime_directory: "keepalived-smartup",
                 state_file
             }

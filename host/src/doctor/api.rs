@@ -251,7 +251,7 @@ pub fn check_nodes(
             );
             let hint = format!(
                 "remove the VIP from the k3s settings of the host, such as `node-external-ip`, and \
-                 run {} again",
+                 run {} again. If no setting has the VIP, restart k3s on the host",
                 syntax.setup_command()
             );
             DoctorFinding::fail(NODE_IP, message, hint)
