@@ -11,7 +11,7 @@ const NODE_FLAGS: &str = "token token-file server data-dir node-name node-ip nod
     flannel-iface kubelet-arg kube-proxy-arg debug";
 const SERVER_FLAGS: &str = "cluster-init tls-san https-listen-port agent-token agent-token-file disable \
     etcd-arg kube-apiserver-arg secrets-encryption cluster-cidr service-cidr flannel-backend embedded-registry \
-    etcd-snapshot-dir etcd-snapshot-retention etcd-s3 cluster-reset cluster-reset-restore-path \
+    disable-network-policy etcd-snapshot-dir etcd-snapshot-retention etcd-s3 cluster-reset cluster-reset-restore-path \
     disable-apiserver disable-controller-manager disable-scheduler kube-cloud-controller-manager-arg";
 
 /// The flags of the embedded components. k3s passes these flags on without checking them.

@@ -313,9 +313,13 @@ impl State {
             .k3s
             .as_ref()
             .unwrap();
-        if ["secrets-encryption", "embedded-registry"]
-            .iter()
-            .any(|key| server.settings.is_true(key) != process.settings.is_true(key))
+        if [
+            "secrets-encryption",
+            "embedded-registry",
+            "disable-network-policy",
+        ]
+        .iter()
+        .any(|key| server.settings.is_true(key) != process.settings.is_true(key))
         {
             return Err(fatal(
                 "critical configuration value mismatch between servers",

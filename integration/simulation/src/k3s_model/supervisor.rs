@@ -83,6 +83,7 @@ impl State {
             "ServiceIPRanges": network("service-cidr", "10.43.0.0/16"),
             "FlannelBackend": settings.value("flannel-backend").unwrap_or("vxlan"),
             "EmbeddedRegistry": settings.is_true("embedded-registry"),
+            "DisableNPC": settings.is_true("disable-network-policy"),
             "EncryptSecrets": settings.is_true("secrets-encryption"),
         })
     }

@@ -67,3 +67,19 @@ fn a_server_with_another_value_is_refused_before_any_change() {
         assert!(!world.disk(SPARE).exists(path), "{path}");
     }
 }
+
+/// smartup disables the network policy controller in a cluster without flannel. The new server learns of the
+/// backend only after its preparation.
+#[test]
+fn apply_adds_a_server_to_a_cluster_whose_backend_is_not_in_the_config() {
+    let world = World::empty();
+    for server in [S1, S2, S3] {
+        let disk = world.disk(server);
+        disk.write("/etc/rancher/k3s/config.yaml", "flannel-backend: none\n");
+    }
+    world.run(World::apply).unwrap();
+
+    world.edit_config(|yaml| format!("{yaml}  - {{host: {}, role: server}}\n", address(SPARE)));
+    world.run(World::apply).unwrap();
+    world.assert_changes_nothing(World::apply);
+}

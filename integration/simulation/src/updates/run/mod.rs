@@ -53,6 +53,7 @@ const ATTEND_ROUNDS: usize = 3;
 const ATTEND_DELAY: Duration = MINUTE.saturating_mul(10);
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
 pub struct Outcome {
     /// The commands and the events in their order, followed by the final state of each host.
     pub timeline: String,
