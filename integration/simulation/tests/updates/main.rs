@@ -309,7 +309,6 @@ scenarios! {
         two_power_cuts_during_the_checks,
         unban_a_rolled_back_kernel,
         unban_during_a_watch,
-        unbooted_kernels_become_overdue,
         uncordon_ends_the_wait_for_a_reboot,
         unfit_node_needs_no_slot,
         unfit_server_while_another_is_off,

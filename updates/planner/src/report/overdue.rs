@@ -125,12 +125,12 @@ fn lacks<'a>(
         match &build.installed {
             Some(installed) if !is_installed => versions.push(installed.version()),
             None if !is_installed && is_required_by_fix(build, node.listed_packages()) => continue,
+            _ if build.name.is_kernel() => {
+                // Debian can fix a kernel without changing the release, so only the build identifies it.
+                let (release, id) = (&status.kernel, &status.kernel_build);
+                versions.push(format!("running {release:.64} {id:.64}"));
+            }
             _ => {}
-        }
-        if build.name.is_kernel() {
-            // Debian can fix a kernel without changing the release, so only the build identifies it.
-            let (release, id) = (&status.kernel, &status.kernel_build);
-            versions.push(format!("running {release:.64} {id:.64}"));
         }
         found.push(Lack {
             source: build.fix_source(),
