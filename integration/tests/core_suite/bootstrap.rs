@@ -23,7 +23,7 @@ pub fn init_first_server(host: &Host) -> Result<()> {
 
     let output = init(host)?;
     ensure!(
-        output.contains("smartup token create --role server") && !output.contains("K10"),
+        output.contains("smartup token create --role agent") && !output.contains("K10"),
         "init must explain how to create a join token, without printing a token: {output}"
     );
     dry_run()?.checked().map(drop)
