@@ -48,7 +48,7 @@ impl ApiProxy {
     /// # Errors
     /// Fails if the URL is invalid or has a scheme that kubectl does not support.
     pub fn parse(url: &str, api: &Uri) -> Result<Self> {
-        let proxy = Matcher::builder().all(url).build().intercept(api);
+        let proxy = Matcher::builder().all(url).build_lossy().intercept(api);
         proxy
             .filter(|proxy| matches!(proxy.uri().scheme_str(), Some("http" | "https" | "socks5")))
             .map(Self)
