@@ -73,7 +73,8 @@ impl Workloads {
     pub fn resize_daemon_sets(&self, state: &mut State) {
         for app in self.apps.iter().filter(|app| app.kind == Kind::DaemonSet) {
             let (path, object) = app.object(self.nodes.len());
-            state.cluster_mut().objects.put(&path, object);
+            let objects = &mut state.cluster_mut().objects;
+            objects.change(&path, |stored| stored["status"] = object["status"].clone());
         }
     }
 
