@@ -9,6 +9,14 @@ use super::reading::HostReading;
 use crate::next_step::ProgressReport;
 use crate::task::TaskKind;
 
+/// Returns true during the emergency stop.
+pub(crate) async fn read_stop(client: kube::Client) -> kube::Result<bool> {
+    let resource = ApiResource::erase::<UpdateManager>(&());
+    let api = Api::<DynamicObject>::namespaced_with(client, names::NAMESPACE, &resource);
+    let manager = api.get_opt(names::INSTANCE).await?;
+    Ok(manager.as_ref().is_some_and(StoredSpec::is_stopped))
+}
+
 impl NodeAgent {
     /// Returns true if the emergency stop applies to `transaction`. A requested rollback passes.
     pub(super) async fn is_stopped(&self, transaction: &UpdateTransaction) -> kube::Result<bool> {
@@ -16,13 +24,7 @@ impl NodeAgent {
             return Ok(false);
         }
 
-        let api = Api::<DynamicObject>::namespaced_with(
-            self.clients.request_client.clone(),
-            names::NAMESPACE,
-            &ApiResource::erase::<UpdateManager>(&()),
-        );
-        let manager = api.get_opt(names::INSTANCE).await?;
-        Ok(manager.as_ref().is_some_and(StoredSpec::is_stopped))
+        read_stop(self.clients.request_client.clone()).await
     }
 
     /// Returns the report for a change that must not start, because the stop is in force or is unknown.

@@ -24,6 +24,7 @@ use super::{kernel, rollback};
 use crate::connection::reconnect;
 use crate::host::{observe_tasks, stop_task};
 use crate::host_command::{REBOOT_TIMEOUT, run_host_command};
+use crate::node_agent::stop::read_stop;
 use crate::state_dir::StateDir;
 use crate::task::{TaskUnit, host_uptime};
 
@@ -205,6 +206,7 @@ pub async fn run_guard(host: &K3sHost, find_manager: FindManager<'_>) -> Result<
         idle_since: host_uptime(host),
         last_known_node: NodeState::Unknown,
         node_known_since: None,
+        stop_read_at: None,
         had_pod_routes: false,
         has_requested_reboot: false,
         resumed: Vec::new(),
@@ -243,6 +245,8 @@ struct Guard<'a> {
     idle_since: SignedDuration,
     last_known_node: NodeState,
     node_known_since: Option<SignedDuration>,
+    /// The uptime at which the guard itself has last seen the emergency stop.
+    stop_read_at: Option<SignedDuration>,
     had_pod_routes: bool,
     has_requested_reboot: bool,
     /// The updates whose interrupted rollback this process has already resumed once.
@@ -263,6 +267,8 @@ impl Guard<'_> {
             self.node_known_since.get_or_insert(host_uptime(&self.k3s));
         }
 
+        self.read_unreported_stop(node).await?;
+
         let Some(_lock) = rollback::try_lock(&self.k3s)? else {
             self.idle_since = host_uptime(&self.k3s);
             return self.stop_hung_task().await;
@@ -272,7 +278,9 @@ impl Guard<'_> {
             return Ok(());
         }
 
-        let now = self.observe(orders, node)?;
+        let mut now = self.observe(orders, node)?;
+        now.contact = self.stop_read_at.map(Contact::during_stop).or(now.contact);
+
         let result = match next_action(orders, &now) {
             Some(GuardAction::StopTrialBootTimer) => {
                 tracing::warn!(
@@ -337,9 +345,32 @@ impl Guard<'_> {
         })
     }
 
-    async fn query_node(&self, name: &str) -> Option<NodeState> {
+    async fn kubelet_client(&self) -> Option<kube::Client> {
         let kubeconfig = k3s::paths::kubelet_kubeconfig(&self.k3s);
-        let client = k3s::api_client(&self.k3s, &kubeconfig, None).await.ok()?;
+        k3s::api_client(&self.k3s, &kubeconfig, None).await.ok()
+    }
+
+    /// Reads the emergency stop while the update agent is silent. A failed query leaves the last result, so the host
+    /// protects itself after the usual time without the API.
+    async fn read_unreported_stop(&mut self, node: NodeState) -> Result<()> {
+        let uptime = host_uptime(&self.k3s);
+        let has_agent = Contact::read(&self.state_dir)?.is_some_and(|last| {
+            uptime.saturating_sub(last.api).unsigned_abs() <= CONTACT_INTERVAL * 2
+        });
+
+        if has_agent {
+            self.stop_read_at = None;
+        } else if node != NodeState::Unknown {
+            let query = async { read_stop(self.kubelet_client().await?).await.ok() };
+            if let Ok(Some(is_stopped)) = tokio::time::timeout(CONTACT_INTERVAL, query).await {
+                self.stop_read_at = is_stopped.then_some(uptime);
+            }
+        }
+        Ok(())
+    }
+
+    async fn query_node(&self, name: &str) -> Option<NodeState> {
+        let client = self.kubelet_client().await?;
         let node = Api::<Node>::all(client).get(name).await.ok()?;
 
         Some(match node.spec?.unschedulable {

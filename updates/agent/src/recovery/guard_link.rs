@@ -137,6 +137,17 @@ impl Contact {
         state_dir.read_volatile(CONTACT_FILE)
     }
 
+    /// Returns the contact of a host that has read the emergency stop at `uptime`. The stop replaces the controller,
+    /// so that only a host without the API rolls back.
+    pub(super) fn during_stop(uptime: SignedDuration) -> Self {
+        Self {
+            api: uptime,
+            heartbeat: Some(uptime),
+            renewed: None,
+            is_stopped: true,
+        }
+    }
+
     /// Returns the contact after a response of the API at `uptime`. Only a change of `renewed` is a
     /// heartbeat, because the time itself comes from the clock of another host.
     fn after(before: Option<&Self>, renewed: Option<Timestamp>, uptime: SignedDuration) -> Self {
@@ -186,9 +197,11 @@ pub(crate) fn record_contact(
     let state_dir = StateDir::of(machine);
     let before = Contact::read(&state_dir)?;
     let mut contact = Contact::after(before.as_ref(), renewed, host_uptime(machine));
-    // The stop replaces the controller, so that only a host without the API rolls back.
     if is_stopped {
-        (contact.heartbeat, contact.is_stopped) = (Some(contact.api), true);
+        contact = Contact {
+            renewed: contact.renewed,
+            ..Contact::during_stop(contact.api)
+        };
     }
     state_dir.write_volatile(CONTACT_FILE, &contact)
 }
