@@ -11,8 +11,8 @@ use updates_api::api::{
     UpdateListing, UpdateTransaction, WithheldKernels,
 };
 use updates_api::{
-    CveId, FoundUpdate, HostPath, K3sUpdate, PackageId, TransactionId, UpdateImpact,
-    is_kernel_source,
+    CveId, FoundUpdate, HostPath, K3sUpdate, LISTING_INTERVAL, PackageId, TransactionId,
+    UpdateImpact, is_kernel_source,
 };
 use updates_packages::{
     AvailableUpgrades, PackageManager, PackageUpgrade, REBOOT_SENTINELS, database_paths,
@@ -23,9 +23,6 @@ use super::outdated_services::{loaded_files, replaced_files};
 use super::state_dir::StateDir;
 use super::task::shorten_text;
 
-/// The interval at which the update agent queries the package repositories for updates (section 7.4
-/// of the Virtuozzo manual).
-const LISTING_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
 /// The interval between two runs of the user's reboot sentinel command, as in kured. Also the retry
 /// interval after a failed listing.
 const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(1);

@@ -62,6 +62,17 @@ pub struct Sample {
 }
 
 impl Sample {
+    /// Returns the checks that have not passed.
+    pub fn message(&self) -> Option<&String> {
+        match &self.result {
+            SampleResult::Passed(message) => message.as_ref(),
+            SampleResult::Unknown(message) => Some(message),
+            SampleResult::Failed(checks) | SampleResult::Uncompared(checks) => {
+                Some(&checks.message)
+            }
+        }
+    }
+
     /// Returns true if a probe has failed in several rounds.
     pub fn has_failed(&self) -> bool {
         matches!(

@@ -50,7 +50,9 @@ pub use maintenance_window::window_duration::WindowDuration;
 pub use merge_patch::diff_patch;
 pub use node_request::NodeRequest;
 pub use notice::{Distribution, NodeReleases, Notice, NoticeKind};
-pub use patch_status::{AGENT_REPORT_TIMEOUT, FixReport, MissingFix, PatchStatus};
+pub use patch_status::{
+    AGENT_REPORT_TIMEOUT, FixReport, LISTING_INTERVAL, MissingFix, PatchStatus,
+};
 pub use policy::{NodePolicy, UpdateStage};
 pub use restrictions::{Restrictions, Suspension};
 pub use slot::{SlotLease, UpdateSlot};

@@ -10,8 +10,9 @@ use crate::api::{
 };
 use crate::time_format::in_utc;
 
-/// Age after which a report or a check of an update agent is outdated. An update agent checks for
-/// updates every 24 hours (Virtuozzo's manual, section 7.4), and the check may take one hour.
+/// The interval at which an update agent queries the package repositories (Virtuozzo's manual, section 7.4).
+pub const LISTING_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
+/// Age after which a report or a check of an update agent is outdated: [`LISTING_INTERVAL`], and one hour for the check.
 pub const AGENT_REPORT_TIMEOUT: SignedDuration = SignedDuration::from_hours(25);
 
 /// Status of a node or of one update. The variants are ordered from the best to the worst.

@@ -107,12 +107,14 @@ pub async fn session_rules(
     rules.only_movable = transaction.step.drain_mode() == Some(DrainMode::Movable);
     rules.is_ordered = rules.only_movable || !spec.drain.force_reboot;
     // Every pod that may leave a faulty node leaves at once. If only one application has failed, the
-    // other applications still serve on that node.
+    // other applications still serve on that node. The pods that remain after the restore need a
+    // replacement to satisfy their PDB.
     if is_urgent(transaction) {
         let failure = transaction.periods.first().map(|period| period.result);
         let timeout = timeout.min(spec.timeouts.pre_drain.get()).unsigned_abs();
-        rules.surge_timeout =
-            (failure == Some(PeriodResult::ApplicationFailed)).then_some(timeout / 4);
+        let may_surge = failure == Some(PeriodResult::ApplicationFailed)
+            || transaction.step.drain_mode() == Some(DrainMode::Rollback);
+        rules.surge_timeout = may_surge.then_some(timeout / 4);
         rules.is_ordered = false;
         rules.job_timeout = std::time::Duration::ZERO;
     }

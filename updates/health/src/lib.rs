@@ -249,6 +249,9 @@ impl HealthGate {
 
         if let Some(baseline) = baseline {
             self.prober.probes.clone_from(&baseline.probes);
+            if self.prober.references.is_some() {
+                self.prober.probes.extend(&baseline.failed_probes);
+            }
         }
         let skips_probes = spec
             .health_checks

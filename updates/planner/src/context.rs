@@ -178,8 +178,8 @@ impl<'a, 'i> PlanContext<'a, 'i> {
         })
     }
 
-    /// Returns the reason why other tools prevent the drain of a node whose update has started.
-    pub(super) fn other_tools_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
+    /// Returns the reason why other tools or an outage prevent the drain of a node whose update has started.
+    pub(super) fn drain_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
         if let Some(message) = self.describe_other_tool(node) {
             return Some((Reason::Deferred, message));
         }
@@ -190,7 +190,11 @@ impl<'a, 'i> PlanContext<'a, 'i> {
                 .iter()
                 .filter(|n| !is_set_aside(n, self.now))
         };
-        let message = counted().find_map(|other| self.describe_other_tool(other))?;
+        let message = counted().find_map(|other| {
+            let is_down = !other.ready && !self.slots.contains_key(other.name());
+            self.describe_other_tool(other)
+                .or_else(|| is_down.then(|| format!("{} is not ready", other.name())))
+        })?;
         let unavailable = counted()
             .filter(|other| self.slots.contains_key(other.name()) || !other.is_available(self.now));
         let allowed = self.spec.max_unavailable.count_of(self.input.nodes.len());

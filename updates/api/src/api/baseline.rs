@@ -72,6 +72,9 @@ pub struct WorkloadBaseline {
     /// Seconds that the slowest ready pod needed for its last start.
     #[serde(default)]
     pub startup_seconds: u32,
+    /// True if a pod has a persistent volume that it can write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_volume: bool,
 }
 
 impl WorkloadBaseline {
@@ -160,12 +163,6 @@ pub struct WorkloadName {
 }
 
 impl WorkloadName {
-    /// Returns true if a test may move a pod of this application to a node, in order to put load on that node.
-    pub fn is_load(&self, replicas: usize) -> bool {
-        let has_spare_member = self.kind == "StatefulSet" && replicas > 1;
-        (self.kind == "Deployment" || has_spare_member) && self.namespace != "kube-system"
-    }
-
     /// Returns false for a `DaemonSet`, which a drain skips, and for a pod that no controller replaces.
     pub fn can_move(&self) -> bool {
         !self.is_daemon_set() && self.kind != "Pod"

@@ -31,6 +31,11 @@ pub struct RolloutStatuses {
     /// can add at most 512.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exposures: Vec<Exposure>,
+    /// Hour of the latest check for updates on any node. After an outage, a new exposure starts with the first
+    /// missed check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub last_checked_at: Option<Time>,
 }
 
 /// Period in which a version on any node has lacked a security fix, by the controller's clock.

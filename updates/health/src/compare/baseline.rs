@@ -118,6 +118,7 @@ pub(crate) fn record_workload(workload: &Workload) -> Option<WorkloadBaseline> {
             .map(|pod| pod.startup.duration_seconds)
             .max()
             .unwrap_or(0),
+        has_volume: all().any(|pod| pod.startup.has_writable_volume),
         flapping: all().any(|pod| pod.stability != Stability::Steady),
     })
 }

@@ -45,7 +45,7 @@ pub(crate) fn sample_result(
         );
 
     let (mut failed, mut uncompared, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
-    let mut is_retrying = false;
+    let (mut earlier, mut is_retrying) = (Vec::new(), false);
     for (probe, result) in probes {
         // The pod network between other nodes involves two of them.
         let (other, required) = match probe {
@@ -58,6 +58,18 @@ pub(crate) fn sample_result(
             ProbeResult::Passed => continue,
             ProbeResult::Retrying(_) => {
                 is_retrying = true;
+                continue;
+            }
+            // Such a failure says nothing about the update.
+            ProbeResult::Failed(error)
+            | ProbeResult::Prevented(error)
+            | ProbeResult::Unknown(error)
+                if baseline.failed_probes.contains(probe) =>
+            {
+                earlier.push(Problem::unknown(
+                    probe,
+                    format!("{error}, as before the update"),
+                ));
                 continue;
             }
             ProbeResult::Failed(error) if is_explained(*probe) => (&mut unknown, error),
@@ -86,9 +98,10 @@ pub(crate) fn sample_result(
             (None, Some(checks), _) => SampleResult::Uncompared(checks),
             _ if is_retrying => return None,
             (None, None, Some(checks)) => SampleResult::Unknown(checks.message),
-            (None, None, None) => SampleResult::Passed(
-                describe(other_findings(baseline, snapshot)).map(|checks| checks.message),
-            ),
+            (None, None, None) => {
+                earlier.extend(other_findings(baseline, snapshot));
+                SampleResult::Passed(describe(earlier).map(|checks| checks.message))
+            }
         },
     )
 }

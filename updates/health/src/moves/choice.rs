@@ -49,25 +49,9 @@ pub async fn choose_moves(
 /// # Errors
 /// Fails if the API is unavailable or rejects a query.
 pub async fn find_load(check: RecoveryCheck<'_>) -> kube::Result<Option<TestedWorkload>> {
-    let has_volume = |workload: &Workload| {
-        let mut pods = workload.pods.iter();
-        pods.any(|pod| pod.startup.has_writable_volume)
-    };
-
-    let mut workloads = workloads_on(check, check.node).await?;
-    workloads.retain(|workload| {
-        let replicas = workload.replicas();
-        workload.name.is_load(replicas) && (replicas > 1 || !has_volume(workload))
-    });
-
-    Ok(workloads
-        .into_iter()
-        .max_by_key(|workload| (!has_volume(workload), workload.replicas()))
-        .map(|workload| TestedWorkload {
-            revision: workload.revision().cloned(),
-            has_exclusive_volume: has_volume(&workload),
-            owner: workload.name,
-        }))
+    let workloads = workloads_on(check, check.node).await?;
+    let recorded: Vec<_> = workloads.iter().filter_map(record_workload).collect();
+    Ok(TestedWorkload::best_load(&recorded))
 }
 
 async fn spare_replicas(check: RecoveryCheck<'_>, from: &str) -> kube::Result<Vec<PodMove>> {

@@ -213,6 +213,8 @@ fn aftermath(first: &Period, periods: &[Period]) -> Aftermath {
 
     match rollback.result {
         _ if rollback.change == Change::ManualRollback => Aftermath::NotRolledBack,
+        // The node works, although it has not rebooted without the versions.
+        _ if rollback.lacks_reboot() && !is_broken => Aftermath::Inconclusive,
         PeriodResult::ChangeFailed | PeriodResult::ChangeRefused => Aftermath::NotRolledBack,
         _ if is_broken => Aftermath::NodeBroken,
         PeriodResult::Pending if periods.last() == Some(rollback) => Aftermath::Pending,

@@ -141,10 +141,7 @@ pub(crate) fn is_check_due(
         let boot = node.status().and_then(|status| status.boot_id.as_ref());
         watch.subject == WatchSubject::Update && !watch.has_failed && watch.boot_id.as_ref() == boot
     });
-    let has_watch = input
-        .spec
-        .is_some_and(|spec| !spec.health_checks.watch_time.get().is_zero());
-    if node.software().first_boot().is_some() && is_watch_ready && has_watch {
+    if node.software().first_boot().is_some() && is_watch_ready {
         return true;
     }
 

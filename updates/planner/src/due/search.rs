@@ -30,17 +30,18 @@ pub(super) fn next_part(
 
     // A replaced version can be the cause. A trial that takes days then tests all that is left at once.
     let may_be_rid_of_cause = |case: &Case| {
+        if !case.is_slow() {
+            return false;
+        }
+
         let builds = remaining(case);
         let is_left = |package: &PackageId| builds.iter().any(|build| build.name == *package);
         let mut candidates = case.candidates.iter().filter_map(Version::os_package);
-        case.is_slow() && (case.failure.period.inherited || !candidates.all(is_left))
+        case.failure.period.inherited || !candidates.all(is_left)
     };
     if may_be_rid_of_cause(case) {
-        let builds = diagnosis
-            .experiments
-            .iter()
-            .filter(|experiment| experiment.node() == Some(node.name()))
-            .map(|experiment| &experiment.case)
+        let builds = super::trial::cases_of(node, diagnosis)
+            .into_iter()
             .filter(|other| other.is_due(rules.now) && may_be_rid_of_cause(other))
             .flat_map(remaining);
         let packages: BTreeSet<_> = builds.map(|build| build.name.clone()).collect();

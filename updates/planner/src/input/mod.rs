@@ -146,7 +146,12 @@ impl<'a> NodeInput<'a> {
         self.spec()?.transaction.as_ref()
     }
 
+    /// Returns the watch that can cause a rollback or a wait.
     pub(super) fn watch(&self) -> Option<&'a Watch> {
+        self.any_watch().filter(|watch| !watch.only_reports())
+    }
+
+    pub(super) fn any_watch(&self) -> Option<&'a Watch> {
         self.spec()?.watch.as_deref()
     }
 

@@ -123,8 +123,19 @@ impl<'a> Software<'a, '_> {
             return versions;
         }
 
-        for layer in self.layers().filter(|layer| layer.owes_boot) {
-            // The reboot starts only the latest kernel.
+        // The reboot starts only the latest kernel, and only the latest version of each package.
+        let mut replaced = HashSet::new();
+        for mut layer in self.layers() {
+            layer.versions.retain(|version| match version.os_package() {
+                Some(build) if layer.period.change.installs() && !build.is_kernel() => {
+                    replaced.insert(build.package())
+                }
+                _ => true,
+            });
+            if !layer.owes_boot {
+                continue;
+            }
+
             let has_release = versions.iter().any(|v| matches!(v, Version::Kernel(_)));
             let has_kernel = versions
                 .iter()

@@ -376,7 +376,7 @@ pub fn node_status(
             .update
             .filter(|update| update.spec.transaction.is_none())
             .and_then(|update| update.spec.watch.as_ref())
-            .filter(|watch| !watch.has_failed)
+            .filter(|watch| !watch.has_failed && !watch.only_reports())
             .map(|watch| watch.until.clone()),
     }
 }

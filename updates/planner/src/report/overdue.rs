@@ -1,18 +1,20 @@
 //! Finds the security fixes that have missed two maintenance windows and a week, whatever the cause.
 //!
 //! The age is kept for the installed version and for the fix. Neither a newer fix nor the installation of
-//! an older one therefore restarts it. No time comes from a host.
+//! an older one therefore restarts it. The clocks of the hosts only show that all checks were missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::{pluralize, shorten_list};
-use jiff::{SignedDuration, Timestamp};
+use jiff::{RoundMode, SignedDuration, Timestamp, TimestampRound, Unit};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, Exposure, Reason, SecurityFix, UpdateManagerSpec, Version,
+    AvailableUpdate, BlockCause, Exposure, Reason, RolloutStatuses, SecurityFix, UpdateManagerSpec,
+    Version,
 };
 use updates_api::{
-    BannedPackages, Blackout, MaintenanceWindow, PackageId, WindowGate, window_gate,
+    BannedPackages, Blackout, LISTING_INTERVAL, MaintenanceWindow, PackageId, WindowGate,
+    window_gate,
 };
 
 use crate::due::filter::UpdateFilter;
@@ -22,6 +24,8 @@ use crate::node_status::{Cause, whole_seconds};
 
 /// The name under which the live patches of a node count as one fix.
 pub(super) const LIVE_PATCH: &str = "live patch";
+/// The start of an [`Exposure::version`] that names a kernel whose fix is installed, but has not booted.
+const RUNNING: &str = "running";
 const MISSED_WINDOWS: usize = 2;
 const MIN_AGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The time for which a rollback continues an exposure that has ended.
@@ -128,7 +132,7 @@ fn lacks<'a>(
             _ if build.name.is_kernel() => {
                 // Debian can fix a kernel without changing the release, so only the build identifies it.
                 let (release, id) = (&status.kernel, &status.kernel_build);
-                versions.push(format!("running {release:.64} {id:.64}"));
+                versions.push(format!("{RUNNING} {release:.64} {id:.64}"));
             }
             _ => {}
         }
@@ -156,7 +160,24 @@ fn lacks<'a>(
     found
 }
 
-pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
+/// Sets the `exposures` and the time of the last check in the next `statuses`.
+pub fn track_exposures(statuses: &mut RolloutStatuses, input: &PlanInput<'_>, now: Timestamp) {
+    statuses.exposures = exposures(input, now);
+
+    // Whole hours spare a large cluster a write for each check.
+    let checks = input.nodes.iter().filter_map(|node| {
+        let at = node.status()?.packages.as_ref()?.checked_at.as_ref()?.0;
+        let hour = TimestampRound::new()
+            .smallest(Unit::Hour)
+            .mode(RoundMode::Floor);
+        at.min(now).round(hour).ok().map(Time)
+    });
+    statuses.last_checked_at = checks
+        .chain(input.rollout_statuses.last_checked_at.clone())
+        .max();
+}
+
+fn exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
     let before = &input.rollout_statuses.exposures;
     let (Some(spec), Some(stamp)) = (input.spec, whole_seconds(now)) else {
         return before.clone();
@@ -198,11 +219,19 @@ pub fn track_exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
         }
     }
 
+    // No one knows when a fix has appeared during an outage, so the earliest time counts.
+    let checked = input.rollout_statuses.last_checked_at.as_ref();
+    let found = checked.map_or(stamp.0, |at| later(at.0, LISTING_INTERVAL).min(stamp.0));
     for (source, version) in current {
+        // The installation of a kernel ends no exposure, because the old kernel still runs.
+        let continued = before.iter().filter(|old| {
+            version.starts_with(RUNNING) && old.source == source && old.until.is_none()
+        });
+        let since = continued.map(|old| old.since.0).fold(found, Ord::min);
         all.push(Exposure {
             source: source.to_owned(),
             version,
-            since: stamp.clone(),
+            since: Time(since),
             until: None,
         });
     }

@@ -1,26 +1,31 @@
 //! Finds an update that holds its slot for hours. No timeout ends an installation that keeps reporting
 //! progress, because an interrupted package manager can leave the host broken.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{Change, Reason, Work};
 
 use crate::input::NodeInput;
 use crate::node_status::Cause;
 use crate::steps::disrupted_since;
 use crate::wait::{GRACE_PERIOD, OPERATION_GRACE_PERIOD};
-use crate::watch::{LONG_FAILURE_TIME, PERSON_DELAY};
+
+/// The time after which harm needs a person, even while smartup responds to it. The promise is two hours.
+pub(super) const HARM_TIMEOUT: SignedDuration = SignedDuration::from_mins(110);
 
 /// Returns the alarm for a node whose failure or search has not ended after almost two hours. With the default
 /// timeouts, a host that has lost the API has returned by then.
 pub(super) fn lasting_failure(node: &NodeInput<'_>, now: Timestamp) -> Option<Cause> {
     let t = node.transaction().filter(|t| !t.is_ending())?;
-    if now.duration_since(disrupted_since(t)) < (PERSON_DELAY - LONG_FAILURE_TIME) * 2 {
+    if now.duration_since(disrupted_since(t)) < HARM_TIMEOUT {
         return None;
     }
 
     let cause = match &t.failure {
         Some(failure) => &failure.message,
         None if t.work == Work::Trial => "a trial has not ended",
+        None if !node.ready && now.duration_since(t.since.0) >= HARM_TIMEOUT => {
+            "the node is not ready"
+        }
         None => return None,
     };
 

@@ -62,6 +62,7 @@ pub(crate) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
     RolloutStatuses {
         diagnosis: updates_api::api::DiagnosisStatus::default(),
         exposures: Vec::new(),
+        last_checked_at: None,
         groups: if has_order {
             observed
                 .iter()

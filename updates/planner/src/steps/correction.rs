@@ -2,26 +2,23 @@
 //!
 //! The result is no evidence for or against the corrected version, because the node is sick.
 
-use updates_api::api::{DrainMode, FollowUp, Period, Reboots, Step};
-use updates_api::{PackageId, WindowGate};
+use updates_api::PackageId;
+use updates_api::api::{AvailableUpdate, DrainMode, FollowUp, Period, Reboots, Step, Version};
 
 use super::ActiveUpdate;
 use super::route::Route;
 use crate::due::eligibility;
-use crate::node_status::takes_updates;
 use crate::plan::NextStep;
 
 impl ActiveUpdate<'_, '_> {
     /// Returns the step that hands a `Broken` node to the installation of its corrections, in a window.
     pub(super) fn start_correction(&self) -> Option<NextStep> {
         let (node, ctx) = (self.node, self.ctx);
-        let is_closed = matches!(ctx.rules.node_scope(node).group.gate, WindowGate::Closed(_));
         let may_start = self.transaction.is_broken()
             && node.ready
             && self.progress.is_some()
             && self.is_locked()
-            && (!is_closed || ctx.rules.is_requested(node))
-            && takes_updates(ctx.input.spec, &node.node, ctx.now)
+            && self.may_follow_up()
             && !node.may_reboot_by_itself()
             && ctx.server_hold(node).is_none();
         if !may_start || self.corrections().is_empty() {
@@ -46,15 +43,18 @@ impl ActiveUpdate<'_, '_> {
             eligibility::due_packages(status, rules.node_scope(self.node), rules).collect();
 
         let tried = || t.periods.iter().flat_map(Period::packages);
-        let is_correction = |package: &PackageId| {
+        let is_correction = |build: &AvailableUpdate<PackageId>| {
+            let package = &build.name;
+            let has_failed = |old: &PackageId| rules.is_withheld(&Version::Package(old.clone()));
             !package.is_kernel()
                 && tried().all(|known| known != package)
-                && tried().any(|old| old.is_same_package(package))
+                && (tried().any(|old| old.is_same_package(package))
+                    || build.installed.as_ref().is_some_and(has_failed))
         };
 
         let mut packages = Vec::new();
         for build in self.node.listed_packages() {
-            if due.contains(&&build.name) && is_correction(&build.name) {
+            if due.contains(&&build.name) && is_correction(build) {
                 packages.push(build.name.clone());
                 packages.extend(build.requires.iter().filter(|p| due.contains(p)).cloned());
             }

@@ -141,7 +141,7 @@ impl ActiveUpdate<'_, '_> {
         }
 
         if self.node.cordon != NodeCordon::Ours
-            && let Some((reason, message)) = self.ctx.other_tools_hold(self.node)
+            && let Some((reason, message)) = self.ctx.drain_hold(self.node)
         {
             return self.abort_update(reason, &message);
         }

@@ -80,15 +80,19 @@ impl ActiveUpdate<'_, '_> {
                 })
     }
 
+    /// Returns true if a further installation may start on the node without the scheduler.
+    pub(super) fn may_follow_up(&self) -> bool {
+        let (node, ctx) = (self.node, self.ctx);
+        let is_closed = matches!(ctx.rules.node_scope(node).group.gate, WindowGate::Closed(_));
+        (!is_closed || ctx.rules.is_requested(node))
+            && takes_updates(ctx.input.spec, &node.node, ctx.now)
+    }
+
     /// Returns the step that starts the next trial while the node is still drained. If no trial can start
     /// now, the node serves until the scheduler starts it.
     fn hand_over(&self) -> Option<NextStep> {
         let (t, node, ctx) = (self.transaction, self.node, self.ctx);
-        let scope = ctx.rules.node_scope(node);
-
-        let is_open =
-            !matches!(scope.group.gate, WindowGate::Closed(_)) || ctx.rules.is_requested(node);
-        if !is_open || !self.is_recorded() || !takes_updates(ctx.input.spec, &node.node, ctx.now) {
+        if !self.may_follow_up() || !self.is_recorded() {
             return None;
         }
 
@@ -96,7 +100,7 @@ impl ActiveUpdate<'_, '_> {
             .filter(|trial| trial.is_drained)?;
         let builder = TransactionBuilder {
             node,
-            reboot: scope.group.reboot,
+            reboot: ctx.rules.node_scope(node).group.reboot,
             now: ctx.now,
         };
         Some(self.restart_step(UpdateTransaction {

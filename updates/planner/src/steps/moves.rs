@@ -248,15 +248,7 @@ impl<'i> ActiveUpdate<'i, '_> {
             return None;
         }
 
-        let workloads = t.baseline.iter().flat_map(|baseline| &baseline.workloads);
-        let load = workloads
-            .filter(|load| load.owner.is_load(load.replicas))
-            .max_by_key(|load| (load.replicas > 1, load.owner.kind == "Deployment"))?;
-        Some(TestedWorkload {
-            owner: load.owner.clone(),
-            revision: load.revision.clone(),
-            has_exclusive_volume: load.owner.kind != "Deployment",
-        })
+        TestedWorkload::best_load(&t.baseline.as_ref()?.workloads)
     }
 
     /// Returns the step that chooses the pods for a node that has passed its checks after the uncordon.

@@ -241,7 +241,8 @@ impl ActiveUpdate<'_, '_> {
                     .filter(|other| other.ready)
             };
             let has_version = |other: &NodeInput<'_>| other.software().runs_any(&failure.versions);
-            let fails = |other: &NodeInput<'_>| other.watch().is_some_and(|w| w.message.is_some());
+            let fails =
+                |other: &NodeInput<'_>| other.any_watch().is_some_and(|w| w.message.is_some());
 
             if others().any(|other| has_version(other) && fails(other)) {
                 baseline.probes.retain(|probe| !probe.can_need_peer());

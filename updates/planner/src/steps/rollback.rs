@@ -35,10 +35,18 @@ impl ActiveUpdate<'_, '_> {
             })
     }
 
-    /// Continues the rollback of a `Broken` node if the update agent has returned, or if the quorum allows
-    /// the postponed reboot.
+    /// Continues the rollback of a `Broken` node if the update agent has returned, if the quorum allows the
+    /// postponed reboot, or if an administrator has asked to try a blocked reboot again.
     fn resume_rollback(&self) -> Option<NextStep> {
-        let t = self.transaction;
+        let mut t = self.transaction.clone();
+        let broken_at = t.periods.last()?.since.0;
+        if t.last_rollback()?.lacks_reboot()
+            && self.node.has_fresh_request(self.ctx.now)
+            && self.node.run_requested > Some(broken_at)
+        {
+            t.next = Route::reboot(DrainMode::Rollback).steps();
+        }
+
         let can_resume = t.is_broken()
             && (t.has_step(Phase::RollingBack) && self.progress.is_some()
                 || t.has_step(Phase::Rebooting)
@@ -51,9 +59,8 @@ impl ActiveUpdate<'_, '_> {
         let rollback = t.last_rollback()?;
         let period = Period {
             versions: rollback.versions.clone(),
-            ..self.new_period(t, rollback.change)
+            ..self.new_period(&t, rollback.change)
         };
-        let mut t = t.clone();
         t.periods.push(period);
         Some(self.next_step(t))
     }
@@ -234,6 +241,13 @@ impl ActiveUpdate<'_, '_> {
 
     /// Starts the rollback of the newest change. Returns `None` if that change cannot be undone.
     pub(super) fn roll_back(&self, mut t: UpdateTransaction, change: Change) -> Option<NextStep> {
+        // The settings can allow a rollback that they did not allow at the time of a late failure.
+        if let (Work::Check, Some(failure)) = (t.work, t.late_failure()) {
+            let software = self.node.software();
+            let updates = software.reversible_updates(&failure.versions, self.ctx.input);
+            return (!updates.is_empty()).then(|| self.begin_rollback(t, change, updates));
+        }
+
         let leaves_kernel = change == Change::Fallback || self.is_in_trial_boot();
 
         let obstacle = match self.candidates(&t).into_iter().next() {

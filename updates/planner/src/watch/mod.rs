@@ -1,4 +1,7 @@
 //! Keeps checking the nodes that serve again after an update. A watch only adds periods to the evidence.
+//!
+//! Whatever a watch concludes, it records the checks that fail. It ends a day after the last change of its node, as soon
+//! as all checks pass.
 
 mod outages;
 mod start;
@@ -17,9 +20,9 @@ pub(crate) use self::start::after_transaction;
 use crate::context::PlanContext;
 use crate::due::eligibility::transaction_id;
 use crate::due::filter::UpdateFilter;
+use crate::due::filter::canary_wait::SHORT_WAIT;
 use crate::due::undo;
 use crate::input::NodeInput;
-
 use crate::plan::WatchStep;
 
 /// The interval between two samples is a tenth of the age of the watch, within these limits.
@@ -32,33 +35,37 @@ pub(crate) const LONG_FAILURE_TIME: SignedDuration = SignedDuration::from_mins(5
 /// The time for which an experiment or a canary waits for a sample with a result.
 const RESULT_TIMEOUT: SignedDuration = SignedDuration::from_hours(24);
 /// The time that a person has if a probe fails on all nodes, before the first node rolls back. A fault that
-/// began everywhere at once usually has another cause. A failing workload needs a person after the same time.
+/// began everywhere at once usually has another cause.
 pub(crate) const PERSON_DELAY: SignedDuration = SignedDuration::from_hours(1);
+/// The time after the start of a change in which a failure is reported: a day, and an hour for the change itself.
+const REPORT_TIME: SignedDuration = SignedDuration::from_hours(25);
 /// The number of nodes without the update that a sample can compare with.
 const MAX_REFERENCES: usize = 3;
 
-const END: WatchStep = WatchStep::Store {
-    watch: None,
-    period: None,
-};
-
 pub(crate) fn next_step(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Option<WatchStep> {
-    let watch = node.watch()?;
+    let watch = node.any_watch()?;
     if node.transaction().is_some() || ctx.input.spec.is_none() {
         return None;
     }
 
     let watched = Watched { node, watch, ctx };
+    if let Some(step) = watched.record_degradation() {
+        return Some(step);
+    }
+    if watch.only_reports() {
+        return if watched.has_reported() {
+            Some(watched.end(None))
+        } else {
+            watched.request_sample()
+        };
+    }
+
+    // A delayed rollback is urgent only while the node still fails.
     if undo::open_failure(node, ctx.rules).is_some() {
-        // A delayed rollback is urgent only while the node still fails.
-        return (watch.has_failed && node.ready).then(|| watched.request_sample())?;
+        return watched.request_sample();
     }
     if watched.is_obsolete() {
-        if watched.stays_degraded() {
-            return watched.request_sample();
-        }
-
-        return Some(watched.on_release().unwrap_or(END));
+        return Some(watched.on_release().unwrap_or_else(|| watched.end(None)));
     }
     if !node.ready {
         return watched.on_unready();
@@ -72,7 +79,7 @@ pub(crate) fn next_step(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> Opti
 /// Returns the expected end of a watch that must decide before the next update or trial of `node`.
 pub(crate) fn pending_decision(node: &NodeInput<'_>, now: Timestamp) -> Option<Timestamp> {
     let watch = node.watch().filter(|watch| !watch.has_failed)?;
-    if watch.subject != WatchSubject::Update {
+    if watch.subject.is_experiment() {
         return Some(watch.until.0);
     }
 
@@ -130,7 +137,7 @@ impl Watched<'_> {
     /// or its versions were replaced.
     fn first_outage(&self) -> Option<Timestamp> {
         let at = self.watch.outage_at.as_ref()?.0;
-        let counts = self.watch.subject != WatchSubject::Update
+        let counts = self.watch.subject.is_experiment()
             || at >= self.watch.since.0
             || self.ctx.now.duration_since(at) < start::length(self.node, self.ctx)
                 && self
@@ -195,7 +202,7 @@ impl Watched<'_> {
         if watch.has_failed {
             return true;
         }
-        if watch.subject != WatchSubject::Update {
+        if watch.subject.is_experiment() {
             let versions = self.versions();
             return !ctx.diagnosis.experiments.iter().any(|experiment| {
                 experiment.node().is_some()
@@ -209,7 +216,8 @@ impl Watched<'_> {
             start::length(self.node, ctx),
             watch.outage_at.iter().fold(&watch.since, Ord::max),
         );
-        let is_over = watch.until.0 <= ctx.now || ctx.now.duration_since(start.0) >= length;
+        let limit = length + length.min(SHORT_WAIT);
+        let is_over = watch.until.0 <= ctx.now || ctx.now.duration_since(start.0) >= limit;
         let awaits_sample = if self.node.ready {
             pending_decision(self.node, ctx.now).is_some()
                 || !length.is_zero()
@@ -225,16 +233,50 @@ impl Watched<'_> {
         is_over && !awaits_sample
     }
 
-    /// Returns true if a check has started to fail during the watch, and has not passed since.
-    fn stays_degraded(&self) -> bool {
-        let watch = self.watch;
-        watch.degraded_since.is_some()
-            && watch.hold.is_none()
-            && !watch.is_disturbed()
-            && self.node.ready
-            && self
-                .sample()
-                .is_none_or(|sample| sample.result != SampleResult::Passed(None))
+    /// Stores the checks that have failed in the latest sample. Returns `None` if they are stored.
+    fn record_degradation(&self) -> Option<WatchStep> {
+        let (watch, sample) = (self.watch, self.sample()?);
+        let message = sample.message().cloned();
+        if message == watch.message {
+            return None;
+        }
+
+        let since = watch.degraded_since.clone();
+        Some(store(Watch {
+            degraded_since: message
+                .is_some()
+                .then(|| since.unwrap_or(Time(sample.started_at))),
+            message,
+            ..watch.clone()
+        }))
+    }
+
+    /// Ends the watch with a result, if there is any. The rest of the watch only reports.
+    fn end(&self, period: Option<Period>) -> WatchStep {
+        let rest = Watch {
+            subject: WatchSubject::Report,
+            hold: None,
+            down_since: None,
+            outage_at: None,
+            failing_since: None,
+            has_failed: false,
+            ..self.watch.clone()
+        };
+        WatchStep::Store {
+            watch: (!self.has_reported()).then(|| Box::new(rest)),
+            period: period.map(Box::new),
+        }
+    }
+
+    /// Returns true if the node is not probed, or has passed a sample a day after its last change.
+    fn has_reported(&self) -> bool {
+        let has_passed = |sample: &Sample| {
+            let mut changes = self.node.evidence().iter();
+            sample.message().is_none()
+                && changes
+                    .all(|change| sample.started_at.duration_since(change.since.0) >= REPORT_TIME)
+        };
+        self.watch.baseline.is_none() || self.sample().is_some_and(has_passed)
     }
 
     /// Starts an ordinary watch if the node still runs versions that are no longer suspect.
@@ -243,7 +285,7 @@ impl Watched<'_> {
         let was_suspect = match watch.subject {
             WatchSubject::Update => watch.has_failed,
             WatchSubject::Trial => true,
-            WatchSubject::Rollback => false,
+            WatchSubject::Rollback | WatchSubject::Report => false,
         };
         if !was_suspect
             || versions.is_empty()
@@ -267,7 +309,9 @@ impl Watched<'_> {
 
     fn request_sample(&self) -> Option<WatchStep> {
         let (watch, now) = (self.watch, self.ctx.now);
-        watch.baseline.as_ref()?;
+        if watch.baseline.is_none() || !self.node.ready {
+            return None;
+        }
 
         let interval = (now.duration_since(watch.since.0) / 10)
             .clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
@@ -319,21 +363,13 @@ impl Watched<'_> {
         }
 
         let sample = self.sample()?;
-        let (failure, message) = match &sample.result {
-            SampleResult::Passed(message) => (None, message.as_ref()),
-            SampleResult::Failed(checks) => (Some(checks), Some(&checks.message)),
-            SampleResult::Uncompared(checks) if !self.has_faulty_peer() => {
-                (Some(checks), Some(&checks.message))
+        let failure = match &sample.result {
+            SampleResult::Failed(checks) => Some(checks),
+            SampleResult::Uncompared(checks) if !self.has_faulty_peer() => Some(checks),
+            SampleResult::Uncompared(_) | SampleResult::Passed(_) | SampleResult::Unknown(_) => {
+                None
             }
-            SampleResult::Uncompared(checks) => (None, Some(&checks.message)),
-            SampleResult::Unknown(message) => (None, Some(message)),
         };
-        watch.message = message.cloned();
-        watch.degraded_since = message.map(|_| {
-            let since = self.watch.degraded_since.clone();
-            since.unwrap_or(Time(sample.started_at))
-        });
-
         if let Some(checks) = failure
             && !self.versions().is_empty()
         {
@@ -361,7 +397,7 @@ impl Watched<'_> {
     fn has_faulty_peer(&self) -> bool {
         let removed = match self.watch.subject {
             WatchSubject::Rollback => self.versions(),
-            WatchSubject::Update | WatchSubject::Trial => BTreeSet::new(),
+            _ => BTreeSet::new(),
         };
         self.ctx
             .input
@@ -424,14 +460,11 @@ impl Watched<'_> {
         match (self.watch.subject, &sample.result) {
             (WatchSubject::Update, _) => None,
             _ if overtime.is_negative() => None,
-            (WatchSubject::Trial, SampleResult::Passed(_)) => Some(WatchStep::Store {
-                watch: None,
-                period: Some(Box::new(Period {
-                    result: PeriodResult::Passed,
-                    ..self.new_period(Change::TrialEnd, self.period()?.versions.clone())
-                })),
-            }),
-            (WatchSubject::Rollback, SampleResult::Passed(_)) => Some(END),
+            (WatchSubject::Trial, SampleResult::Passed(_)) => Some(self.end(Some(Period {
+                result: PeriodResult::Passed,
+                ..self.new_period(Change::TrialEnd, self.period()?.versions.clone())
+            }))),
+            (WatchSubject::Rollback, SampleResult::Passed(_)) => Some(self.end(None)),
             _ if overtime < RESULT_TIMEOUT => None,
             _ => self.fail(
                 PeriodResult::Unsteady,
@@ -450,7 +483,7 @@ impl Watched<'_> {
     ) -> Option<WatchStep> {
         let (own, activations) = (self.period()?, self.activations());
         let (change, versions) = match self.watch.subject {
-            WatchSubject::Update => (Change::LateFailure, self.versions()),
+            WatchSubject::Update | WatchSubject::Report => (Change::LateFailure, self.versions()),
             WatchSubject::Trial => (Change::TrialEnd, self.versions()),
             WatchSubject::Rollback => self.remaining_candidates(),
         };

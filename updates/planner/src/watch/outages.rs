@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{PeriodResult, Watch, WatchSubject};
 use updates_api::{FailedChecks, NodeCordon, SampleResult};
 
-use super::{END, Watched, start, store};
+use super::{Watched, start, store};
 use crate::diagnosis::COMMON_CAUSE_WINDOW;
 use crate::input::NodeInput;
 use crate::plan::WatchStep;
@@ -23,7 +23,7 @@ impl Watched<'_> {
         if self.watch.hold.is_some()
             && hold_reasons(self.ctx.input.spec, &node.node, now).contains(&Hold::NodeSuspended)
         {
-            return Some(END);
+            return Some(self.end(None));
         }
 
         let since = node.unready_since?;

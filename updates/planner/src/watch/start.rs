@@ -3,11 +3,12 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AvailableUpdate, Baseline, CanaryHold, Change, Period, PeriodResult, RollbackOutcome,
+    AvailableUpdate, Baseline, CanaryHold, Change, Period, PeriodResult, Probe, RollbackOutcome,
     SecurityDelays, UpdateTransaction, Version, Watch, WatchSubject, Work,
 };
 use updates_api::{PackageId, WindowGate};
 
+use super::REPORT_TIME;
 use crate::context::PlanContext;
 use crate::diagnosis::time_to_fail;
 use crate::due::filter::DEFAULT_FIX_DELAY;
@@ -25,7 +26,7 @@ pub(crate) fn after_transaction(
     ctx: &PlanContext<'_, '_>,
 ) -> Option<Watch> {
     let boot_id = node.status().and_then(|status| status.boot_id.clone());
-    let previous = node.watch().map(|watch| Watch {
+    let previous = node.any_watch().map(|watch| Watch {
         boot_id: boot_id.clone(),
         down_since: None,
         ..watch.clone()
@@ -38,34 +39,27 @@ pub(crate) fn after_transaction(
             watch
         });
     };
-    let continues = |watch: &Watch| watch.subject != WatchSubject::Update || watch.has_failed;
-    if subject == WatchSubject::Update && previous.as_ref().is_some_and(continues) {
+    let continues = |watch: &Watch| watch.subject.is_experiment() || watch.has_failed;
+    if !subject.is_experiment() && previous.as_ref().is_some_and(continues) {
         return previous;
     }
 
     // The versions of the previous update still run, so a further update must not excuse their first outage.
-    let outage_at = match (&previous, subject) {
-        (Some(watch), WatchSubject::Update) => watch.outage_at.clone(),
-        _ => None,
-    };
-    let (degraded_since, message) = match &previous {
-        Some(watch) if subject == WatchSubject::Update && watch.degraded_since.is_some() => {
-            (watch.degraded_since.clone(), watch.message.clone())
-        }
+    let previous = previous.as_ref();
+    let (hold, outage_at) = match subject {
+        WatchSubject::Update => (
+            canary_hold(node, t, previous.and_then(|watch| watch.hold.clone()), ctx),
+            previous.and_then(|watch| watch.outage_at.clone()),
+        ),
         _ => (None, None),
     };
-    let (previous_hold, previous_baseline) =
-        previous.map_or((None, None), |watch| (watch.hold, watch.baseline));
-    let hold = match subject {
-        WatchSubject::Update => canary_hold(node, t, previous_hold, ctx),
-        WatchSubject::Trial | WatchSubject::Rollback => None,
-    };
-    let is_probed = subject != WatchSubject::Update
-        || previous_baseline.is_some()
+
+    let is_probed = subject.is_experiment()
+        || previous.is_some_and(|watch| watch.baseline.is_some())
         || ctx
             .input
             .other_nodes(node)
-            .filter_map(|other| other.watch()?.baseline.as_ref())
+            .filter_map(|other| other.any_watch()?.baseline.as_ref())
             .count()
             < MAX_PROBED_NODES
         || !ctx
@@ -74,38 +68,46 @@ pub(crate) fn after_transaction(
             .any(|other| other.software().runs_any(&first.versions))
         || hold.is_some();
 
+    let baseline = t
+        .baseline
+        .clone()
+        .filter(|_| is_probed)
+        .map(|mut baseline| {
+            // Unlike an update, a boot has its baseline afterwards.
+            let installed = node.software().installed();
+            if t.work == Work::Check && installed.first().is_some_and(|u| u.is_verified) {
+                baseline.probes.append(&mut baseline.failed_probes);
+            }
+            node_part(baseline, previous, ctx.now)
+        });
+
+    // A successful rollback has ended the failure of the probes. Only a sample can end any other failure.
+    let is_cured =
+        |watch: &&Watch| subject == WatchSubject::Rollback && watch.failing_since.is_some();
+    let degraded = previous.filter(|watch| !is_cured(watch));
+
     Some(Watch {
         transaction: first.transaction.clone(),
         subject,
         since: Time(ctx.now),
-        until: Time(ctx.now.checked_add(length).ok()?),
+        until: end(length, hold.as_ref(), ctx.now)?,
         hold,
-        baseline: if degraded_since.is_some() {
-            previous_baseline.map(|mut baseline| {
-                let failing = t.baseline.iter().flat_map(|own| &own.applications);
-                baseline.applications.extend(failing.cloned());
-                baseline
-            })
-        } else if is_probed {
-            t.baseline.clone().map(|mut baseline| {
-                // Unlike an update, a boot has its baseline afterwards.
-                let installed = node.software().installed();
-                if t.work == Work::Check && installed.first().is_some_and(|u| u.is_verified) {
-                    baseline.probes.append(&mut baseline.failed_probes);
-                }
-                node_part(baseline, previous_baseline)
-            })
-        } else {
-            None
-        },
+        baseline,
         boot_id,
         down_since: None,
         outage_at,
         failing_since: None,
-        degraded_since,
-        message,
+        degraded_since: degraded.and_then(|watch| watch.degraded_since.clone()),
+        message: degraded.and_then(|watch| watch.message.clone()),
         has_failed: false,
     })
+}
+
+/// Returns the end of a watch that starts `now`. A canary gets its load from the drains that follow its `hold`.
+fn end(length: SignedDuration, hold: Option<&CanaryHold>, now: Timestamp) -> Option<Time> {
+    let released = hold.map_or(now, |hold| hold.until.0);
+    let drained = released.checked_add(length.min(SHORT_WAIT)).ok()?;
+    Some(Time(now.checked_add(length).ok()?.max(drained)))
 }
 
 /// Returns the ordinary watch that replaces a trial or a failed `watch` of `period`, after a release of its
@@ -120,20 +122,20 @@ pub(super) fn after_release(
     retain_untried(&mut versions, node, ctx.input);
     let until = hold_end(node, SignedDuration::ZERO, ctx);
     let holds = software::needs_drain(period) && !versions.is_empty() && until > ctx.now;
+    let hold = holds.then_some(CanaryHold {
+        versions,
+        until: Time(until),
+    });
 
     Some(Watch {
         subject: WatchSubject::Update,
         since: Time(ctx.now),
-        until: Time(ctx.now.checked_add(length(node, ctx)).ok()?),
-        hold: holds.then_some(CanaryHold {
-            versions,
-            until: Time(until),
-        }),
+        until: end(length(node, ctx), hold.as_ref(), ctx.now)?,
+        hold,
         boot_id: node.status()?.boot_id.clone(),
         down_since: None,
         outage_at: None,
         failing_since: None,
-        message: None,
         has_failed: false,
         ..watch.clone()
     })
@@ -145,6 +147,13 @@ fn subject_of<'a>(
     t: &'a UpdateTransaction,
     ctx: &PlanContext<'_, '_>,
 ) -> Option<(&'a Period, WatchSubject, SignedDuration)> {
+    let length = length(node, ctx);
+    let ordinary = if length.is_zero() {
+        WatchSubject::Report
+    } else {
+        WatchSubject::Update
+    };
+
     match t.periods.as_slice() {
         [failure, ..]
             if failure.change.is_late()
@@ -158,29 +167,16 @@ fn subject_of<'a>(
                 .rfind(|case| case.is_tried_by(t))?;
             Some((period, WatchSubject::Trial, case.time_to_fail? * 2))
         }
-        _ if length(node, ctx).is_zero() => None,
-        [check]
-            if check.change == Change::Check
-                && check.failure.is_none()
-                && node.software().first_boot().is_some() =>
-        {
-            Some((
-                node.software().first_boot()?,
-                WatchSubject::Update,
-                length(node, ctx),
-            ))
+        [check] if check.change == Change::Check && check.failure.is_none() => {
+            Some((node.software().first_boot()?, ordinary, length))
         }
-        periods => {
-            // After a failed update, the watch can only report.
-            let is_unwatched = t.host_modified() && t.failure.is_some() && node.watch().is_none();
-            let failed = is_unwatched.then(|| periods.first()).flatten();
-            let activated = node.software().activated_by(t).first().copied();
-            Some((
-                activated.or(failed)?,
-                WatchSubject::Update,
-                length(node, ctx),
-            ))
-        }
+        periods => match node.software().activated_by(t).first() {
+            Some(period) => Some((period, ordinary, length)),
+            None if t.failure.is_some() && node.watch().is_none() => {
+                Some((periods.first()?, WatchSubject::Report, SignedDuration::ZERO))
+            }
+            None => None,
+        },
     }
 }
 
@@ -198,27 +194,51 @@ pub(super) fn length(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> SignedD
         .max(soak_time.unwrap_or_default())
 }
 
-/// Returns `baseline` with only the names of the applications. A probe, a pod or an application that has failed
-/// since the `previous` baseline still counts.
-fn node_part(mut baseline: Baseline, previous: Option<Baseline>) -> Baseline {
-    let watched = previous.as_ref().map(|previous| &previous.applications);
-    baseline
-        .applications
-        .retain(|failing| watched.is_some_and(|watched| watched.contains(failing)));
-
+/// Returns `baseline` with only the names of the applications, and with the checks of the `previous` watch.
+fn node_part(mut baseline: Baseline, previous: Option<&Watch>, now: Timestamp) -> Baseline {
     let working = baseline
         .workloads
         .extract_if(.., |workload| !workload.owner.is_daemon_set());
-    baseline
-        .applications
-        .extend(working.map(|workload| workload.owner));
+    baseline.applications = working.map(|workload| workload.owner).collect();
 
-    if let Some(previous) = previous {
-        baseline.probes.extend(previous.probes);
-        baseline.at = previous.at;
+    let Some((watch, before)) = previous.and_then(|watch| Some((watch, watch.baseline.as_ref()?)))
+    else {
+        return baseline;
+    };
+
+    // After the end of a watch, its probes no longer count against an update.
+    let (mut probes, mut failed) = (baseline.probes, baseline.failed_probes);
+    if !watch.only_reports() {
+        probes.extend(&before.probes);
     }
-    baseline.probes.sort();
-    baseline.probes.dedup();
+    failed.extend(before.probes.iter().chain(&before.failed_probes));
+    let select = |is_selected: &dyn Fn(&Probe) -> bool| {
+        Probe::ALL.iter().copied().filter(is_selected).collect()
+    };
+    baseline.probes = select(&|probe| probes.contains(probe));
+    baseline.failed_probes = select(&|probe| failed.contains(probe) && !probes.contains(probe));
+
+    // What has failed since the previous baseline does not become the normal state. Nightly updates must not make
+    // the lists grow, so they start again after a day.
+    let is_recent = now.duration_since(before.at.0) < REPORT_TIME;
+    if !is_recent && watch.degraded_since.is_none() {
+        return baseline;
+    }
+
+    if !is_recent {
+        baseline.applications.clear();
+    }
+    baseline.applications.extend(before.applications.clone());
+    for old in &before.workloads {
+        if baseline.workloads.iter().all(|new| new.owner != old.owner) {
+            baseline.workloads.push(old.clone());
+        }
+    }
+    baseline
+        .faults
+        .retain(|fault| before.faults.contains(fault));
+    baseline.capacities.extend(before.capacities.clone());
+    baseline.at = before.at.clone();
     baseline
 }
 

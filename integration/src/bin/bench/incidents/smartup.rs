@@ -138,7 +138,7 @@ fn status_of(manager_status: &Value, updates: &[Value]) -> Status {
             let phase = text(&spec["transaction"]["phase"]);
             status.operations.push(format!("{node} {phase}"));
         }
-        if !spec["watch"].is_null() {
+        if !spec["watch"].is_null() && spec["watch"]["subject"] != "Report" {
             status.watched.push(node.to_owned());
         }
     }

@@ -55,8 +55,7 @@ pub struct Watch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub failing_since: Option<Time>,
-    /// Time since which no sample has passed completely, if that began during the watch. The samples then
-    /// continue after `until`, but cause no rollback anymore.
+    /// Time since which no sample has passed completely.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub degraded_since: Option<Time>,
@@ -70,6 +69,11 @@ pub struct Watch {
 }
 
 impl Watch {
+    /// Returns true if the samples can cause neither a rollback nor a wait.
+    pub fn only_reports(&self) -> bool {
+        self.subject == WatchSubject::Report
+    }
+
     /// Returns true if the node is down or fails a probe.
     pub fn is_disturbed(&self) -> bool {
         self.down_since.is_some() || self.failing_since.is_some() || self.has_failed
@@ -98,10 +102,19 @@ choice! {
         Trial = "Trial",
         /// The rollback of such versions. The trial starts after the node has worked without them.
         Rollback = "Rollback",
+        /// The rest of the day after any change, and the time until a failing check passes. A failure is only reported.
+        Report = "Report",
     }
 }
 
-/// Length of the watch after an update: a [`WindowDuration`], or `0m` for no watch. Defaults to 24 hours.
+impl WatchSubject {
+    /// Returns true if the result decides about suspect versions.
+    pub fn is_experiment(self) -> bool {
+        matches!(self, Self::Trial | Self::Rollback)
+    }
+}
+
+/// Length of the watch after an update: a [`WindowDuration`], or `0m` to only report failures. Defaults to 24 hours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchTime(Option<WindowDuration>);
 

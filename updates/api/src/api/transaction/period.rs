@@ -240,6 +240,13 @@ impl Period {
         self.change == Change::Repair && self.result == PeriodResult::Pending
     }
 
+    /// Returns true for a rollback that has restored the packages, but could not reboot the host.
+    pub fn lacks_reboot(&self) -> bool {
+        self.change.rolls_back()
+            && self.result == PeriodResult::ChangeFailed
+            && !self.versions.is_empty()
+    }
+
     /// Returns true if `later` belongs to the same update attempt.
     pub fn is_continued_by(&self, later: &Self) -> bool {
         let has_release = self.change == Change::Release || later.change == Change::Release;

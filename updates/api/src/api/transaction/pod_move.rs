@@ -19,6 +19,31 @@ pub struct TestedWorkload {
     pub has_exclusive_volume: bool,
 }
 
+impl TestedWorkload {
+    /// Returns the application that a test can move to a node with the least harm, in order to put load on that node.
+    pub fn best_load(workloads: &[WorkloadBaseline]) -> Option<Self> {
+        let may_move = |workload: &&WorkloadBaseline| {
+            let has_spare_pod = workload.replicas > 1;
+            match workload.owner.kind.as_str() {
+                _ if workload.owner.namespace == "kube-system" => false,
+                "Deployment" => has_spare_pod || !workload.has_volume,
+                "StatefulSet" => has_spare_pod,
+                _ => false,
+            }
+        };
+
+        let best = workloads
+            .iter()
+            .filter(may_move)
+            .max_by_key(|workload| (!workload.has_volume, workload.replicas))?;
+        Some(Self {
+            owner: best.owner.clone(),
+            revision: best.revision.clone(),
+            has_exclusive_volume: best.has_volume,
+        })
+    }
+}
+
 /// The eviction of one pod whose replacement should start on a given node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

@@ -342,11 +342,8 @@ fn describe_installations(
         let report = cluster.updates.get(node).and_then(|u| u.status.as_ref());
         let mut records = report.into_iter().flat_map(|report| &report.rollbacks);
         run.failure.as_ref().is_none_or(|failure| {
-            (failure.reason.blocks_only_drains()
-                || matches!(
-                    failure.reason,
-                    Reason::Deferred | Reason::Suspect | Reason::Banned
-                ))
+            failure.reason.leaves_update_installed()
+                && !failure.reason.is_harmful()
                 && records.any(|r| r.transaction == run.transaction)
         })
     };

@@ -56,7 +56,7 @@ impl NodeDecisions {
             avoided,
             watches,
         } = decision;
-        rollout_statuses.exposures = updates_planner::track_exposures(input, now);
+        updates_planner::track_exposures(&mut rollout_statuses, input, now);
 
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
             // Between two trials, the node stays in maintenance.

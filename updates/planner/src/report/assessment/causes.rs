@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::SignedDuration;
-use updates_api::api::{BlockCause, Drain, Reason, Work};
+use updates_api::api::{BlockCause, Drain, Reason};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::recall::Recall;
@@ -27,6 +27,7 @@ impl Assessor<'_> {
         causes.extend(stalled::find(node, self.rules.now));
         if !node.is_broken() || gates::recovery_time(goal).is_some() {
             causes.extend(stalled::lasting_failure(node, self.rules.now));
+            causes.extend(self.lasting_degradation());
         }
         causes.extend(self.overdue.cloned());
         if gates::recovery_time(goal).is_none() {
@@ -47,13 +48,6 @@ impl Assessor<'_> {
                     .iter()
                     .map(|recall| self.recall_cause(recall)),
             );
-        }
-        // The next update does not end an alarm.
-        if node
-            .transaction()
-            .is_some_and(|t| t.work == Work::Install && t.failure.is_none())
-        {
-            causes.extend(self.degradation());
         }
         if !node.is_broken() && (is_up || node.transaction().is_some()) {
             causes.extend(self.possible_blocker());

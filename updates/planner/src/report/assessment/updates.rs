@@ -1,16 +1,19 @@
 //! Reports what the earlier updates of a node show, and how they are connected to failing workloads.
 
 use jiff::SignedDuration;
-use updates_api::RecoveryWait;
 use updates_api::api::{PeriodResult, Reason, Version, WatchSubject, describe_versions};
+use updates_api::{RecoveryWait, Sample};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::undo;
-
 use crate::input::software;
 use crate::node_status::Cause;
+use crate::report::stalled::HARM_TIMEOUT;
 use crate::wait::GRACE_PERIOD;
-use crate::watch::{LONG_FAILURE_TIME, PERSON_DELAY, failing_since};
+use crate::watch::{LONG_FAILURE_TIME, failing_since};
+
+/// The time after which a failing check needs a person: an hour, of which a sample needs ten minutes to report a pod.
+const DEGRADATION_TIMEOUT: SignedDuration = SignedDuration::from_mins(50);
 
 impl Assessor<'_> {
     /// Returns a failure after the last update, or the checks that do not pass during its watch.
@@ -33,7 +36,6 @@ impl Assessor<'_> {
             });
         }
 
-        let watch = self.node.watch()?;
         if let Some(period) = undo::open_failure(self.node, self.rules)
             && period.result == PeriodResult::FailedInService
         {
@@ -47,13 +49,7 @@ impl Assessor<'_> {
                     "To roll the update back now, run `smartup updates rollback {name}`."
                 )),
                 since: Some(period.since.0),
-                // A node that has failed for an hour has called a person already.
-                grace_period: Some(match &watch.failing_since {
-                    Some(since) if period.since.0.duration_since(since.0) >= PERSON_DELAY => {
-                        SignedDuration::ZERO
-                    }
-                    _ => GRACE_PERIOD,
-                }),
+                grace_period: Some(GRACE_PERIOD),
                 ..Cause::new(Reason::HealthCheckFailed, &message)
             });
         }
@@ -61,9 +57,16 @@ impl Assessor<'_> {
         self.degradation()
     }
 
+    /// Returns the checks that have failed for so long that they can have called a person. No update, rollback or
+    /// outage ends that alarm.
+    pub(super) fn lasting_degradation(&self) -> Option<Cause> {
+        let cause = self.degradation()?;
+        (self.rules.now.duration_since(cause.since?) >= DEGRADATION_TIMEOUT).then_some(cause)
+    }
+
     /// Returns the checks that have been failing since the node's watch.
-    pub(super) fn degradation(&self) -> Option<Cause> {
-        let (name, watch) = (self.node.name(), self.node.watch()?);
+    fn degradation(&self) -> Option<Cause> {
+        let (name, watch) = (self.node.name(), self.node.any_watch()?);
         let (checks, since) = (watch.message.as_ref()?, watch.degraded_since.as_ref()?.0);
         let (message, remedy) = match self.node.software().active().first() {
             Some(update) if watch.subject != WatchSubject::Rollback => (
@@ -88,8 +91,9 @@ impl Assessor<'_> {
                 LONG_FAILURE_TIME * 2,
                 " If the probes fail for an hour, one node rolls back by itself.",
             ),
-            // By default, a sample reports a pod after ten minutes.
-            None => (PERSON_DELAY - LONG_FAILURE_TIME * 2, ""),
+            // A node has no sample while it changes, which can end the failure.
+            None if self.node.sample.and_then(Sample::message).is_none() => (HARM_TIMEOUT, ""),
+            None => (DEGRADATION_TIMEOUT, ""),
         };
         Some(Cause {
             remedy: Some(remedy + next),

@@ -118,6 +118,10 @@ fn finding(cause: &Cause, nodes: &[&str], before: &[Finding], now: Timestamp) ->
     let first_seen = before.iter().filter(is_same).map(|old| old.since.0).min();
     let since = cause.since.or(first_seen).unwrap_or(now);
 
+    // An alarm lasts as long as its cause, even if the grace period grows.
+    let mut alarms = before.iter().filter(is_same).filter(|old| old.needs_action);
+    let has_called = alarms.any(|old| cause.since == Some(old.since.0));
+
     let listed: Vec<_> = nodes.iter().take(MAX_NAMES).copied().collect();
     let first = listed.first().copied().unwrap_or("NODE");
     let usual = || Some(cause.reason.as_ref()?.remedy(first));
@@ -129,9 +133,9 @@ fn finding(cause: &Cause, nodes: &[&str], before: &[Finding], now: Timestamp) ->
         lasts_until_attempt: cause.lasts_until_attempt,
         remedy: cause.remedy.clone().or_else(usual).unwrap_or_default(),
         since: whole_seconds(since).unwrap_or(Time(since)),
-        needs_action: cause
-            .grace_period
-            .is_some_and(|grace| grace.is_zero() || now.duration_since(since) >= grace),
+        needs_action: cause.grace_period.is_some_and(|grace| {
+            grace.is_zero() || now.duration_since(since) >= grace || has_called
+        }),
     }
 }
 

@@ -96,7 +96,9 @@ fn pass(
         alerts: &AlertState::Quiet,
     };
     let (_, assessments) = plan_and_assess(&input, now);
-    rollout_statuses.exposures = crate::track_exposures(&input, now);
+    let mut next = rollout_statuses.clone();
+    crate::track_exposures(&mut next, &input, now);
+    *rollout_statuses = next;
     let names = nodes.iter().map(|node| node.name.clone());
 
     let input = OverviewInput {

@@ -93,6 +93,15 @@ pub(super) fn repair(goal: &Goal<'_>) -> Option<Wait> {
         )));
     }
 
+    let blocked = t.last_rollback().filter(|period| period.lacks_reboot());
+    if let Some(reboot) = blocked.and_then(|period| period.failure.as_ref()) {
+        let message = format!("{}; the update failed with: {message}", reboot.message);
+        let wait = Wait::outside(Reason::Broken, &message, SignedDuration::ZERO);
+        return Some(wait.with_remedy(format!(
+            "Remove the cause, then reboot with `smartup updates run {name}`."
+        )));
+    }
+
     let Some(end) = recovery_time(goal) else {
         return Some(Wait::outside(
             Reason::Broken,

@@ -9,11 +9,9 @@ use crate::due::permission::Permission;
 use crate::start::goal::Goal;
 use crate::wait::Wait;
 
-/// The time for which an update may wait for a suspension or for another cluster. That covers the longest
+/// The time for which an update may wait for a suspension, a trial or another cluster. That covers the longest
 /// default of `stageDelays`, and three weekly windows. A security fix is overdue much earlier.
 pub(super) const UPDATE_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(35 * 24);
-/// The time after a failure in which its trial must start: two weekly windows.
-const TRIAL_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(14 * 24);
 
 pub(super) fn permission(goal: &Goal<'_>) -> Option<Wait> {
     if goal.is_due() {
@@ -95,7 +93,7 @@ fn suspect(goal: &Goal<'_>) -> Wait {
         _ => Wait::outside(
             Reason::Suspect,
             "the next trial cannot start yet",
-            TRIAL_GRACE_PERIOD,
+            UPDATE_GRACE_PERIOD,
         )
         .since(Some(own.case.failure.cause.at.0))
         .with_remedy("To decide without a trial, see `smartup updates status --bans`."),
