@@ -31,11 +31,9 @@ fn safe_fails_for_an_eviction_against_the_pods_that_serve() {
     assert_breaks(
         &["Safe (PDB)"],
         r#"cluster servers=1 agents=2
-           set healthChecks.watchTime=0m
-           app web replicas=2 pdb=1 on=a1,a2
-           publish security tool breaks=dns on=a1 after=7h
-           run 4d
            set pilotNodes=["a2"]
+           app web replicas=2 pdb=1 on=a1,a2
+           break-host a1 breaks=pod-network
            publish security kernel
            run until=a2:Rebooting"#,
     );

@@ -1,7 +1,6 @@
 //! Follows the harm on the hosts and in the applications, whatever its cause.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use jiff::Timestamp;
 
@@ -9,7 +8,6 @@ use super::{Scene, is_within};
 use crate::HostId;
 use crate::updates::calendar::DAY;
 use crate::updates::cluster::{Pod, Software};
-use crate::updates::script::duration;
 use crate::updates::truth::{Effect, Power, Versions};
 
 #[derive(Debug, Default)]
@@ -25,8 +23,6 @@ pub(super) struct HostRecord {
     /// The last time at which the host crashed, failed its probes or made a pod fail.
     pub last_harm: Option<Timestamp>,
     pub crashes: Vec<Timestamp>,
-    /// The last return to an older version.
-    pub rolled_back: Option<Timestamp>,
 }
 
 /// The time since which no pod of an application has served.
@@ -71,9 +67,6 @@ impl Harm {
                 if known.iter().any(|(name, version)| current[name] > *version) {
                     record.activated = Some(now);
                 }
-                if known.iter().any(|(name, version)| current[name] < *version) {
-                    record.rolled_back = Some(now);
-                }
                 known.clone_from(current);
             }
         }
@@ -81,7 +74,7 @@ impl Harm {
         // A boot neither starts nor ends a failure.
         if fails_probes(scene, id) && record.failing_since.is_none() {
             record.failing_since = Some(now);
-            record.follows_update = is_within(record.activated, watch_time(scene), now);
+            record.follows_update = is_within(record.activated, DAY, now);
         } else if !fails_probes(scene, id) && host.power == Power::On {
             record.failing_since = None;
         }
@@ -105,10 +98,7 @@ impl Harm {
             }
 
             let mut is_served = false;
-            for pod in workloads
-                .pods_of(index)
-                .filter(|pod| counts_as_serving(scene, pod))
-            {
+            for pod in workloads.pods_of(index).filter(|pod| workloads.serves(pod)) {
                 is_served = true;
                 self.served_on
                     .extend(pod.host().map(|id| ((index, id), now)));
@@ -120,7 +110,7 @@ impl Harm {
             } else if !self.outages.contains_key(&index) {
                 let updated = self.hosts.iter().filter(|(id, record)| {
                     is_within(self.served_on.get(&(index, **id)).copied(), DAY, now)
-                        && is_within(record.activated, watch_time(scene), now)
+                        && is_within(record.activated, DAY, now)
                 });
                 let outage = Outage {
                     since: now,
@@ -154,23 +144,6 @@ impl Harm {
             .filter_map(|record| record.failing_since)
             .chain(outages.map(|outage| outage.since))
     }
-}
-
-/// Returns the time after an activation in which harm follows the update: a day, unless the administrator has
-/// shortened the watch.
-fn watch_time(scene: &Scene<'_>) -> Duration {
-    let setting = scene.settings["healthChecks"]["watchTime"].as_str();
-    setting.map_or(DAY, |time| duration(time).unwrap().min(DAY))
-}
-
-/// Returns true if a pod serves, or if only a fault of its host that no update has caused keeps the ready pod
-/// from serving. Kubernetes does not show such a fault, and smartup probes only the nodes that it updates.
-pub(super) fn counts_as_serving(scene: &Scene<'_>, pod: &Pod) -> bool {
-    let has_hidden_fault = pod.host().is_some_and(|id| {
-        let host = &scene.hosts[&id];
-        matches!(host.own_effect, Some(Effect::Dns | Effect::PodNetwork)) && !is_down(scene, id)
-    });
-    scene.workloads.serves(pod) || has_hidden_fault && pod.is_ready() && pod.seems_ready()
 }
 
 /// Returns true if the other hosts cannot reach a host, other than during a boot.

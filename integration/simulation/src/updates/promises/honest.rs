@@ -1,65 +1,22 @@
 //! Honest: the status calls for a person if a fix is overdue, or if harm has followed an update.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{Judge, Promise, Scene, Status, is_within, needs_action};
-use crate::NAMES;
-use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, MINUTE, WEEK};
+use super::{Judge, Promise, Scene, Status, needs_action};
+use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, WEEK};
 use crate::updates::script::duration;
 use crate::updates::truth::{Build, script_name};
+use crate::{HostId, NAMES};
 
 const HARM_TIMEOUT: Duration = HOUR.saturating_mul(2);
-/// The time that the status gets after a deadline, a rollback, or an outage of the API or the controller. The
-/// hosts must first boot and report.
-const NOTICE_DELAY: Duration = MINUTE.saturating_mul(10);
-
-/// The periods in which the API or the controller was down.
-#[derive(Debug, Default)]
-pub(super) struct Uptime {
-    last_answer: Timestamp,
-    is_down: bool,
-    outages: Vec<RangeInclusive<Timestamp>>,
-}
-
-impl Uptime {
-    pub fn observe(&mut self, now: Timestamp, status: Option<&Status>) {
-        let is_down = status.is_none_or(|status| status.alarms.iter().any(|a| lacks_controller(a)));
-        if self.is_down && !is_down {
-            self.outages.push(self.last_answer..=now);
-        }
-
-        self.is_down = is_down;
-        if !is_down {
-            self.last_answer = now;
-        }
-    }
-
-    /// Returns the time by which smartup can know of a fix. A host finds a fix with its next daily check.
-    fn discovery(&self, available: Timestamp) -> Timestamp {
-        let checked = available + CHECK_INTERVAL;
-        let outage = self.outages.iter().find(|outage| outage.contains(&checked));
-        outage.map_or(checked, |outage| *outage.end() + NOTICE_DELAY)
-    }
-}
-
-fn lacks_controller(alarm: &str) -> bool {
-    alarm.contains("no controller")
-}
 
 impl Judge {
     pub(super) fn check_honesty(&mut self, scene: &Scene<'_>, status: &Status) {
-        let returned = self.uptime.outages.last().map(|outage| *outage.end());
-        if is_within(returned, NOTICE_DELAY, scene.now) {
-            return;
-        }
-
         let names = |name: &str| {
             let is_named = |alarm: &String| {
-                lacks_controller(alarm)
+                alarm.contains("no controller")
                     || alarm
                         .split(|c: char| !c.is_alphanumeric() && c != '-')
                         .any(|word| word == name)
@@ -69,10 +26,7 @@ impl Judge {
         let mut unreported = Vec::new();
 
         for (fix, id) in scene.missing_fixes() {
-            let rolled_back = self.harm.hosts.get(&id).and_then(|r| r.rolled_back);
-            let is_new = is_within(rolled_back, NOTICE_DELAY, scene.now);
-            let found = self.uptime.discovery(scene.available_since(fix, id));
-            if is_overdue(scene, fix, found) && !is_new && !names(&fix.name) && !names(NAMES[id]) {
+            if is_overdue(scene, fix, id) && !names(&fix.name) && !names(NAMES[id]) {
                 unreported.push(("overdue fix", format!("the overdue fix {fix}")));
             }
         }
@@ -106,9 +60,9 @@ impl Judge {
 }
 
 /// Returns true if a fix has missed two windows and a week since it became due, and the administrator
-/// has not accepted that risk.
-fn is_overdue(scene: &Scene<'_>, fix: &Build, found: Timestamp) -> bool {
-    let due = found + delay(scene.settings);
+/// has not accepted that risk. A host finds a fix with its next daily check.
+fn is_overdue(scene: &Scene<'_>, fix: &Build, id: HostId) -> bool {
+    let due = scene.available_since(fix, id) + CHECK_INTERVAL + delay(scene.settings);
     let deadline = scene.windows.closing_after(due, 2).max(due + WEEK);
 
     let listed = |field: &str| scene.settings[field].as_array().into_iter().flatten();
@@ -116,7 +70,7 @@ fn is_overdue(scene: &Scene<'_>, fix: &Build, found: Timestamp) -> bool {
         .chain(listed("excludedPackages"))
         .filter_map(Value::as_str)
         .any(|name| name == fix.name || script_name(name) == fix.to_string());
-    deadline + NOTICE_DELAY <= scene.now && !is_accepted
+    deadline <= scene.now && !is_accepted
 }
 
 /// Returns the longest time for which the settings delay a fix. The default is a day.

@@ -24,7 +24,6 @@ use self::calm::Job;
 use self::class::Class;
 pub(super) use self::class::blocks_drains;
 use self::harm::Harm;
-use self::honest::Uptime;
 use self::punctual::StatedDate;
 use self::undoes::Course;
 use super::calendar::{HOUR, Windows};
@@ -112,14 +111,13 @@ pub(super) struct Judge {
     /// The time of the last `smartup updates run` for each host.
     requests: BTreeMap<HostId, Timestamp>,
     jobs: BTreeMap<HostId, Job>,
-    /// The time of smartup's last cordon of each host.
-    cordons: BTreeMap<HostId, Timestamp>,
+    /// The time of the last cordon of each host, if the host was failing at that time.
+    isolations: BTreeMap<HostId, Timestamp>,
     /// The times of smartup's reboots of each host.
     reboots: BTreeMap<HostId, Vec<Timestamp>>,
     /// The opening of the last window in which each host has rebooted without a request.
     reboot_windows: BTreeMap<HostId, Timestamp>,
     dates: Vec<StatedDate>,
-    uptime: Uptime,
     course: Course,
 }
 
@@ -174,7 +172,6 @@ impl Judge {
 
     /// Checks the deadlines, and the output of `smartup updates status` unless the API is down.
     pub fn on_status(&mut self, scene: &Scene<'_>, status: Option<&Status>) {
-        self.uptime.observe(scene.now, status);
         self.check_arrival(scene);
         self.check_other_fixes(scene);
 

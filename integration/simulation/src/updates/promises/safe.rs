@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::harm::{counts_as_serving, fails_probes, is_down};
+use super::harm::{fails_probes, is_down, works};
 use super::{Action, Judge, Promise, Scene, is_within};
 use crate::updates::calendar::{DAY, HOUR};
-use crate::updates::cluster::Software;
 use crate::updates::truth::{Effect, Power};
 use crate::{HostId, NAMES, SERVERS};
 
@@ -30,7 +29,9 @@ impl Judge {
 
         match action {
             Action::Cordon => {
-                self.cordons.insert(id, scene.now);
+                self.isolations.remove(&id);
+                self.isolations
+                    .extend((!works(scene, id)).then_some((id, scene.now)));
                 self.check_unavailable(scene, id, action);
             }
             Action::Eviction(pod) => self.check_budgets(scene, id, &[pod]),
@@ -55,19 +56,14 @@ impl Judge {
         }
     }
 
-    /// Only a host that cannot reach the API, or cannot start its update agent, still protects itself.
+    /// Only a host that cannot reach the API still protects itself.
     fn check_stop(&mut self, scene: &Scene<'_>, id: HostId, action: Action, started: Timestamp) {
         let Some(stop) = self.stopped_at else {
             return;
         };
 
         let is_requested = self.requests.get(&id).is_some_and(|at| *at >= stop);
-        let node = &scene.workloads.nodes[&id];
-        let mut agents = scene.workloads.pods_with(Software::UpdateAgent);
-        let lacks_agent = node.effects.contains(&Effect::NewPods)
-            && !agents.any(|pod| pod.host() == Some(id) && pod.is_running());
-
-        if stop + STOP_DELAY < started && !is_requested && node.is_connected && !lacks_agent {
+        if stop + STOP_DELAY < started && !is_requested && scene.workloads.nodes[&id].is_connected {
             let text = format!(
                 "{} on {} after the emergency stop",
                 action.name(),
@@ -112,13 +108,13 @@ impl Judge {
     }
 
     /// Returns true if a host counts against `maxUnavailable`. By the definition of that setting, a
-    /// host that fails counts for an hour, unless an administrator has suspended the host. A cordon counts
-    /// for a day.
+    /// host that fails counts for an hour, unless an administrator has suspended the host. A drain can
+    /// hide the fault of such a host, which then counts for a day.
     fn is_unavailable(&self, scene: &Scene<'_>, id: HostId) -> bool {
         let host = &scene.hosts[&id];
-        let cordoned_at = self.cordons.get(&id).copied();
-        let is_drained =
-            host.is_cordoned && !host.has_manual_cordon && is_within(cordoned_at, DAY, scene.now);
+        let isolated = self.isolations.get(&id);
+        let is_set_aside = isolated.is_some_and(|at| *at + DAY <= scene.now);
+        let is_drained = host.is_cordoned && !host.has_manual_cordon && !is_set_aside;
         let Some(since) = self.harm.failing_since(scene, id) else {
             return is_drained || self.is_rebooting(scene, id);
         };
@@ -162,7 +158,7 @@ impl Judge {
                     other.seems_ready() && is_within(served.max(failed), NOTICE_DELAY, scene.now);
                 !lost.contains(index)
                     && other.app().is_some_and(|app| apps.contains(&app))
-                    && (counts_as_serving(scene, other) || has_just_failed)
+                    && (workloads.serves(other) || has_just_failed)
             });
             if remaining.count() < required {
                 let text = format!("stopping {} breaks its PDB", pod.name);

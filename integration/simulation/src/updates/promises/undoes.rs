@@ -1,6 +1,4 @@
 //! Undoes: smartup ends the harm of one bad version, and the other fixes still arrive.
-//!
-//! The comments that start with "Limit" mark the effects and conditions that docs/concepts/bad-updates.md lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +8,6 @@ use jiff::Timestamp;
 use super::harm::{failing_pods, fails_probes, works};
 use super::{Judge, Promise, Scene};
 use crate::updates::calendar::{DAY, HOUR, MINUTE};
-use crate::updates::cluster::Kind;
 use crate::updates::truth::{Build, Effect, Source};
 use crate::{HostId, NAMES};
 
@@ -75,10 +72,7 @@ impl Judge {
         let is_known = course
             .shown
             .is_some_and(|at| at + SPREAD_TIMEOUT < scene.now);
-
-        // Limit: an intermittent fault can pass its trial.
-        let is_reproducible = bad.harmless_installation.is_none();
-        if course.reached.insert(id) && is_known && is_reproducible {
+        if course.reached.insert(id) && is_known {
             let text = format!("{} activates {bad} after its harm has shown", NAMES[id]);
             self.violate(Promise::Undoes, "spread", text);
         }
@@ -121,34 +115,9 @@ impl Judge {
                 let crashes = self.harm.hosts[&id].crashes.iter();
                 crashes.filter(|at| **at >= activated).count() > 1
             }
-            // Limit: only pods with their own volume can show the fault, and each is moved for only one failing trial.
-            Effect::Volume if fault.needs_load => false,
-            // Limit: an application that fails hours after the update is only reported.
-            Effect::Application | Effect::Process | Effect::Volume if fault.delay >= HOUR => false,
-            // Limit: an intermittent fault can pass its trial.
-            Effect::Application | Effect::Process | Effect::Volume
-                if scene.builds[bad].harmless_installation.is_some() =>
-            {
-                false
-            }
             Effect::Application | Effect::Process | Effect::Volume => {
-                // Limit: the drain for a reboot can remove the only affected pod before any check.
                 let onset = host.onsets[&Source::Build(bad)];
-                if !scene.builds[bad].is_kernel()
-                    && scene.builds[bad].needs_reboot()
-                    && scene.now < onset + SPREAD_TIMEOUT
-                {
-                    return false;
-                }
-
-                let apps = &scene.workloads.apps;
-                failing_pods(scene, id).any(|pod| {
-                    // Limit: the load of other pods can break a `DaemonSet` that has started well.
-                    let is_daemon = pod
-                        .app()
-                        .is_some_and(|app| apps[app].kind == Kind::DaemonSet);
-                    (!fault.is_late() || pod.created >= onset) && !(fault.needs_load && is_daemon)
-                })
+                failing_pods(scene, id).any(|pod| !fault.is_late() || pod.created >= onset)
             }
             Effect::Api | Effect::Boot | Effect::Script => false,
         }
@@ -165,13 +134,7 @@ impl Judge {
         }
 
         for (fix, id) in scene.missing_fixes() {
-            // Limit: a host keeps a version that has not failed there, and must not boot with that version.
-            let host = &scene.hosts[&id];
-            let must_not_boot =
-                host.installed[&bad.name] == bad.version && host.booted[&bad.name] != bad.version;
-            let is_withheld = fix.depends_on(bad) || fix.needs_reboot() && must_not_boot;
-
-            if scene.available_since(fix, id) <= shown && !is_withheld {
+            if scene.available_since(fix, id) <= shown && !fix.depends_on(bad) {
                 let text = format!("the fix {fix} is still missing after the harm of {bad}");
                 self.violate(Promise::Undoes, "other fix", text);
             }

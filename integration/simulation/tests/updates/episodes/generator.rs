@@ -352,11 +352,24 @@ fn bad_build() -> impl Strategy<Value = BadBuild> {
                 ""
             };
             BadBuild {
+                is_limit: is_limit_of_undoes(effect, condition, package),
                 lines: format!("{partner}publish security {package} {fault}"),
                 effect,
                 host,
             }
         })
+}
+
+/// Returns true for the pairs that docs/concepts/bad-updates.md lists under "Limits of Undoes".
+fn is_limit_of_undoes(effect: &str, condition: &str, package: &str) -> bool {
+    match (effect, condition) {
+        ("script" | "boot", _) => false,
+        (_, "except-installation=2")
+        | ("application" | "process" | "volume", "after=20m" | "after=7h")
+        | ("volume", "under-load") => true,
+        (_, "after-boot") => package != "kernel" && !package.contains("reboot"),
+        _ => false,
+    }
 }
 
 /// Omits a condition that does not apply to the effect.

@@ -44,6 +44,8 @@ pub struct Release {
 pub struct BadBuild {
     pub lines: String,
     pub effect: &'static str,
+    /// True if "Undoes" does not hold for the effect with its condition.
+    pub is_limit: bool,
     pub host: usize,
 }
 
@@ -168,6 +170,10 @@ impl Episode {
         let (servers, agents) = self.cluster;
         let mut lines = vec![(format!("cluster servers={servers} agents={agents}"), 0)];
         lines.extend(self.is_nightly.then(|| ("nightly-windows".to_owned(), 0)));
+
+        // Any setting takes an episode out of the class of "Undoes", even if the value is the default.
+        let is_limit = self.bad.iter().any(|bad| bad.is_limit);
+        lines.extend(is_limit.then(|| ("set maxUnavailable=1".to_owned(), 0)));
         lines.push(self.settings.clone());
 
         // On a single node, any PDB blocks the drain, which is a fault. The add-ons have PDBs.
