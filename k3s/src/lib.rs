@@ -129,5 +129,5 @@ pub use upgrade::path::{UpgradeLeg, plan_upgrade_path};
 pub use upgrade::release_channels::ReleaseChannels;
 pub use upgrade::skew::RunningNode;
 pub use upgrade::supported::{
-    OLDEST_KUBERNETES, check_version_supported, require_supported_version,
+    OLDEST_FOR_OPERATOR, check_version_supported, require_operator_support,
 };

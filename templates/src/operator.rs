@@ -83,7 +83,7 @@ pub struct PlansTemplate<'a> {
 /// The template context of all files in the operator's Helm chart except for the manifest.
 #[derive(Debug, Serialize)]
 pub struct ChartTemplate<'a> {
-    /// The minor version before which Helm refuses the chart, such as `1.34`.
+    /// The minor version before which Helm refuses the chart, such as `1.30`.
     pub oldest_kubernetes: &'a str,
     /// The version of smartup, which is also the `version` and the `appVersion` of the Helm chart.
     pub version: &'a str,

@@ -144,7 +144,7 @@ impl Installation {
         let server = objects
             .retry_request("reading the Kubernetes version", read)
             .await?;
-        k3s::require_supported_version(&server.git_version)?;
+        k3s::require_operator_support(&server.git_version)?;
 
         let read = async || installed_build(&objects.client).await;
         let installed = objects.retry_request("reading the operator's version", read);

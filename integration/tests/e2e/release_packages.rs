@@ -186,7 +186,7 @@ fn values_are_rendered(host: &Host) -> Result<()> {
     host.write("/root/custom.json", 0o600, values.to_string())?;
     let all = documents(
         &host
-            .sh("helm template x /root/operator.tgz --kube-version 1.34.0 -f /root/custom.json")?,
+            .sh("helm template x /root/operator.tgz --kube-version 1.30.0 -f /root/custom.json")?,
     )?;
     let find = |kind: &str| {
         all.iter()
@@ -243,14 +243,14 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
         ))
     };
 
-    let rendered = helm("template x /root/operator.tgz --include-crds --kube-version 1.34.0")?;
+    let rendered = helm("template x /root/operator.tgz --include-crds --kube-version 1.30.0")?;
     let mut expected = documents(&h1.read("/root/operator.yaml")?)?;
     expected.retain(|d| d["kind"] != "Job" && d["metadata"]["name"] != "smartup-deployment");
     ensure!(
         documents(&rendered)? == expected,
         "the chart and the manifest are the same, except for the deployment Job"
     );
-    let typo = helm("template x /root/operator.tgz --kube-version 1.34.0 --set jobhooks=true");
+    let typo = helm("template x /root/operator.tgz --kube-version 1.30.0 --set jobhooks=true");
     ensure!(typo.is_err(), "an unknown value must be rejected");
     values_are_rendered(h1)?;
 

@@ -1,32 +1,54 @@
-//! The oldest Kubernetes version that smartup supports.
+//! The oldest Kubernetes versions that smartup supports.
 
 use config::{K3sSource, PreflightCheck};
 use system::{Error, PreflightFinding, Result};
 
 use crate::{K3sHost, source_version};
 
-/// The oldest minor version of Kubernetes in the support matrix.
-pub const OLDEST_KUBERNETES: (u64, u64) = (1, 34);
+/// The oldest minor version of k3s that smartup installs or adopts.
+const OLDEST_FOR_SETUP: (u64, u64) = (1, 34);
 
-/// Checks the version of k3s or of an API server, such as `v1.34.3+k3s1` or `v1.34.3`.
+/// The oldest minor version of Kubernetes on which the operator runs. Earlier versions lack the
+/// stable API for admission policies, and the node name in the tokens of pods. The operator needs
+/// both to restrict an update agent to its own node.
+pub const OLDEST_FOR_OPERATOR: (u64, u64) = (1, 30);
+
+/// Checks that the operator supports the version of an API server, such as `v1.30.3+k3s1` or
+/// `v1.30.3`.
 ///
 /// # Errors
-/// Returns `Refused` for a version before [`OLDEST_KUBERNETES`]. Fails if the version is invalid.
-pub fn require_supported_version(version: &str) -> Result<()> {
-    let Some(found) = parse_minor(version) else {
-        return Err(Error::failed(format!(
-            "invalid Kubernetes version '{version}'"
-        )));
-    };
-    if found >= OLDEST_KUBERNETES {
+/// Returns `Refused` for a version before [`OLDEST_FOR_OPERATOR`]. Fails if the version is invalid.
+pub fn require_operator_support(version: &str) -> Result<()> {
+    if is_at_least(version, OLDEST_FOR_OPERATOR)? {
         return Ok(());
     }
 
-    let (major, minor) = OLDEST_KUBERNETES;
+    let (major, minor) = OLDEST_FOR_OPERATOR;
     Err(Error::refused(format!(
-        "Kubernetes {version} is not supported: smartup requires {major}.{minor} or later"
+        "Kubernetes {version} is not supported: the operator requires {major}.{minor} or later"
     ))
-    .hint("choose a newer k3s release. Upgrade an existing cluster before you use smartup"))
+    .hint("upgrade the cluster before you enable updates"))
+}
+
+fn require_setup_support(version: &str) -> Result<()> {
+    if is_at_least(version, OLDEST_FOR_SETUP)? {
+        return Ok(());
+    }
+
+    let (major, minor) = OLDEST_FOR_SETUP;
+    Err(Error::refused(format!(
+        "k3s {version} is not supported: the setup of a host requires {major}.{minor} or later"
+    ))
+    .hint("choose a newer k3s release. Upgrade an existing cluster before you adopt it"))
+}
+
+fn is_at_least(version: &str, oldest: (u64, u64)) -> Result<bool> {
+    match parse_minor(version) {
+        Some(found) => Ok(found >= oldest),
+        None => Err(Error::failed(format!(
+            "invalid Kubernetes version '{version}'"
+        ))),
+    }
 }
 
 fn parse_minor(version: &str) -> Option<(u64, u64)> {
@@ -41,7 +63,7 @@ pub async fn check_version_supported(
     source: &K3sSource,
 ) -> Option<PreflightFinding> {
     let version = source_version(k3s, source).await?;
-    let error = require_supported_version(version.as_str()).err()?;
+    let error = require_setup_support(version.as_str()).err()?;
     Some(PreflightFinding::fail(PreflightCheck::K3sVersion, &error))
 }
 
@@ -52,18 +74,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_versions_from_the_oldest_supported_one_are_accepted() {
+    fn the_setup_requires_1_34() {
         for version in ["v1.34.0+k3s1", "v1.34.3", "v1.100.0-rc1+k3s1", "v2.0.0"] {
-            require_supported_version(version).unwrap();
+            require_setup_support(version).unwrap();
         }
 
-        let error = require_supported_version("v1.33.9+k3s1").unwrap_err();
-        assert_eq!(error.kind, ErrorKind::Refused);
-        assert_eq!(
-            error.message,
-            "Kubernetes v1.33.9+k3s1 is not supported: smartup requires 1.34 or later"
-        );
-        assert!(require_supported_version("v1.9.0").is_err());
-        assert!(require_supported_version("").is_err());
+        for version in ["v1.33.9+k3s1", "v1.30.3+k3s1", "v1.9.0"] {
+            let error = require_setup_support(version).unwrap_err();
+            assert_eq!(error.kind, ErrorKind::Refused, "{version}");
+        }
+    }
+
+    #[test]
+    fn the_operator_requires_1_30() {
+        for version in ["v1.30.0+k3s1", "v1.30.3", "v1.33.9+k3s1", "v2.0.0"] {
+            require_operator_support(version).unwrap();
+        }
+
+        for version in ["v1.29.15+k3s1", "v1.9.0"] {
+            let error = require_operator_support(version).unwrap_err();
+            assert_eq!(error.kind, ErrorKind::Refused, "{version}");
+        }
+        assert!(require_operator_support("").is_err());
     }
 }

@@ -79,7 +79,7 @@ fn operator_api() -> FakeApi {
     let own = format!("{GROUP}/v1");
     let group = json!({ "name": GROUP, "versions": [{ "groupVersion": own, "version": "v1" }] });
     api.put("/apis", json!({ "groups": [group] }));
-    api.put("/version", json!({ "gitVersion": "v1.34.3" }));
+    api.put("/version", json!({ "gitVersion": "v1.30.3" }));
     for (version, name, kind) in [
         ("batch/v1", "jobs", "Job"),
         (own.as_str(), "updatemanagers", "UpdateManager"),
@@ -170,7 +170,7 @@ async fn a_named_cluster_reports_a_changed_spec_and_then_previews_no_change() {
 #[tokio::test(start_paused = true)]
 async fn an_unsupported_kubernetes_version_is_refused_before_any_change() {
     let api = operator_api();
-    api.put("/version", json!({ "gitVersion": "v1.33.9+k3s1" }));
+    api.put("/version", json!({ "gitVersion": "v1.29.15+k3s1" }));
     let waiter = Waiter {
         machine: Machine::local(),
         reporter: EventReporter::default(),
@@ -181,6 +181,6 @@ async fn an_unsupported_kubernetes_version_is_refused_before_any_change() {
 
     let result = Box::pin(preview_updates(api.client(), &waiter, &request)).await;
 
-    assert_contains(&result.err().unwrap().message, "requires 1.34 or later");
+    assert_contains(&result.err().unwrap().message, "requires 1.30 or later");
     assert_eq!(api.changes(), Vec::<String>::new());
 }

@@ -84,7 +84,7 @@ fn the_default_values_of_the_chart_match_the_manifest() {
 #[test]
 fn the_chart_refuses_an_unsupported_kubernetes_version() {
     let chart: Value = serde_saphyr::from_str(&chart_file("Chart.yaml")).unwrap();
-    assert_eq!(chart["kubeVersion"], ">= 1.34.0-0");
+    assert_eq!(chart["kubeVersion"], ">= 1.30.0-0");
 }
 
 #[test]
