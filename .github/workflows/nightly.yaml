@@ -25,6 +25,7 @@ jobs:
           - e2e SHARD=2/4
           - e2e SHARD=3/4
           - e2e SHARD=4/4
+          - core SMARTUP_LAB_OLDEST_KUBERNETES=1
           - e2e SMARTUP_LAB_K3S=v1.37.1+k3s1
           - core SMARTUP_LAB_K3S=v1.36.5+k3s1 SMARTUP_LAB_K3S_UPGRADE=v1.37.1+k3s1
           - e2e PROFILE=e2e FILTER=variant_endpoint SMARTUP_LAB_K3S=v1.36.5+k3s1

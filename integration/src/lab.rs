@@ -402,6 +402,9 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
 
     let real_k3s = spec.k3s != K3s::None && !binaries::is_stand_in(k3s)?;
     if !real_k3s {
+        if spec.k3s != K3s::None && recipe::uses_oldest_kubernetes() {
+            recipes.push(recipe::OLDEST_KUBERNETES);
+        }
         match spec.k3s {
             K3s::None => {}
             K3s::Packaged => recipes.push(recipe::packaged(recipe::fastest_kubernetes())),

@@ -40,7 +40,8 @@ pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
 pub use layout::NETWORK;
 pub use recipe::{
-    Variant, debian_packages, debian_with_archives, newest_ufw_package, unattended_upgrades_archive,
+    Variant, debian_packages, debian_with_archives, newest_ufw_package,
+    unattended_upgrades_archive, uses_oldest_kubernetes,
 };
 pub use util::run::{Violation, until};
 pub use util::seeded_rng::SeededRng;
@@ -52,7 +53,8 @@ pub fn k3s_flags() -> &'static [&'static str] {
     static V1: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
         sandbox::cgroup::Hierarchies::of_machine().is_ok_and(|groups| groups.is_v1())
     });
-    if *V1 {
+    // The kubelet has the flag only since 1.31.
+    if *V1 && !uses_oldest_kubernetes() {
         &["--kubelet-arg=fail-cgroupv1=false"]
     } else {
         &[]
@@ -123,12 +125,16 @@ pub fn yaml_host(host: &str) -> String {
     )
 }
 
-/// Returns a smartup command line. Adds the [`k3s_flags`] for `init` and `join`.
+/// Returns a smartup command line. Adds the [`k3s_flags`] for `init` and `join`, and lets both
+/// commands install the [oldest Kubernetes](uses_oldest_kubernetes).
 pub fn smartup_command(args: &[&str]) -> Vec<String> {
     let mut command = vec!["smartup".to_owned()];
     command.extend(args.iter().copied().map(str::to_owned));
     if matches!(args, ["init" | "join", ..]) {
         command.extend(k3s_flags().iter().map(|flag| format!("--k3s-arg={flag}")));
+        if uses_oldest_kubernetes() {
+            command.push("--ignore=k3s-version".to_owned());
+        }
     }
     command
 }

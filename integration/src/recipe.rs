@@ -110,6 +110,21 @@ const PREBUILT_KUBERNETES: Recipe<'static> = Recipe {
     ],
 };
 
+/// The recipe for a layer that replaces the Kubernetes of [`PREBUILT_KUBERNETES`] with the oldest
+/// version that the operator supports.
+pub(crate) const OLDEST_KUBERNETES: Recipe<'static> = Recipe {
+    name: "oldest-kubernetes",
+    script: include_str!("../recipes/kubernetes-oldest.sh"),
+    arguments: &[],
+    files: &[],
+};
+
+/// Returns true if `$SMARTUP_LAB_OLDEST_KUBERNETES` is set, so that the k3s stand-in runs the oldest
+/// Kubernetes that the operator supports.
+pub fn uses_oldest_kubernetes() -> bool {
+    std::env::var_os("SMARTUP_LAB_OLDEST_KUBERNETES").is_some_and(|value| !value.is_empty())
+}
+
 /// Returns the recipe for the prebuilt Kubernetes if micromamba is available for the download, and
 /// otherwise the recipe that builds Kubernetes from source.
 pub(crate) fn fastest_kubernetes() -> Recipe<'static> {

@@ -2,14 +2,24 @@
 //! `apply`.
 
 use anyhow::{Result, ensure};
-use integration::{Host, Lab, smartup_command, until};
+use integration::{Host, Lab, smartup_command, until, uses_oldest_kubernetes};
 use serde_json::Value;
 
 use crate::common::{
-    Before, Control, Site, VIP, WAIT_TIMEOUT, create_join_token, etcd_timing, in_parallel, init,
-    join, outcomes, processes, smartup, smartup_ok, status,
+    Before, CLUSTER, Control, Site, VIP, WAIT_TIMEOUT, create_join_token, etcd_timing, in_parallel,
+    init, join, outcomes, processes, smartup, smartup_ok, status, yaml,
 };
 use crate::{Nodes, sites};
+
+/// Returns the first cluster.yaml. Only a new host needs `ignore` for an old k3s, so the later stages
+/// run without that key.
+pub fn cluster_config() -> String {
+    if uses_oldest_kubernetes() {
+        yaml("ignore: [k3s-version]", &CLUSTER)
+    } else {
+        yaml("", &CLUSTER)
+    }
+}
 
 /// Runs `smartup init` on the first server. Checks that a dry run reports changes before `init`,
 /// and no changes afterwards.
@@ -105,6 +115,9 @@ pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
     nodes.wait_until_healthy()?;
     nodes.servers.into_iter().try_for_each(check_status)?;
     sites::check_nodes(nodes)?;
+    if uses_oldest_kubernetes() {
+        ensure_oldest_kubernetes(nodes.servers[0])?;
+    }
 
     // The node filter opens the kubelet's port to nodes only.
     let connect = "exec 3<>/dev/tcp/10.79.0.11/10250";
@@ -118,6 +131,15 @@ pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
     }
     let outsider = lab.probe().exec(["timeout", "2", "bash", "-c", connect])?;
     ensure!(outsider.code == 124, "expected a timeout: {outsider:?}");
+    Ok(())
+}
+
+fn ensure_oldest_kubernetes(server: &Host) -> Result<()> {
+    let (major, minor) = k3s::OLDEST_FOR_OPERATOR;
+    let version: Value = serde_json::from_str(&server.sh("k3s kubectl get --raw /version")?)?;
+    let expected = format!("v{major}.{minor}.");
+    let found = version["gitVersion"].as_str().unwrap_or_default();
+    ensure!(found.starts_with(&expected), "{version:#}");
     Ok(())
 }
 

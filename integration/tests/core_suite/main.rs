@@ -1,7 +1,8 @@
 //! The core suite of `make core`: the whole life cycle of one cluster with three servers and an
 //! agent node. The stages depend on each other, so they form a single test.
 //!
-//! `make e2e` repeats the first stages with a load balancer instead of the VIP.
+//! `make e2e` repeats the first stages with a load balancer instead of the VIP. With
+//! `SMARTUP_LAB_OLDEST_KUBERNETES`, the suite runs on the oldest Kubernetes that the operator supports.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -21,9 +22,7 @@ use integration::{Host, Lab};
 
 use crate::common::bad_update::{ALLOW_PACKETS, BadUpdate, VXLAN, drop_packets};
 use crate::common::updating::{Admin, repository};
-use crate::common::{
-    Before, CLUSTER, Control, Site, failover, in_parallel, wait_for_healthy_cluster, yaml,
-};
+use crate::common::{Before, Control, Site, failover, in_parallel, wait_for_healthy_cluster};
 
 /// The paths that the comparison after `reset` ignores, because the test itself changes the paths
 /// by running kubectl and by publishing and installing a package.
@@ -35,7 +34,7 @@ const CHANGED_BY_TEST: [&str; 5] = [
     "/var/lib/dpkg",
 ];
 
-/// The lab hosts that form the test cluster [`CLUSTER`]: three servers and one agent node.
+/// The lab hosts that form the test cluster [`common::CLUSTER`]: three servers and one agent node.
 struct Nodes<'a> {
     servers: [&'a Host; 3],
     agent: &'a Host,
@@ -89,7 +88,7 @@ fn life_cycle(site: Site) -> Result<()> {
         servers: [h1, h2, h3],
         agent: h4,
     };
-    let control = Control::on(&lab, workstation.name(), &yaml("", &CLUSTER))?;
+    let control = Control::on(&lab, workstation.name(), &bootstrap::cluster_config())?;
     if site == Site::Endpoint {
         load_balancer::start(workstation, &nodes)?;
     }
