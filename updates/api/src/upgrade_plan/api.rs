@@ -181,8 +181,8 @@ pub struct PlanDrain {
     /// false, such pods block the drain. Defaults to true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_emptydir_data: Option<bool>,
-    /// Has no effect. `DaemonSet` pods always stay on the node, because the update agent is such a
-    /// pod.
+    /// Must be true or unset. `DaemonSet` pods always stay on the node, because the update agent is
+    /// such a pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ignore_daemon_sets: Option<bool>,
     /// If true, pods without a controller are evicted and are not recreated. Defaults to false.

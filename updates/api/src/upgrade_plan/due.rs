@@ -270,6 +270,14 @@ fn drain_settings(drain: &PlanDrain) -> Result<DrainSettings, String> {
     if drain.delete_emptydir_data.is_some() && drain.delete_local_data.is_some() {
         return Err("drain: deleteEmptydirData and deleteLocalData are mutually exclusive".into());
     }
+    if drain.ignore_daemon_sets == Some(false) {
+        return Err(
+            "drain.ignoreDaemonSets: false is not supported, because the update agent is a \
+                    DaemonSet pod (remove the field)"
+                .into(),
+        );
+    }
+
     Ok(DrainSettings {
         grace_period_seconds: drain.grace_period.and_then(|s| u32::try_from(s).ok()),
         delete_empty_dir_data: drain
@@ -392,6 +400,12 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_drain_can_ignore_daemon_sets_explicitly() {
+        let drain = PlanDrain::deserialize(json!({ "ignoreDaemonSets": true })).unwrap();
+        drain_settings(&drain).unwrap();
+    }
+
+    #[test]
     fn a_plan_is_due_until_the_node_has_its_release() {
         let plan = plan("k3s-agent", &json!({}));
         let release = release(&plan);
@@ -460,6 +474,7 @@ pub(super) mod tests {
             problem(json!({ "upgrade": {} })),
             problem(json!({ "secrets": [{ "name": "s" }] })),
             problem(json!({ "drain": both })),
+            problem(json!({ "drain": { "ignoreDaemonSets": false } })),
             problem(json!({ "drain": { "timeout": "soon" } })),
             problem(json!({ "window": { "days": ["someday"] } })),
             problem(json!({ "postCompleteDelay": "-5s" })),
@@ -473,6 +488,7 @@ pub(super) mod tests {
         invalid: upgrade.image is required
         invalid: Secret s not found
         invalid: drain: deleteEmptydirData and deleteLocalData are mutually exclusive
+        invalid: drain.ignoreDaemonSets: false is not supported, because the update agent is a DaemonSet pod (remove the field)
         invalid: drain.timeout: 'soon' is not a valid duration (e.g. 90s or 1h30m)
         invalid: window: 'someday' is not a valid day of the week (e.g. monday)
         invalid: postCompleteDelay: '-5s' is not a valid duration (e.g. 90s or 1h30m)
