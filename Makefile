@@ -100,9 +100,10 @@ e2e-setup: root lab
 
 # FILTER=WORD selects the tests whose names contain WORD.
 # SMARTUP_VM_IMAGE=FILE runs the tests for a cloud image instead.
-## Test: Test kernels, boot loaders and power cuts in a VM (as root)
+## Test: Test kernels, boot loaders, power cuts and real fixes in a VM (as root)
 vm: root lab
 	integration/scripts/setup vm
+	$(MAKE) --silent $(TOOLS)/nfpm
 	integration/scripts/prepare-lab $(if $(SMARTUP_VM_IMAGE),,debian13 images coredns fastest) vm
 	cargo test --test vm -- --nocapture --test-threads 1 $(if $(SMARTUP_VM_IMAGE),--ignored) $(FILTER)
 

@@ -10,10 +10,10 @@ use serde_json::Value;
 use crate::common::{VIP, WAIT_TIMEOUT};
 
 /// The k3s release that smartup downloads. The stand-in would not show how k3s fits a distribution.
-const K3S_VERSION: &str = "v1.36.3+k3s1";
+pub const K3S_VERSION: &str = "v1.36.3+k3s1";
 
 /// Prints the recent logs and SELinux denials.
-const DIAGNOSTICS: &str = "journalctl --no-pager -n 100 -u keepalived -u 'k3s*' -u 'smartup*'
+pub const DIAGNOSTICS: &str = "journalctl --no-pager -n 100 -u keepalived -u 'k3s*' -u 'smartup*'
     grep -s 'avc: *denied' /var/log/audit/audit.log | tail -n 50";
 
 /// Boots the cloud image. The VM runs until the lab is dropped.

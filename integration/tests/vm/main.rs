@@ -7,6 +7,7 @@ mod cloud_image;
 mod kernels;
 mod loaders;
 mod node;
+mod patching;
 mod power_cuts;
 
 use anyhow::{Context as _, Result, ensure};

@@ -19,6 +19,19 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts a server with smart updates, and a VM that is ready to join.
 pub fn prepare(spec: &LabSpec) -> Result<Lab> {
+    let lab = start_server(spec)?;
+    let server = lab.host("h1")?;
+    smartup_ok(server, &["enable-updates", "--yes", "--any-time"])?;
+    server.write(KUBECONFIG, 0o600, server.read("/etc/rancher/k3s/k3s.yaml")?)?;
+
+    let vm = create_vm(&lab)?;
+    vm.start(Firmware::Bios)?;
+    vm.wait_ready()?;
+    Ok(lab)
+}
+
+/// Starts a lab in which h1 is a server without available updates.
+pub fn start_server(spec: &LabSpec) -> Result<Lab> {
     let lab = Lab::up(spec)?;
     let server = lab.host("h1")?;
     repository(server)?;
@@ -27,21 +40,21 @@ pub fn prepare(spec: &LabSpec) -> Result<Lab> {
     ))?;
 
     smartup_ok(server, &["init", "--endpoint", &server.ipv4().to_string()])?;
-    smartup_ok(server, &["enable-updates", "--yes", "--any-time"])?;
-    server.write(KUBECONFIG, 0o600, server.read("/etc/rancher/k3s/k3s.yaml")?)?;
+    Ok(lab)
+}
 
-    let vm = Vm::create(&lab)?;
+/// Adds a stopped VM with the Kubernetes binaries and the images of h1.
+pub fn create_vm(lab: &Lab) -> Result<Vm> {
+    let vm = Vm::create(lab)?;
     vm.copy_from(
-        server,
+        lab.host("h1")?,
         &[
             "/usr/libexec/lab-kubernetes",
             "/var/lib/rancher/k3s/agent/images",
         ],
     )?;
     vm.in_disk(include_str!("import-images.sh"))?;
-    vm.start(Firmware::Bios)?;
-    vm.wait_ready()?;
-    Ok(lab)
+    Ok(vm)
 }
 
 /// The VM as a node of the cluster.
