@@ -469,11 +469,11 @@ fn reports_invalid_yaml() {
        1 | hosts: [{host: a, role: server]
          |         ^
     ");
-    assert_snapshot!(error_text("vip: \"10.0.0.10\nhosts: []\n"), @"
-    f:2:1: invalid YAML: invalid indentation in multiline quoted scalar
-       2 | hosts: []
-         | ^
-    ");
+    assert_snapshot!(error_text("vip: \"10.0.0.10\nhosts: []\n"), @r#"
+    f:1:6: invalid YAML: unclosed quote
+       1 | vip: "10.0.0.10
+         |      ^
+    "#);
     assert_snapshot!(error_text("vip: !!python/object:x 10.0.0.10\n"), @"
     f:1:24: invalid YAML: unsupported tag `!!python/object:x`
        1 | vip: !!python/object:x 10.0.0.10
