@@ -127,6 +127,8 @@ fn life_cycle(site: Site) -> Result<()> {
     // All following kubectl commands verify the certificate for this URL.
     let url = admin.kubectl("config view --minify -o 'jsonpath={.clusters[0].cluster.server}'")?;
     ensure!(url == site.api_url(), "the kubeconfig uses {url}");
+    // The host guard reads the emergency stop with the kubelet's credentials.
+    admin.kubectl("get updatemanager default --as=system:node:h4 --as-group=system:nodes")?;
     stage("rolling OS update", || {
         rolling_update::run(&lab, &admin, &nodes).with_context(|| admin.state())
     })?;

@@ -3,7 +3,7 @@
 mod checks;
 mod reading;
 mod status;
-pub(crate) mod stop;
+mod stop;
 
 use jiff::{SignedDuration, Timestamp};
 use k3s::K3sHost;

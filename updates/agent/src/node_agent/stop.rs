@@ -1,21 +1,12 @@
 //! Reads the emergency stop from the `UpdateManager`, so that the host obeys it even without a controller.
 
-use kube::api::{Api, ApiResource, DynamicObject};
-use updates_api::api::{FailureCause, Outcome, Phase, UpdateManager, UpdateTransaction};
-use updates_api::{StoredSpec, names};
+use updates_api::api::{FailureCause, Outcome, Phase, UpdateTransaction};
 
 use super::NodeAgent;
 use super::reading::HostReading;
 use crate::next_step::ProgressReport;
+use crate::recovery::guard_link::read_stop;
 use crate::task::TaskKind;
-
-/// Returns true during the emergency stop.
-pub(crate) async fn read_stop(client: kube::Client) -> kube::Result<bool> {
-    let resource = ApiResource::erase::<UpdateManager>(&());
-    let api = Api::<DynamicObject>::namespaced_with(client, names::NAMESPACE, &resource);
-    let manager = api.get_opt(names::INSTANCE).await?;
-    Ok(manager.as_ref().is_some_and(StoredSpec::is_stopped))
-}
 
 impl NodeAgent {
     /// Returns true if the emergency stop applies to `transaction`. A requested rollback passes.

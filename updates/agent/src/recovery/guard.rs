@@ -18,13 +18,12 @@ use updates_api::{BootId, TransactionId};
 use updates_packages::FindManager;
 use updates_packages::rollback::boot_id;
 
-use super::guard_link::{CONTACT_INTERVAL, Contact, GuardOrders};
+use super::guard_link::{CONTACT_INTERVAL, Contact, GuardOrders, read_stop};
 use super::k3s_restart::{self, RestartCause};
 use super::{kernel, rollback};
 use crate::connection::reconnect;
 use crate::host::{observe_tasks, stop_task};
 use crate::host_command::{REBOOT_TIMEOUT, run_host_command};
-use crate::node_agent::stop::read_stop;
 use crate::state_dir::StateDir;
 use crate::task::{TaskUnit, host_uptime};
 

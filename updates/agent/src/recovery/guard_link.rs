@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
+use kube::api::{Api, ApiResource, DynamicObject};
 use serde::{Deserialize, Serialize};
 use system::{ActiveState, Context as _, Error, Host, Machine, Result};
 use templates::operator::GuardService;
-use updates_api::TransactionId;
 use updates_api::api::{
     Change, HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, Step,
-    TrialBootState, Work,
+    TrialBootState, UpdateManager, Work,
 };
+use updates_api::{StoredSpec, TransactionId, names};
 
 use crate::host::install_binary;
 use crate::state_dir::StateDir;
@@ -163,6 +164,14 @@ impl Contact {
             is_stopped: false,
         }
     }
+}
+
+/// Returns true during the emergency stop.
+pub(crate) async fn read_stop(client: kube::Client) -> kube::Result<bool> {
+    let resource = ApiResource::erase::<UpdateManager>(&());
+    let api = Api::<DynamicObject>::namespaced_with(client, names::NAMESPACE, &resource);
+    let manager = api.get_opt(names::INSTANCE).await?;
+    Ok(manager.as_ref().is_some_and(StoredSpec::is_stopped))
 }
 
 /// Returns true unless the host is known to have no guard.

@@ -37,6 +37,15 @@ pub(crate) struct Diagnosis {
 }
 
 impl Diagnosis {
+    /// Returns the cases whose trials run on `node`, starting with the oldest failure.
+    pub(crate) fn cases_of(&self, node: &NodeInput<'_>) -> Vec<&Case> {
+        self.experiments
+            .iter()
+            .filter(|experiment| experiment.node() == Some(node.name()))
+            .map(|experiment| &experiment.case)
+            .collect()
+    }
+
     pub(crate) fn suspect_versions(&self) -> impl Iterator<Item = &Version> {
         self.experiments
             .iter()

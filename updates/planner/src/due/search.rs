@@ -40,7 +40,8 @@ pub(super) fn next_part(
         case.failure.period.inherited || !candidates.all(is_left)
     };
     if may_be_rid_of_cause(case) {
-        let builds = super::trial::cases_of(node, diagnosis)
+        let builds = diagnosis
+            .cases_of(node)
             .into_iter()
             .filter(|other| other.is_due(rules.now) && may_be_rid_of_cause(other))
             .flat_map(remaining);

@@ -28,7 +28,8 @@ pub(crate) fn due_trial(
     rules: &UpdateFilter<'_>,
 ) -> Option<DueTrial> {
     // The oldest case has the versions that a later failure has left behind, so those go first.
-    cases_of(node, diagnosis)
+    diagnosis
+        .cases_of(node)
         .into_iter()
         .filter(|case| case.is_due(rules.now))
         .find_map(|case| {
@@ -51,16 +52,6 @@ fn is_approved(trial: &DueTrial, node: &NodeInput<'_>, rules: &UpdateFilter<'_>)
         .iter()
         .map(|name| rules.refuses_patch(*name, scope));
     packages.chain(patches).all(|refusal| refusal.is_none())
-}
-
-/// Returns the cases whose trials run on `node`, starting with the oldest failure.
-pub(crate) fn cases_of<'d>(node: &NodeInput<'_>, diagnosis: &'d Diagnosis) -> Vec<&'d Case> {
-    diagnosis
-        .experiments
-        .iter()
-        .filter(|experiment| experiment.node() == Some(node.name()))
-        .map(|experiment| &experiment.case)
-        .collect()
 }
 
 /// Returns true if the failure of `case` can show again on the drained `node`.

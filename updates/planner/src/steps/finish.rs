@@ -72,12 +72,10 @@ impl ActiveUpdate<'_, '_> {
             .collect();
         t.work == Work::Trial
             && t.failure.is_none()
-            && trial::cases_of(self.node, self.ctx.diagnosis)
-                .iter()
-                .any(|case| {
-                    !case.versions.is_subset(&tried)
-                        && trial::is_drained(self.node, case, self.ctx.input)
-                })
+            && self.ctx.diagnosis.cases_of(self.node).iter().any(|case| {
+                !case.versions.is_subset(&tried)
+                    && trial::is_drained(self.node, case, self.ctx.input)
+            })
     }
 
     /// Returns true if a further installation may start on the node without the scheduler.

@@ -7,7 +7,6 @@ use updates_api::{Fault, UpdateImpact};
 use super::checks::result_of;
 use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME};
 use crate::diagnosis::{Aftermath, Case};
-use crate::due::trial;
 use crate::input::versions;
 use crate::plan::NextStep;
 
@@ -36,7 +35,9 @@ impl ActiveUpdate<'_, '_> {
     }
 
     pub(super) fn tried_case(&self) -> Option<&Case> {
-        trial::cases_of(self.node, self.ctx.diagnosis)
+        self.ctx
+            .diagnosis
+            .cases_of(self.node)
             .into_iter()
             .rfind(|case| case.is_tried_by(self.transaction))
     }

@@ -13,7 +13,6 @@ use crate::context::PlanContext;
 use crate::diagnosis::time_to_fail;
 use crate::due::filter::DEFAULT_FIX_DELAY;
 use crate::due::filter::canary_wait::{SHORT_WAIT, canary_versions, retain_untried};
-use crate::due::trial;
 use crate::input::{NodeInput, software};
 
 /// The number of probed nodes from which only a canary is probed in addition.
@@ -162,7 +161,9 @@ fn subject_of<'a>(
             Some((failure, WatchSubject::Rollback, time_to_fail(failure)? * 2))
         }
         [period] if period.result == PeriodResult::Watched => {
-            let case = trial::cases_of(node, ctx.diagnosis)
+            let case = ctx
+                .diagnosis
+                .cases_of(node)
                 .into_iter()
                 .rfind(|case| case.is_tried_by(t))?;
             Some((period, WatchSubject::Trial, case.time_to_fail? * 2))

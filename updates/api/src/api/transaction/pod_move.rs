@@ -77,3 +77,28 @@ impl PodMove {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn workload(name: &str, replicas: usize, has_volume: bool) -> WorkloadBaseline {
+        from_value(json!({
+            "owner": { "kind": "Deployment", "namespace": "default", "name": name },
+            "pods": [], "replicas": replicas, "unready": 0, "localUnready": 0,
+            "newestPod": "2027-01-01T00:00:00Z", "flapping": false, "hasVolume": has_volume,
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn the_only_pod_of_a_volume_is_no_load() {
+        assert_eq!(TestedWorkload::best_load(&[workload("db", 1, true)]), None);
+
+        let others = [workload("store", 3, true), workload("web", 1, false)];
+        let best = TestedWorkload::best_load(&others).unwrap();
+        assert_eq!(best.owner.name, "web");
+    }
+}

@@ -332,6 +332,13 @@ fn the_source_packages_of_a_kernel_count_as_one_fix() {
     assert_eq!(overview.due_fixes, 1);
 }
 
+/// Returns `listing` as the result of a check on `day`.
+fn checked_on(day: i64, mut listing: Value) -> Value {
+    let at = NOW.parse::<Timestamp>().unwrap() + SignedDuration::from_hours(day * 24);
+    listing["checkedAt"] = json!(at);
+    listing
+}
+
 /// Returns the first day on which a fix is overdue at noon, and the finding. `state` returns the settings
 /// and the listing of each day.
 fn first_overdue(state: impl Fn(i64) -> (Value, Value)) -> Option<(i64, String)> {
@@ -340,7 +347,7 @@ fn first_overdue(state: impl Fn(i64) -> (Value, Value)) -> Option<(i64, String)>
         let (spec, listing) = state(day);
         let overview = pass(
             spec,
-            &[node("h1", &listing, None)],
+            &[node("h1", &checked_on(day, listing), None)],
             &[],
             day * 24 * 60,
             &mut rollout_statuses,
@@ -423,7 +430,8 @@ fn only_a_reboot_restarts_the_age_of_kernel_fixes_that_keep_the_release() {
                     json!({ "name": name, "source": "linux", "since": NOW, "security": {} });
                 json!({ "update": update, "cause": "NotRunning", "message": "m" })
             });
-            let mut h1 = node("h1", &json!({ "blocked": Vec::from_iter(blocked) }), None);
+            let listing = checked_on(day, json!({ "blocked": Vec::from_iter(blocked) }));
+            let mut h1 = node("h1", &listing, None);
             let status = h1.update.as_mut().unwrap().status.as_mut().unwrap();
             status.kernel_build = format!("#1 SMP Debian {running}");
 

@@ -50,17 +50,20 @@ fn stored_watch(node: Host) -> Watch {
 /// Returns a canary whose probe first failed `minutes` ago, and whose hold waits only for this `result`.
 fn failing_canary(minutes: i64, result: SampleResult) -> Host {
     let hold = json!({ "versions": [], "until": minutes_ago(1) });
-    let mut node = watched(|watch| {
-        watch.baseline = Some(Baseline::empty(minutes_ago(70).0));
-        watch.hold = serde_json::from_value(hold).unwrap();
-        watch.failing_since = Some(minutes_ago(minutes));
-    });
-    node.sample = Some(Sample {
+    let sample = Sample {
         started_at: now(),
         finished_at: now(),
         result,
         load: None,
+    };
+
+    let mut node = watched(|watch| {
+        watch.baseline = Some(Baseline::empty(minutes_ago(70).0));
+        watch.message = sample.message().cloned();
+        watch.hold = serde_json::from_value(hold).unwrap();
+        watch.failing_since = Some(minutes_ago(minutes));
     });
+    node.sample = Some(sample);
     node
 }
 
