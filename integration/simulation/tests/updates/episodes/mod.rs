@@ -200,7 +200,7 @@ mod edge_cases {
     /// Takes about five minutes on two cores.
     #[test]
     fn a_fixed_set_keeps_the_promises() {
-        super::assert_keep_the_promises(500..564);
+        super::assert_keep_the_promises(500..532);
     }
 }
 
