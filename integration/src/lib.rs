@@ -53,8 +53,10 @@ pub fn k3s_flags() -> &'static [&'static str] {
     static V1: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
         sandbox::cgroup::Hierarchies::of_machine().is_ok_and(|groups| groups.is_v1())
     });
-    // The kubelet has the flag only since 1.31.
-    if *V1 && !uses_oldest_kubernetes() {
+    // Before 1.31, the kubelet has no flag for cgroup v1, and a second drop-in resets `resolvConf`.
+    if uses_oldest_kubernetes() {
+        &["--kubelet-arg=resolv-conf=/run/systemd/resolve/resolv.conf"]
+    } else if *V1 {
         &["--kubelet-arg=fail-cgroupv1=false"]
     } else {
         &[]
