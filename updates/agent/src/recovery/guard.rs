@@ -11,7 +11,7 @@ use jiff::SignedDuration;
 use k3s::K3sHost;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
-use system::{Error, Machine, Result};
+use system::{Context as _, Error, Machine, Result};
 use tokio::time::Instant;
 use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger, TrialBootState};
 use updates_api::{BootId, TransactionId};
@@ -205,7 +205,7 @@ pub async fn run_guard(host: &K3sHost, find_manager: FindManager<'_>) -> Result<
         idle_since: host_uptime(host),
         last_known_node: NodeState::Unknown,
         node_known_since: None,
-        stop_read_at: None,
+        own_contact: None,
         had_pod_routes: false,
         has_requested_reboot: false,
         resumed: Vec::new(),
@@ -244,8 +244,8 @@ struct Guard<'a> {
     idle_since: SignedDuration,
     last_known_node: NodeState,
     node_known_since: Option<SignedDuration>,
-    /// The uptime at which the guard itself has last seen the emergency stop.
-    stop_read_at: Option<SignedDuration>,
+    /// Replaces the contact of a silent update agent, unless the guard has seen that there is no emergency stop.
+    own_contact: Option<Contact>,
     had_pod_routes: bool,
     has_requested_reboot: bool,
     /// The updates whose interrupted rollback this process has already resumed once.
@@ -278,7 +278,7 @@ impl Guard<'_> {
         }
 
         let mut now = self.observe(orders, node)?;
-        now.contact = self.stop_read_at.map(Contact::during_stop).or(now.contact);
+        now.contact = self.own_contact.clone().or(now.contact);
 
         let result = match next_action(orders, &now) {
             Some(GuardAction::StopTrialBootTimer) => {
@@ -344,13 +344,13 @@ impl Guard<'_> {
         })
     }
 
-    async fn kubelet_client(&self) -> Option<kube::Client> {
+    async fn kubelet_client(&self) -> Result<kube::Client> {
         let kubeconfig = k3s::paths::kubelet_kubeconfig(&self.k3s);
-        k3s::api_client(&self.k3s, &kubeconfig, None).await.ok()
+        k3s::api_client(&self.k3s, &kubeconfig, None).await
     }
 
-    /// Reads the emergency stop while the update agent is silent. A failed query leaves the last result, so the host
-    /// protects itself after the usual time without the API.
+    /// Reads the emergency stop while the update agent is silent. Without the API, the last result stays, so the host
+    /// protects itself after the usual time.
     async fn read_unreported_stop(&mut self, node: NodeState) -> Result<()> {
         let uptime = host_uptime(&self.k3s);
         let has_agent = Contact::read(&self.state_dir)?.is_some_and(|last| {
@@ -358,18 +358,30 @@ impl Guard<'_> {
         });
 
         if has_agent {
-            self.stop_read_at = None;
+            self.own_contact = None;
         } else if node != NodeState::Unknown {
-            let query = async { read_stop(self.kubelet_client().await?).await.ok() };
-            if let Ok(Some(is_stopped)) = tokio::time::timeout(CONTACT_INTERVAL, query).await {
-                self.stop_read_at = is_stopped.then_some(uptime);
-            }
+            let is_stopped = self.query_stop().await.inspect_err(|e| {
+                tracing::error!("postponing any rollback: {}", e.chain_with_hint());
+            });
+            self.own_contact = Contact::without_agent(is_stopped.ok(), uptime);
         }
         Ok(())
     }
 
+    async fn query_stop(&self) -> Result<bool> {
+        let context = "cannot read the emergency stop from the UpdateManager";
+        let query = async {
+            read_stop(self.kubelet_client().await?)
+                .await
+                .context(context)
+        };
+        tokio::time::timeout(CONTACT_INTERVAL, query)
+            .await
+            .context(context)?
+    }
+
     async fn query_node(&self, name: &str) -> Option<NodeState> {
-        let client = self.kubelet_client().await?;
+        let client = self.kubelet_client().await.ok()?;
         let node = Api::<Node>::all(client).get(name).await.ok()?;
 
         Some(match node.spec?.unschedulable {

@@ -140,13 +140,22 @@ impl Contact {
 
     /// Returns the contact of a host that has read the emergency stop at `uptime`. The stop replaces the controller,
     /// so that only a host without the API rolls back.
-    pub(super) fn during_stop(uptime: SignedDuration) -> Self {
+    fn during_stop(uptime: SignedDuration) -> Self {
         Self {
             api: uptime,
             heartbeat: Some(uptime),
             renewed: None,
             is_stopped: true,
         }
+    }
+
+    /// Returns the contact of a guard that has reached the API at `uptime`, or `None` if there is no emergency stop.
+    /// An unknown stop postpones a rollback, but leaves the timer of a trial boot running.
+    pub(super) fn without_agent(is_stopped: Option<bool>, uptime: SignedDuration) -> Option<Self> {
+        (is_stopped != Some(false)).then(|| Self {
+            is_stopped: is_stopped.is_some(),
+            ..Self::during_stop(uptime)
+        })
     }
 
     /// Returns the contact after a response of the API at `uptime`. Only a change of `renewed` is a

@@ -54,6 +54,25 @@ fn action(change: impl FnOnce(&mut GuardOrders, &mut Situation)) -> Option<Guard
 }
 
 #[test]
+fn an_unknown_stop_postpones_a_rollback_while_the_api_answers() {
+    let after = |is_stopped, at, trial_boot| {
+        action(|_, now| {
+            now.trial_boot = trial_boot;
+            now.contact = Contact::without_agent(is_stopped, minute(at)).or(now.contact.take());
+        })
+    };
+
+    assert_eq!(after(Some(false), 20, None), LOST);
+    assert_eq!(after(Some(true), 20, None), None);
+    assert_eq!(after(None, 20, None), None);
+    assert_eq!(after(None, 10, None), LOST);
+
+    let running = Some(TrialBootState::Running);
+    assert_eq!(after(Some(true), 20, running), Some(StopTrialBootTimer));
+    assert_eq!(after(None, 20, running), Some(RecordApiFailure(false)));
+}
+
+#[test]
 fn only_a_lasting_outage_starts_a_rollback() {
     assert_eq!(action(|_, _| {}), LOST);
     assert_eq!(action(|_, now| now.uptime = minute(19)), None);
