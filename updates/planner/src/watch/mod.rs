@@ -25,7 +25,8 @@ use crate::due::undo;
 use crate::input::NodeInput;
 use crate::plan::WatchStep;
 
-/// The interval between two samples is a tenth of the age of the watch, within these limits.
+/// The interval between two samples is a tenth of the age of the watch, within these limits. A watch that only reports
+/// uses the longest interval.
 const MIN_SAMPLE_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
 const MAX_SAMPLE_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 /// The time for which a probe must fail while it passes on another node. A service restarts within 90 s.
@@ -313,8 +314,11 @@ impl Watched<'_> {
             return None;
         }
 
-        let interval = (now.duration_since(watch.since.0) / 10)
-            .clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
+        let interval = if watch.only_reports() {
+            MAX_SAMPLE_INTERVAL
+        } else {
+            (now.duration_since(watch.since.0) / 10).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL)
+        };
         let last = self
             .sample()
             .map_or(watch.since.0, |sample| sample.started_at);
