@@ -53,7 +53,7 @@ pub fn k3s_flags() -> &'static [&'static str] {
     static V1: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
         sandbox::cgroup::Hierarchies::of_machine().is_ok_and(|groups| groups.is_v1())
     });
-    // Before 1.31, the kubelet has no flag for cgroup v1, and a second drop-in resets `resolvConf`.
+    // The kubelet of 1.30 has no flag for cgroup v1, and ignores `resolvConf` in a drop-in.
     if uses_oldest_kubernetes() {
         &["--kubelet-arg=resolv-conf=/run/systemd/resolve/resolv.conf"]
     } else if *V1 {
