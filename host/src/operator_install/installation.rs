@@ -15,7 +15,7 @@ use updates_installer::ManifestOptions;
 use updates_installer::image::ImageReference;
 
 use super::api::{ApiObjects, DryRun};
-use super::installed_build::installed_build;
+use super::installed_operator::installed_build;
 use super::manifest::{ManifestObject, OperatorManifest, is_marked_custom};
 use super::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url, secret_object};
 use super::ownership::is_applied_by_smartup;

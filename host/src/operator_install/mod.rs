@@ -8,7 +8,7 @@ mod enable;
 mod enable_result;
 mod first_verdict;
 mod installation;
-mod installed_build;
+mod installed_operator;
 mod labels;
 mod manifest;
 pub(crate) mod notify_secret;
@@ -23,7 +23,7 @@ pub use enable::enable_updates;
 pub use enable_result::EnableResult;
 pub(crate) use first_verdict::await_verdict;
 pub use installation::{EnablePreview, EnableRequest, preview_updates};
-pub use installed_build::{installed_build, installed_image};
+pub use installed_operator::{installed_build, installed_image};
 pub use manifest::OperatorManifest;
 pub use plans::PlansRequest;
 
