@@ -109,10 +109,16 @@ jobs:
       - run: echo "${{ github.token }}" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
       - run: docker buildx imagetools create --tag "$IMAGE" "$IMAGE-x86_64" "$IMAGE-aarch64"
       - run: helm push dist/smartup-operator-*.tgz "oci://${IMAGE%/*}/charts"
+      - name: Check that the image and the chart are public
+        run: |
+          docker logout ghcr.io
+          docker manifest inspect "$IMAGE" > /dev/null
+          helm show chart "oci://${IMAGE%/*}/charts/smartup-operator" --version "${GITHUB_REF_NAME#v}"
       - name: Publish the release
         env: {GH_TOKEN: "${{ github.token }}"}
         run: |
           version=${GITHUB_REF_NAME#v}
           printf '```sh\ncurl -fsSL %s/install.sh | sh\n```\n' "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME" > notes.md
           sed -n "/^## ${version//./\\.}\b/,/^## /{/^## /d;p}" CHANGELOG.md >> notes.md
-          gh release create "$GITHUB_REF_NAME" --verify-tag --title "smartup $version" --notes-file notes.md dist/*
+          case $version in *-*) prerelease=true ;; *) prerelease=false ;; esac
+          gh release create "$GITHUB_REF_NAME" --verify-tag --prerelease=$prerelease --title "smartup $version" --notes-file notes.md dist/*
