@@ -205,7 +205,7 @@ fn wait_for_ban_and_fixes(server: Server<'_>) -> Result<()> {
         }
         invariant!(
             now() < busy_at + TIMEOUT,
-            "no update has run for {TIMEOUT:?}"
+            "no update has run for {TIMEOUT:?}: {update:#}"
         );
 
         let withheld = query("smartup updates status --bans -o json")?;
