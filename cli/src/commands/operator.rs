@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use clap::{Args, Subcommand, ValueEnum};
 use host::operator_image::operator_image;
-use system::{Context as _, Machine, Result};
+use host::version::Build;
+use system::{Context as _, Error, Machine, Result};
 use updates_api::PlanNamespace;
 use updates_controller::{Controller, HttpSender};
 use updates_installer::ManifestOptions;
@@ -256,6 +257,7 @@ impl OperatorCommand {
             }
             OperatorAction::Probe { request } => updates_health::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {
+                require_version(&operator_version)?;
                 updates_controller::run_job(&operator_version, &stop_on_signal()?).await?;
             }
             OperatorAction::RunTask {
@@ -289,4 +291,33 @@ async fn run_agent(pod: &PodContext) -> Result<()> {
 async fn run_task(machine: &Machine, unit: updates_agent::TaskUnit) -> Result<()> {
     let host = crate::local::undiscovered_host(machine);
     host::run_update_task(host, &updates_packages::detect, unit).await
+}
+
+/// Fails unless this binary has the version of the manifest, whose CRDs and permissions fit no other version.
+fn require_version(manifest: &str) -> Result<()> {
+    let (expected, own) = (Build::parse(manifest).version, Build::own().version);
+    if own == expected {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "the image contains smartup {own}, but the manifest is for smartup {expected}"
+    ))
+    .hint(format!(
+        "pass `--image` with an image of smartup {expected}"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_of_another_version_is_invalid() {
+        let own = Build::own().version;
+        require_version(own).unwrap();
+        require_version(&format!("{own}-1a2b3c4d5e6f")).unwrap();
+
+        // The Job's podFailurePolicy names this exit code.
+        assert_eq!(require_version("0.0.1").unwrap_err().kind.exit_code(), 2);
+    }
 }
