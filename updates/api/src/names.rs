@@ -65,6 +65,8 @@ pub const UPDATE_MANAGER_MANIFEST: &str = "/usr/share/smart-updates/update-manag
 /// Name of the controller's leader election Lease in the operator's namespace.
 pub const CONTROLLER_LEASE: &str = "smartup-controller";
 pub const AGENT_DAEMON_SET: &str = "smartup-agent";
+/// The label selector for the pods of the update agents in [`NAMESPACE`].
+pub const AGENT_SELECTOR: &str = "app.kubernetes.io/component=agent";
 /// File in the update agent's state directory that names the operator version on this host, as a
 /// JSON string. For smartup's own image, the version is the image tag.
 pub const AGENT_VERSION_FILE: &str = "agent-version.json";

@@ -12,7 +12,6 @@ use updates_api::names;
 const MAX_PEERS: usize = 3;
 /// The number of update agents per response.
 const PAGE_SIZE: u32 = 20;
-const LABELS: &str = "app.kubernetes.io/name=smartup-operator,app.kubernetes.io/component=agent";
 
 /// The pod of an update agent. Update agents use the pod network and run on every node, so they
 /// provide both the targets and the image for the probes.
@@ -48,7 +47,7 @@ impl AgentPod {
 pub(super) async fn local_agent(client: &Client, node: &str) -> kube::Result<Option<AgentPod>> {
     let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
     let on_node = ListParams::default()
-        .labels(LABELS)
+        .labels(names::AGENT_SELECTOR)
         .fields(&format!("spec.nodeName={node}"));
 
     let agents = k3s::summarize_pods(api, on_node, AgentPod::of).await?;
@@ -61,7 +60,9 @@ pub(super) async fn local_agent(client: &Client, node: &str) -> kube::Result<Opt
 /// unless none is.
 pub(super) async fn peers(client: &Client, node: &str) -> kube::Result<Vec<AgentPod>> {
     let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
-    let mut params = ListParams::default().labels(LABELS).limit(PAGE_SIZE);
+    let mut params = ListParams::default()
+        .labels(names::AGENT_SELECTOR)
+        .limit(PAGE_SIZE);
 
     let mut peers = Vec::<AgentPod>::new();
     loop {

@@ -21,7 +21,6 @@ use updates_planner::{NextStep, PlanAction, Wait};
 
 use super::observed::ObservedCluster;
 
-const AGENT_SELECTOR: &str = "app.kubernetes.io/component=agent";
 /// The interval at which a replaced pod gets its label.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The time for which one update blocks kured on other nodes. A `Broken` node can stay broken.
@@ -145,7 +144,11 @@ impl KuredBlocker {
 
 async fn label_agents(client: &Client, blocked: &BTreeSet<String>) -> kube::Result<()> {
     let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
-    let agents = k3s::list_pods(api.clone(), ListParams::default().labels(AGENT_SELECTOR)).await?;
+    let agents = k3s::list_pods(
+        api.clone(),
+        ListParams::default().labels(names::AGENT_SELECTOR),
+    )
+    .await?;
 
     for pod in &agents {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
