@@ -33,13 +33,20 @@ pub enum DeploymentStatus {
         message: String,
         /// The name of the pod whose log may explain the failure, if any.
         pod: Option<String>,
-        /// True if a node lacks the image, and the pull policy forbids pulling the image
-        /// (`ErrImageNeverPull`).
-        no_image: bool,
+        /// Why a node lacks the image, if that is the cause.
+        image: Option<ImageFailure>,
     },
     /// The deployment is in progress. The text contains the number of ready pods and lists waiting
     /// pods.
     InProgress(String),
+}
+
+/// The reason why a node lacks the operator's image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImageFailure {
+    /// The pull policy forbids pulling the image (`ErrImageNeverPull`).
+    NotImported,
+    NotPulled,
 }
 
 /// Returns the status of the deployment, based on the Job, the Job's pods, and the other `pods`
@@ -62,7 +69,7 @@ pub fn deployment_status(
         return DeploymentStatus::Failed {
             message: format!("the Job failed: {message}"),
             pod: last.map(|p| p.name_any()),
-            no_image: false,
+            image: None,
         };
     }
 
@@ -79,7 +86,10 @@ pub fn deployment_status(
         return DeploymentStatus::Failed {
             message,
             pod: Some(pod.name_any()),
-            no_image: reason == "ErrImageNeverPull",
+            image: Some(match reason.as_str() {
+                "ErrImageNeverPull" => ImageFailure::NotImported,
+                _ => ImageFailure::NotPulled,
+            }),
         };
     }
 
@@ -87,7 +97,7 @@ pub fn deployment_status(
         return DeploymentStatus::Failed {
             message: format!("pod {} is unschedulable: {message}", pod.name_any()),
             pod: None,
-            no_image: false,
+            image: None,
         };
     }
 

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use updates_api::names;
 
 use super::api::{ApiObjects, Applied};
-use super::deployment_status::{self, DeploymentStatus};
+use super::deployment_status::{self, DeploymentStatus, ImageFailure};
 use super::enable_result::EnableResult;
 use super::installation::{
     EnableRequest, Installation, compare_with_cluster, name_patch, with_fields,
@@ -306,35 +306,42 @@ async fn await_job(
                 DeploymentStatus::Failed {
                     message,
                     pod,
-                    no_image,
+                    image,
                 } => {
                     let log = match pod {
                         Some(pod) => last_lines(pods, &pod).await,
                         None => String::new(),
                     };
-                    let hint = if no_image {
-                        "run `smartup enable-updates -f cluster.yaml` to install the operator \
-                         image on every host. Without cluster.yaml, run the same `smartup init` or \
-                         `smartup join` command again on the affected host. If you passed `--image`, \
-                         check that every node can pull that image"
-                            .into()
-                    } else {
-                        format!(
-                            "find the cause with `k3s kubectl -n {} describe pods` on a server. \
-                             After fixing the cause, run the same command again",
-                            pods.namespace
-                        )
-                    };
                     Err(Error::failed(format!(
                         "cannot deploy the operator (Job {}): {message}{log}",
                         job.name
                     ))
-                    .hint(hint))
+                    .hint(deployment_hint(image, &pods.namespace)))
                 }
             }
         },
     )
     .await
+}
+
+fn deployment_hint(image: Option<ImageFailure>, namespace: &str) -> String {
+    match image {
+        Some(ImageFailure::NotImported) => {
+            "to import the image on every host, run `smartup enable-updates` with `-f cluster.yaml` or \
+             `--server HOST`. Without SSH, run the same `smartup init` or `smartup join` command again \
+             on the affected host"
+                .into()
+        }
+        Some(ImageFailure::NotPulled) => {
+            "pass `--image IMAGE` with an image that every node can pull, or pass `--server HOST` to \
+             import the image over SSH"
+                .into()
+        }
+        None => format!(
+            "find the cause with `kubectl -n {namespace} describe pods`. After fixing the cause, run \
+             the same command again"
+        ),
+    }
 }
 
 /// Returns the last log lines of a pod for an error message. The result is empty if there is no

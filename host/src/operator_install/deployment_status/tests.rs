@@ -65,9 +65,9 @@ fn describe_status(job: &Job, pods: &[Pod]) -> String {
         DeploymentStatus::Failed {
             message,
             pod,
-            no_image,
+            image,
         } => {
-            format!("Failed: {message} (pod {pod:?}, no image {no_image})")
+            format!("Failed: {message} (pod {pod:?}, image {image:?})")
         }
         DeploymentStatus::InProgress(text) => text,
     }
@@ -121,10 +121,10 @@ fn reports_progress_and_fails_early_on_permanent_errors() {
         0 of 0 pods ready
         2 of 2 pods ready
         0 of 3 pods ready; a on h1: ContainerCreating (cannot pull the sandbox's image); b on h1: not ready; c on h1: 0/4 nodes are available
-        Failed: a on h1: ErrImageNeverPull for example.com/operator:1: why (pod Some("a"), no image true)
-        Failed: j on h1: ImagePullBackOff for example.com/operator:1: why (pod Some("j"), no image false)
-        Failed: pod j is unschedulable: 0/4 nodes are available (pod None, no image false)
-        Failed: the Job failed: BackoffLimitExceeded: too often (pod Some("j"), no image false)
+        Failed: a on h1: ErrImageNeverPull for example.com/operator:1: why (pod Some("a"), image Some(NotImported))
+        Failed: j on h1: ImagePullBackOff for example.com/operator:1: why (pod Some("j"), image Some(NotPulled))
+        Failed: pod j is unschedulable: 0/4 nodes are available (pod None, image None)
+        Failed: the Job failed: BackoffLimitExceeded: too often (pod Some("j"), image None)
         Complete
         "#);
 }
