@@ -13,9 +13,11 @@ use cluster::console::Console as _;
 use cluster::hosts::prompt_target;
 use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
-use cluster::updates::api_installer::ApiInstaller;
+use cluster::updates::api_installer::{ApiInstaller, prefer_registry};
+use cluster::updates::client::{ApiRoute, REQUEST_TIMEOUT, local_kubeconfig};
 use cluster::updates::enable::{prepare, summary};
 use config::SecretText;
+use host::Membership;
 use host::job::operator::EnableUpdates;
 use host::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
 use jiff::tz::TimeZone;
@@ -164,7 +166,7 @@ impl EnableUpdatesCommand {
             }
         };
 
-        let request = EnableRequest {
+        let mut request = EnableRequest {
             notify_url: self.notify_url(&*hosts)?,
             cluster_name: hosts
                 .config()
@@ -173,6 +175,13 @@ impl EnableUpdatesCommand {
         };
         if !dry_run && !self.confirm.yes {
             output::require_terminal()?;
+        }
+
+        // Without cluster.yaml, only `init` and `join` import the image.
+        if hosts.is_local() && Membership::load(machine)?.is_none() {
+            let route = ApiRoute::from_kubeconfigs(&[local_kubeconfig()?], None).await?;
+            let client = route.with_timeout(REQUEST_TIMEOUT).into_client()?;
+            prefer_registry(&mut request, &client, released_image(), &Terminal).await?;
         }
 
         let done = self.enable(&*hosts, request, verbose).await;
@@ -288,13 +297,13 @@ impl EnableUpdatesCommand {
             notify_url: self.notify.as_deref().map(read_notify_url).transpose()?,
             ..self.request(None)?
         };
-        if request.needs_imported_image()
-            && let Some(image) = released_image()
-            && installer.may_use_release(&image.parse()?).await?
-        {
-            Terminal.notice(&format!("The nodes pull the operator's image {image}."));
-            request.image = Some(image.to_owned());
-        }
+        prefer_registry(
+            &mut request,
+            installer.client(),
+            released_image(),
+            &Terminal,
+        )
+        .await?;
 
         let preview = installer.prepare(&request).await?;
         let job = self.confirmed_job(&self.target.describe_target()?, &preview, request)?;

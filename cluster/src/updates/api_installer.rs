@@ -6,9 +6,10 @@ use std::time::Duration;
 use host::job::operator::{DisableUpdates, EnableUpdates};
 use host::operator_image::operator_image;
 use host::operator_install::{
-    DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, disable_updates,
-    installed_build, installed_image, preview_updates,
+    DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, InstalledOperator,
+    disable_updates, preview_updates,
 };
+use host::version::Build;
 use kube::Client;
 use system::{Error, EventReporter, Machine, Result, Waiter};
 use tokio::time::Instant;
@@ -41,20 +42,13 @@ impl<'a> ApiInstaller<'a> {
         }
     }
 
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// Returns the changes that a dry run has skipped.
     pub fn planned(&self) -> Vec<String> {
         self.machine.dry_run.skipped()
-    }
-
-    /// Returns true if the operator may run `released` although the user has named no image.
-    ///
-    /// # Errors
-    /// Fails if the API is unreachable.
-    pub async fn may_use_release(&self, released: &ImageReference) -> Result<bool> {
-        let installed = installed_image(&self.client)
-            .await
-            .map_err(|e| k3s::api_failure("cannot read the operator's image", &e))?;
-        Ok(keeps_registry(installed.as_deref(), released))
     }
 
     /// Predicts the changes of [`Self::enable`], and shows the warnings.
@@ -62,17 +56,21 @@ impl<'a> ApiInstaller<'a> {
     /// # Errors
     /// Fails if the API is unreachable, or if the request needs an image that the hosts may lack.
     pub async fn prepare(&self, request: &EnableRequest) -> Result<EnablePreview> {
-        let installed = self.read_build().await?;
+        let installed = read_operator(&self.client).await?;
         if request.needs_imported_image() {
             let own = operator_image(&self.machine)?;
-            if installed.as_deref() != Some(own.reference().version()) {
-                return Err(Error::invalid(
-                    "cannot import the operator's image on the hosts through a kubeconfig",
-                )
+            if installed.build.as_deref() != Some(own.reference().version()) {
+                let current = installed
+                    .image
+                    .map(|image| format!(", which would replace {image},"));
+                return Err(Error::invalid(format!(
+                    "cannot import the operator's image{} on the hosts through a kubeconfig",
+                    current.unwrap_or_default()
+                ))
                 .hint(format!(
-                    "pass `--image IMAGE` with an image in a registry, or pass `--server HOST` or \
-                     `-f FILE` to import the image over SSH. If every host already has the image, \
-                     pass `--image {}`",
+                    "pass `--image IMAGE` with an image of this version in a registry, or pass \
+                     `--server HOST` or `-f FILE` to import the image over SSH. If every host \
+                     already has the image, pass `--image {}`",
                     own.reference()
                 )));
             }
@@ -107,12 +105,7 @@ impl<'a> ApiInstaller<'a> {
         job: &DisableUpdates,
         reporter: EventReporter,
     ) -> Result<DisableResult> {
-        if self.read_build().await?.is_some() {
-            self.console.warn(
-                "a host gets its own automatic updates back only if its update \
-                 agent is running, so all nodes must be Ready",
-            );
-        }
+        read_operator(&self.client).await?;
 
         let mut waiter = self.waiter(reporter, self.console.stop_token()?, DISABLE_TIMEOUT);
         Box::pin(disable_updates(
@@ -123,13 +116,6 @@ impl<'a> ApiInstaller<'a> {
             job.now,
         ))
         .await
-    }
-
-    /// Unlike later requests, this request is not retried, so that a wrong kubeconfig fails at once.
-    async fn read_build(&self) -> Result<Option<String>> {
-        installed_build(&self.client)
-            .await
-            .map_err(|e| k3s::api_failure("cannot read the operator's version", &e))
     }
 
     fn waiter(
@@ -147,33 +133,95 @@ impl<'a> ApiInstaller<'a> {
     }
 }
 
-/// Returns false if `released` would replace an imported image or an image from a mirror. The nodes
-/// of such a cluster may be unable to reach the registry of the release.
-fn keeps_registry(installed: Option<&str>, released: &ImageReference) -> bool {
-    installed.is_none_or(|image| {
-        image
-            .parse::<ImageReference>()
-            .is_ok_and(|image| image.has_repository_of(released))
-    })
+/// Unlike later requests, this request is not retried, so that a wrong kubeconfig fails at once.
+async fn read_operator(client: &Client) -> Result<InstalledOperator> {
+    InstalledOperator::read(client)
+        .await
+        .map_err(|e| k3s::api_failure("cannot read the operator's version", &e))
+}
+
+/// Adds an image in a registry to a `request` that names no image, if the cluster can use one.
+/// `released` is the image of this release. Call this function if smartup cannot import its own image.
+///
+/// # Errors
+/// Fails if the API is unreachable.
+pub async fn prefer_registry(
+    request: &mut EnableRequest,
+    client: &Client,
+    released: Option<&str>,
+    console: &dyn Console,
+) -> Result<()> {
+    if !request.needs_imported_image() {
+        return Ok(());
+    }
+
+    let released = released.map(str::parse).transpose()?;
+    if let Some(image) = choose_image(&read_operator(client).await?, released) {
+        console.notice(&format!("The nodes pull the operator's image {image}."));
+        request.image = Some(image.to_string());
+    }
+    Ok(())
+}
+
+/// Keeps an installed image of this version from a registry. Otherwise, `released` replaces only an image
+/// of its own repository, because the nodes may be unable to reach the registry of the release.
+fn choose_image(
+    installed: &InstalledOperator,
+    released: Option<ImageReference>,
+) -> Option<ImageReference> {
+    let Some(image) = &installed.image else {
+        return released;
+    };
+    let image: ImageReference = image.parse().ok()?;
+
+    let is_current = installed.build.as_deref() == Some(Build::own().version);
+    released
+        .filter(|released| image.has_repository_of(released))
+        .or(is_current.then_some(image))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const RELEASED: &str = "example.com/operator:new";
+    const MIRRORED: &str = "mirror.example.com/operator:new";
+
+    fn choice(installed: Option<(&str, &str)>, released: Option<&str>) -> Option<String> {
+        let operator = InstalledOperator {
+            image: installed.map(|(image, _)| image.into()),
+            build: installed.map(|(_, build)| build.into()),
+            helm_release: None,
+        };
+        let released = released.map(|image| image.parse().unwrap());
+        choose_image(&operator, released).map(|image| image.to_string())
+    }
+
     #[test]
     fn the_released_image_replaces_only_an_image_of_its_repository() {
-        let released = "example.com/operator:v0.2.0".parse().unwrap();
-        for (installed, expected) in [
-            (None, true),
-            (Some("example.com/operator:v0.2.0"), true),
-            (Some("example.com/operator:v0.1.0"), true),
-            (Some("example.com/operator:v0.1.0@sha256:00ff"), false),
-            (Some("mirror.example.com/operator:v0.2.0"), false),
-            (Some("smartup.local/operator:0.2.0-1a2b3c4d5e6f"), false),
+        assert_eq!(choice(None, Some(RELEASED)).as_deref(), Some(RELEASED));
+
+        for (image, expected) in [
+            ("example.com/operator:old", Some(RELEASED)),
+            ("example.com/operator:old@sha256:00ff", None),
+            ("mirror.example.com/operator:old", None),
+            ("smartup.local/operator:0.0.1-1a2b3c4d5e6f", None),
         ] {
-            let result = keeps_registry(installed, &released);
-            assert_eq!(result, expected, "{installed:?}");
+            let chosen = choice(Some((image, "0.0.1")), Some(RELEASED));
+            assert_eq!(chosen.as_deref(), expected, "{image}");
+        }
+    }
+
+    #[test]
+    fn an_image_of_this_version_in_a_registry_is_kept() {
+        let version = Build::own().version;
+        let build = format!("{version}-1a2b3c4d5e6f");
+        let imported = format!("smartup.local/operator:{build}");
+
+        for released in [Some(RELEASED), None] {
+            let chosen = choice(Some((MIRRORED, version)), released);
+            assert_eq!(chosen.as_deref(), Some(MIRRORED));
+            assert_eq!(choice(Some((&imported, &build)), released), None);
         }
     }
 }

@@ -53,6 +53,9 @@ pub async fn disable(
         .hint("run the same command again when the hosts are reachable")
     })?;
     done.deleted.extend(released.concat());
+    if !hosts.is_local() {
+        done.unreleased.clear();
+    }
     Ok(done)
 }
 
@@ -66,8 +69,15 @@ pub fn describe_result(result: &DisableResult, verbose: bool) -> String {
     lines.extend(result.kept.iter().map(|object| format!("kept: {object}")));
     lines.push(if result.deleted.is_empty() {
         "Smart updates are already disabled.".into()
-    } else {
+    } else if result.unreleased.is_empty() {
         "Smart updates are disabled. The hosts' own automatic updates can run again.".into()
+    } else {
+        format!(
+            "Smart updates are disabled, but nothing may patch {}, where the update agent was not \
+             running. To re-enable the host's own automatic updates, run there as root:\n  \
+             rm -f /etc/systemd/system/*.service.d/90-smartup.conf && systemctl daemon-reload",
+            result.unreleased.join(", ")
+        )
     });
     lines.join("\n")
 }
@@ -77,10 +87,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_host_without_an_update_agent_is_named() {
+        let result = DisableResult {
+            deleted: vec!["DaemonSet smartup-agent".into()],
+            unreleased: vec!["h2".into()],
+            ..DisableResult::default()
+        };
+
+        insta::assert_snapshot!(describe_result(&result, false), @"
+        Smart updates are disabled, but nothing may patch h2, where the update agent was not running. To re-enable the host's own automatic updates, run there as root:
+          rm -f /etc/systemd/system/*.service.d/90-smartup.conf && systemctl daemon-reload
+        ");
+    }
+
+    #[test]
     fn deleted_objects_are_listed_only_if_verbose() {
         let result = DisableResult {
             deleted: vec!["DaemonSet smartup-agent".into()],
             kept: vec!["Namespace a".into()],
+            unreleased: Vec::new(),
         };
 
         let brief = describe_result(&result, false);

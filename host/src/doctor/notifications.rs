@@ -4,7 +4,7 @@ use kube::Client;
 use system::Result;
 
 use super::finding::DoctorFinding;
-use crate::operator_install::installed_build;
+use crate::operator_install::InstalledOperator;
 use crate::operator_install::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url};
 
 const CHECK: &str = "notifications";
@@ -16,15 +16,15 @@ const CHECK: &str = "notifications";
 pub(super) async fn check_target(client: &Client) -> Result<DoctorFinding> {
     let failure = |e: kube::Error| k3s::api_failure("cannot read the notification target", &e);
 
-    Ok(
-        if installed_build(client).await.map_err(failure)?.is_none() {
-            DoctorFinding::ok(CHECK, "smartup's operator is not installed")
-        } else if has_url(client).await.map_err(failure)? {
-            DoctorFinding::ok(CHECK, "a notification target is set")
-        } else {
-            DoctorFinding::warn(CHECK, NO_TARGET, NO_TARGET_HINT)
-        },
-    )
+    let operator = InstalledOperator::read(client).await.map_err(failure)?;
+
+    Ok(if operator.build.is_none() {
+        DoctorFinding::ok(CHECK, "smartup's operator is not installed")
+    } else if has_url(client).await.map_err(failure)? {
+        DoctorFinding::ok(CHECK, "a notification target is set")
+    } else {
+        DoctorFinding::warn(CHECK, NO_TARGET, NO_TARGET_HINT)
+    })
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use crate::membership::Membership;
 use crate::operator_image::{IMPORT_TIMEOUT, check_build, operator_image};
 use crate::operator_install::{
     self, DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult,
+    InstalledOperator,
 };
 use crate::version::Build;
 
@@ -150,8 +151,9 @@ impl Job for GetOperatorBuild {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let client = admin_client(&context.k3s, None).await?;
-        operator_install::installed_build(&client)
+        InstalledOperator::read(&client)
             .await
+            .map(|operator| operator.build)
             .context("cannot read the operator's version")
     }
 }

@@ -1,10 +1,11 @@
 //! Uninstalls the operator and all objects that were installed with the operator.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionSpec;
 use kube::api::{Api, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::GroupVersionKind;
@@ -18,6 +19,7 @@ use updates_installer::ManifestOptions;
 
 use super::api::ApiObjects;
 use super::emergency_stop::stop_updates;
+use super::installed_operator::InstalledOperator;
 use super::labels::{UpdateLabels, classify_labels};
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::notify_secret::{read_secret, secret_object};
@@ -30,9 +32,12 @@ use crate::operator_install::choose_manifest;
 pub struct DisableResult {
     /// A description of each deleted object, label, taint and cordon.
     pub deleted: Vec<String>,
-    /// A description of each namespace and node label that was kept. Each description names the
-    /// reason: the remaining objects, an unavailable API, or the field manager of the label.
+    /// A description of each Helm release, namespace and node label that was kept, with the reason or
+    /// the remedy.
     pub kept: Vec<String>,
+    /// The nodes whose own automatic updates can still be disabled, because the update agent was not
+    /// running there.
+    pub unreleased: Vec<String>,
 }
 
 /// The timeout for deleting all objects of the operator.
@@ -71,6 +76,25 @@ pub async fn disable_updates(
         disruption::acquire_lease_from(server, host, &client, "disabling smart updates").await?;
     let result = async {
         let mut result = DisableResult::default();
+
+        let read = async || InstalledOperator::read(&client).await;
+        let operator = objects.retry_request("reading the operator", read).await?;
+        result.kept.extend(
+            operator
+                .helm_release
+                .map(|release| format!("Helm release {release} (run `helm uninstall {release}`)")),
+        );
+
+        if let Some(updates) = operator_api(&objects, "NodeUpdate").await? {
+            let list = async || nodes_without_agent(&client, &updates).await;
+            let nodes = objects.retry_request("listing the update agents", list);
+            result.unreleased = nodes.await?;
+        }
+        // The caller releases this host.
+        if let Some(server) = server {
+            let own = server.node_name()?.to_string();
+            result.unreleased.retain(|node| *node != own);
+        }
 
         // Custom resources are deleted first, because the controller must still be running to
         // remove its finalizers.
@@ -122,6 +146,31 @@ pub async fn disable_updates(
     let result = result.await;
     lease.release().await;
     result
+}
+
+/// Returns the nodes whose update agent has reported once, but is not ready now. Without SSH, only a
+/// running update agent can re-enable the automatic updates of its host.
+async fn nodes_without_agent(
+    client: &Client,
+    updates: &Api<DynamicObject>,
+) -> kube::Result<Vec<String>> {
+    let pods = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE)
+        .list(&ListParams::default().labels(names::AGENT_SELECTOR))
+        .await?;
+    let running: BTreeSet<_> = pods
+        .into_iter()
+        .filter(k3s::pod_reports_ready)
+        .filter_map(|pod| pod.spec?.node_name)
+        .collect();
+
+    let all = updates.list(&ListParams::default()).await?;
+    let reported = all
+        .iter()
+        .filter(|update| update.data["status"].is_object());
+    Ok(reported
+        .map(DynamicObject::name_any)
+        .filter(|node| !running.contains(node))
+        .collect())
 }
 
 /// Deletes the objects of the operator's CRDs. Returns the number of deleted objects per kind, as
@@ -433,6 +482,36 @@ mod tests {
 
         let busy = updates_in_progress(&leases, &updates).await.unwrap();
         assert_eq!(busy, ["h1 is being updated (Installing)"]);
+    }
+
+    #[tokio::test]
+    async fn a_node_is_unreleased_if_its_agent_has_reported_and_is_not_ready() {
+        let fake = k3s_fake_api::FakeApi::default();
+        let kind = GroupVersionKind::gvk(names::GROUP, names::VERSION, "NodeUpdate");
+        let resource = kube::core::ApiResource::from_gvk(&kind);
+        let pods = Api::<Pod>::namespaced(fake.client(), names::NAMESPACE);
+        let updates =
+            Api::<DynamicObject>::namespaced_with(fake.client(), names::NAMESPACE, &resource);
+
+        let labels = json!({ "app.kubernetes.io/component": "agent" });
+        for (node, ready, status) in [
+            ("h1", "True", json!({})),
+            ("h2", "False", json!({})),
+            ("h3", "False", Value::Null),
+        ] {
+            let pod = json!({
+                "metadata": { "name": node, "labels": labels },
+                "spec": { "nodeName": node, "containers": [] },
+                "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+            });
+            fake.put(&format!("{}/{node}", pods.resource_url()), pod);
+
+            let update = json!({ "metadata": { "name": node }, "status": status });
+            fake.put(&format!("{}/{node}", updates.resource_url()), update);
+        }
+
+        let found = nodes_without_agent(&fake.client(), &updates).await;
+        assert_eq!(found.unwrap(), ["h2"]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use updates_installer::ManifestOptions;
 use updates_installer::image::ImageReference;
 
 use super::api::{ApiObjects, DryRun};
-use super::installed_operator::installed_build;
+use super::installed_operator::InstalledOperator;
 use super::manifest::{ManifestObject, OperatorManifest, is_marked_custom};
 use super::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url, secret_object};
 use super::ownership::is_applied_by_smartup;
@@ -146,9 +146,9 @@ impl Installation {
             .await?;
         k3s::require_operator_support(&server.git_version)?;
 
-        let read = async || installed_build(&objects.client).await;
+        let read = async || InstalledOperator::read(&objects.client).await;
         let installed = objects.retry_request("reading the operator's version", read);
-        if let Some(installed) = installed.await? {
+        if let Some(installed) = installed.await?.build {
             refuse_downgrade("the operator", Build::parse(&installed).version)?;
         }
 

@@ -23,7 +23,7 @@ pub use enable::enable_updates;
 pub use enable_result::EnableResult;
 pub(crate) use first_verdict::await_verdict;
 pub use installation::{EnablePreview, EnableRequest, preview_updates};
-pub use installed_operator::{installed_build, installed_image};
+pub use installed_operator::InstalledOperator;
 pub use manifest::OperatorManifest;
 pub use plans::PlansRequest;
 
