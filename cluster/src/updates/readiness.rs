@@ -42,10 +42,12 @@ pub fn format_readiness(readiness: &DrainReadiness) -> String {
         .iter()
         .filter(|drain| !drain.lasting_blockers.is_empty())
         .count();
-    let mut paragraphs = vec![format!(
-        "Smart updates are not enabled. Found a lasting drain blocker on {blocked} of {}.",
-        config::pluralize(drains.len(), "node")
-    )];
+    let nodes = config::pluralize(drains.len(), "node");
+    let finding = match blocked {
+        0 => format!("Found no lasting drain blocker on {nodes}"),
+        _ => format!("Found a lasting drain blocker on {blocked} of {nodes}"),
+    };
+    let mut paragraphs = vec![format!("Smart updates are not enabled. {finding}.")];
     paragraphs.extend(drains.iter().map(format_node));
 
     if drains.iter().any(|drain| drain.admission_unchecked) {

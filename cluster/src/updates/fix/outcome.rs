@@ -95,8 +95,10 @@ pub fn check_outcomes(request: &FixRequest, outcomes: &[FixOutcome]) -> Result<(
         .targets()
         .find(|target| installed.clone().all(|o| o.target != *target))
     {
-        Some(target) => Err(Error::failed(format!("no node has an update for {target}"))
-            .hint("run `smartup updates report` to list the missing fixes")),
+        Some(target) => Err(Error::failed(format!(
+            "no selected node that smartup patches has an update for {target}"
+        ))
+        .hint("run `smartup updates report` to list the missing fixes")),
         None => Ok(()),
     }
 }
