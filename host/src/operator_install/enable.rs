@@ -79,7 +79,9 @@ pub async fn enable_updates(
         if let Some(namespace) = &options.plans {
             apply_plan_objects(&objects, namespace, &mut enabled).await?;
         }
-        apply_manifest(&objects, manifest, &pods, &mut enabled).await?;
+        // An image that cannot be pulled must not replace working pods.
+        let tries_image = request.image.is_some() && installation.is_installed && !awaits_cni;
+        apply_manifest(&objects, manifest, &pods, tries_image, &mut enabled).await?;
         if let Some(secret) = &installation.notify_secret {
             enabled.record_applied(secret, objects.apply(secret).await?);
         }
@@ -89,7 +91,7 @@ pub async fn enable_updates(
         }
 
         if !awaits_cni {
-            await_job(&objects, &job, &pods).await?;
+            await_job(&objects, &job, &pods, JobGoal::Complete).await?;
         }
         for old in objects.other_jobs(&pods.namespace, Some(&job.name)).await? {
             objects.delete(&old).await?;
@@ -223,10 +225,13 @@ impl OperatorPods {
 
 /// Applies all objects of the manifest. Recreates the deployment Job and the pods that could not
 /// get their image in an earlier attempt, because the kubelet retries only after several minutes.
+///
+/// If `tries_image` is true, the controller and the update agents change only after the Job's pod has started.
 async fn apply_manifest(
     objects: &ApiObjects<'_>,
     manifest: &OperatorManifest,
     pods: &OperatorPods,
+    tries_image: bool,
     enabled: &mut EnableResult,
 ) -> Result<()> {
     let before = pods.list_pods(objects).await?;
@@ -242,11 +247,24 @@ async fn apply_manifest(
         objects.await_deleted(job).await?;
     }
 
-    for object in manifest.in_order() {
+    let (workloads, others): (Vec<_>, Vec<_>) = manifest
+        .in_order()
+        .into_iter()
+        .partition(|object| tries_image && object.gvk.group == "apps");
+    for object in others {
         enabled.record_applied(object, objects.apply(object).await?);
         if object.is_crd() {
             objects.await_established(object).await?;
         }
+    }
+
+    if tries_image {
+        await_job(objects, job, pods, JobGoal::Started)
+            .await
+            .map_err(|e| e.within("the installed operator keeps its image"))?;
+    }
+    for object in workloads {
+        enabled.record_applied(object, objects.apply(object).await?);
     }
 
     for pod in deployment_status::pods_without_image(&before, &pods.images) {
@@ -268,16 +286,25 @@ async fn apply_manifest(
     Ok(())
 }
 
-/// Waits until the deployment Job is complete. Fails as soon as the Job cannot complete.
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Display)]
+enum JobGoal {
+    #[display("start")]
+    Started,
+    #[display("complete")]
+    Complete,
+}
+
+/// Waits until the deployment Job has reached `goal`. Fails as soon as the Job cannot complete.
 async fn await_job(
     objects: &ApiObjects<'_>,
     job: &ManifestObject,
     pods: &OperatorPods,
+    goal: JobGoal,
 ) -> Result<()> {
     let host = objects.host;
     host.wait_for(
         "operator",
-        &format!("Job {} to complete", job.name),
+        &format!("Job {} to {goal}", job.name),
         async || {
             let found = objects
                 .retry_request(&format!("reading {job}"), async || {
@@ -289,6 +316,11 @@ async fn await_job(
                 Error::failed(format!("Job {} was deleted before it completed", job.name))
                     .hint("run the same command again")
             })?;
+
+            let ready = found.status.as_ref().and_then(|status| status.ready);
+            if goal == JobGoal::Started && ready > Some(0) {
+                return Ok(ProbeResult::Done(()));
+            }
 
             match deployment_status::deployment_status(
                 &found,

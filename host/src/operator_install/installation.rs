@@ -130,6 +130,8 @@ pub(super) struct Installation {
     /// upgrade Plans are disabled.
     pub previous_plans: Option<PlanNamespace>,
     pub(super) current_manager: Option<Value>,
+    /// True if the cluster already has smartup's operator.
+    pub is_installed: bool,
 }
 
 impl Installation {
@@ -148,8 +150,9 @@ impl Installation {
 
         let read = async || InstalledOperator::read(&objects.client).await;
         let installed = objects.retry_request("reading the operator's version", read);
-        if let Some(installed) = installed.await?.build {
-            refuse_downgrade("the operator", Build::parse(&installed).version)?;
+        let installed = installed.await?;
+        if let Some(build) = &installed.build {
+            refuse_downgrade("the operator", Build::parse(build).version)?;
         }
 
         let custom_manager = request.update_manager.as_deref();
@@ -228,6 +231,7 @@ impl Installation {
             notify_secret: notify_url.map(|url| secret_object(Some(url))),
             previous_plans,
             current_manager: current,
+            is_installed: installed.image.is_some(),
         })
     }
 

@@ -315,6 +315,15 @@ fn a_kubeconfig_is_sufficient(host: &Host, updater: &Updater<'_>) -> Result<()> 
     run("enable-updates --yes")?;
     updater.wait_until_blocked()?;
 
+    let failed = run("enable-updates --yes --image localhost:1/missing:1");
+    let workloads = host.sh(&format!(
+        "k3s kubectl -n {OPERATOR} get daemonsets,deployments -o wide"
+    ))?;
+    ensure!(
+        failed.is_err() && !workloads.contains("missing"),
+        "an image that cannot be pulled must not replace the operator: {workloads}"
+    );
+
     let status = run("status")?;
     ensure!(
         status.contains("h1") && !status.contains("THIS HOST"),
