@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use updates_installer::image::ImageReference;
 
+use super::disable::require_released;
 use super::enable::warnings;
 use crate::console::Console;
 
@@ -116,6 +117,7 @@ impl<'a> ApiInstaller<'a> {
             job.now,
         ))
         .await
+        .and_then(|done| require_released(done, self.machine.dry_run.is_active()))
     }
 
     fn waiter(

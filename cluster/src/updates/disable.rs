@@ -3,7 +3,7 @@
 use host::job::operator::{DisableUpdates, ReleaseHost};
 use host::operator_install::DisableResult;
 use remote::rolling::{self, RollingHost as _, Strategy};
-use system::{EventReporter, Result};
+use system::{Error, EventReporter, Result};
 
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;
@@ -56,7 +56,24 @@ pub async fn disable(
     if !hosts.is_local() {
         done.unreleased.clear();
     }
-    Ok(done)
+    require_released(done, hosts.is_dry_run())
+}
+
+/// Fails if the automatic updates of a host can still be disabled.
+pub(super) fn require_released(result: DisableResult, dry_run: bool) -> Result<DisableResult> {
+    if dry_run || result.unreleased.is_empty() {
+        return Ok(result);
+    }
+
+    Err(Error::failed(format!(
+        "the operator is uninstalled, but the host's own automatic updates can still be disabled \
+         on {}, where the update agent was not running",
+        result.unreleased.join(", ")
+    ))
+    .hint(
+        "run `smartup enable-updates` and `smartup disable` again when all nodes work. Or run as root \
+         on each such host: rm -f /etc/systemd/system/*.service.d/90-smartup.conf && systemctl daemon-reload",
+    ))
 }
 
 /// Lists the objects that uninstalling the operator kept, followed by a summary line. The deleted
@@ -69,15 +86,8 @@ pub fn describe_result(result: &DisableResult, verbose: bool) -> String {
     lines.extend(result.kept.iter().map(|object| format!("kept: {object}")));
     lines.push(if result.deleted.is_empty() {
         "Smart updates are already disabled.".into()
-    } else if result.unreleased.is_empty() {
-        "Smart updates are disabled. The hosts' own automatic updates can run again.".into()
     } else {
-        format!(
-            "Smart updates are disabled, but nothing may patch {}, where the update agent was not \
-             running. To re-enable the host's own automatic updates, run there as root:\n  \
-             rm -f /etc/systemd/system/*.service.d/90-smartup.conf && systemctl daemon-reload",
-            result.unreleased.join(", ")
-        )
+        "Smart updates are disabled. The hosts' own automatic updates can run again.".into()
     });
     lines.join("\n")
 }
@@ -87,17 +97,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_without_an_update_agent_is_named() {
-        let result = DisableResult {
-            deleted: vec!["DaemonSet smartup-agent".into()],
+    fn a_host_without_an_update_agent_is_an_error() {
+        let result = || DisableResult {
             unreleased: vec!["h2".into()],
             ..DisableResult::default()
         };
 
-        insta::assert_snapshot!(describe_result(&result, false), @"
-        Smart updates are disabled, but nothing may patch h2, where the update agent was not running. To re-enable the host's own automatic updates, run there as root:
-          rm -f /etc/systemd/system/*.service.d/90-smartup.conf && systemctl daemon-reload
-        ");
+        let error = require_released(result(), false).unwrap_err();
+        assert!(error.message.contains("disabled on h2"), "{error:?}");
+        require_released(result(), true).unwrap();
+        require_released(DisableResult::default(), false).unwrap();
     }
 
     #[test]
