@@ -28,7 +28,7 @@ def groups:
 ), (
   $updates.items[] | .metadata.name as $node
   | (.status.packages.available // [] | select(length > 0) | ["listing", length, $node, groups]),
-    (.spec.watch // empty | ["watch", .transaction, $node, "serves pods, and is watched"]),
+    (.spec.watch // empty | select(.subject != "Report") | ["watch", .transaction, $node, "serves pods, and is watched"]),
     (
       .spec.brokenSince as $broken_since
       | .spec.transaction
