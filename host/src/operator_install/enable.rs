@@ -258,15 +258,7 @@ async fn apply_manifest(
         }
     }
 
-    if tries_image {
-        await_job(objects, job, pods, JobGoal::Started)
-            .await
-            .map_err(|e| e.within("the installed operator keeps its image"))?;
-    }
-    for object in workloads {
-        enabled.record_applied(object, objects.apply(object).await?);
-    }
-
+    // These pods would fail the wait for the Job.
     for pod in deployment_status::pods_without_image(&before, &pods.images) {
         let name = pod.name_any();
         objects
@@ -281,6 +273,15 @@ async fn apply_manifest(
                 }
             })
             .await?;
+    }
+
+    if tries_image {
+        await_job(objects, job, pods, JobGoal::Started)
+            .await
+            .map_err(|e| e.within("the installed operator keeps its image"))?;
+    }
+    for object in workloads {
+        enabled.record_applied(object, objects.apply(object).await?);
     }
 
     Ok(())
@@ -495,4 +496,104 @@ async fn await_reports(objects: &ApiObjects<'_>, manager: &ManifestObject) -> Re
             },
         )
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use k3s_fake_api::FakeApi;
+    use serde_json::Value;
+    use system::{EventReporter, Machine};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    const AGENTS: &str = "/apis/apps/v1/namespaces/ns/daemonsets/agent";
+    const PODS: &str = "/api/v1/namespaces/ns/pods";
+
+    fn pod_spec() -> Value {
+        json!({ "containers": [{ "name": "main", "image": "example.com/operator:1" }] })
+    }
+
+    fn pod_without_image() -> Value {
+        let status =
+            json!({ "name": "main", "state": { "waiting": { "reason": "ErrImagePull" } } });
+        json!({ "spec": pod_spec(), "status": { "containerStatuses": [status] } })
+    }
+
+    /// Applies a Job and a `DaemonSet`. The Job's pod starts after a few requests if `can_pull` is true.
+    async fn try_image(api: &FakeApi, can_pull: bool) -> Result<()> {
+        let mut manifest = Vec::new();
+        for (version, name, kind) in [
+            ("batch/v1", "deploy", "Job"),
+            ("apps/v1", "agent", "DaemonSet"),
+        ] {
+            let plural = format!("{}s", kind.to_lowercase());
+            let resource = json!({ "name": plural, "kind": kind, "namespaced": true });
+            let list = json!({ "groupVersion": version, "resources": [resource] });
+            api.put(&format!("/apis/{version}"), list);
+
+            let object = json!({
+                "apiVersion": version, "kind": kind,
+                "metadata": { "name": name, "namespace": "ns" },
+                "spec": { "template": { "spec": pod_spec() } },
+            });
+            manifest.push(object.to_string());
+        }
+        let manifest = OperatorManifest::parse(&manifest.join("\n---\n"))?;
+
+        let mut reads = 0;
+        api.on(move |objects, request| {
+            let path = &request.path;
+            if request.method == "PATCH" {
+                return Some((201, objects.put(path, request.body.clone())));
+            }
+            if path.ends_with("/jobs/deploy") && objects.get(path).is_some() {
+                reads += 1;
+                if !can_pull {
+                    objects.put(&format!("{PODS}/deploy"), pod_without_image());
+                } else if reads > 2 {
+                    objects.change(path, |job| job["status"] = json!({ "ready": 1 }));
+                }
+            }
+            None
+        });
+
+        let waiter = Waiter {
+            machine: Machine::local(),
+            reporter: EventReporter::default(),
+            stop: CancellationToken::new(),
+            deadline: Instant::now() + Duration::from_secs(600),
+        };
+        let pods = OperatorPods {
+            client: api.client(),
+            namespace: "ns".into(),
+            images: manifest.images(),
+        };
+        let objects = ApiObjects::new(&waiter, api.client());
+        let mut enabled = EnableResult::default();
+        apply_manifest(&objects, &manifest, &pods, true, &mut enabled).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_image_that_cannot_be_pulled_changes_no_workload() {
+        let api = FakeApi::default();
+
+        let error = try_image(&api, false).await.unwrap_err();
+
+        assert!(error.chain().contains("ErrImagePull"), "{}", error.chain());
+        assert_eq!(api.get(AGENTS), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_pull_of_an_earlier_attempt_does_not_fail_the_next_attempt() {
+        let api = FakeApi::default();
+        api.put(&format!("{PODS}/old"), pod_without_image());
+
+        try_image(&api, true).await.unwrap();
+
+        assert!(api.get(AGENTS).is_some());
+        assert_eq!(api.get(&format!("{PODS}/old")), None);
+    }
 }
