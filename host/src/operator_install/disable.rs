@@ -1,11 +1,10 @@
 //! Uninstalls the operator and all objects that were installed with the operator.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionSpec;
 use kube::api::{Api, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::GroupVersionKind;
@@ -154,14 +153,15 @@ async fn nodes_without_agent(
     client: &Client,
     updates: &Api<DynamicObject>,
 ) -> kube::Result<Vec<String>> {
-    let pods = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE)
-        .list(&ListParams::default().labels(names::AGENT_SELECTOR))
-        .await?;
-    let running: BTreeSet<_> = pods
-        .into_iter()
-        .filter(k3s::pod_reports_ready)
-        .filter_map(|pod| pod.spec?.node_name)
-        .collect();
+    let running = k3s::summarize_pods(
+        Api::namespaced(client.clone(), names::NAMESPACE),
+        ListParams::default().labels(names::AGENT_SELECTOR),
+        |pod| {
+            let node = pod.spec.as_ref()?.node_name.clone();
+            node.filter(|_| k3s::pod_reports_ready(pod))
+        },
+    )
+    .await?;
 
     let all = updates.list(&ListParams::default()).await?;
     let reported = all
@@ -442,6 +442,8 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::Pod;
+
     use super::*;
 
     #[test]
