@@ -13,7 +13,7 @@ use cluster::console::Console as _;
 use cluster::hosts::prompt_target;
 use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
-use cluster::updates::api_installer::{ApiInstaller, prefer_registry};
+use cluster::updates::api_installer::{ApiInstaller, prefer_registry, read_operator};
 use cluster::updates::client::{ApiRoute, REQUEST_TIMEOUT, local_kubeconfig};
 use cluster::updates::enable::{prepare, summary};
 use config::SecretText;
@@ -181,7 +181,8 @@ impl EnableUpdatesCommand {
         if hosts.is_local() && Membership::load(machine)?.is_none() {
             let route = ApiRoute::from_kubeconfigs(&[local_kubeconfig()?], None).await?;
             let client = route.with_timeout(REQUEST_TIMEOUT).into_client()?;
-            prefer_registry(&mut request, &client, released_image(), &Terminal).await?;
+            let installed = read_operator(&client).await?;
+            prefer_registry(&mut request, &installed, released_image(), &Terminal)?;
         }
 
         let done = self.enable(&*hosts, request, verbose).await;
@@ -297,15 +298,7 @@ impl EnableUpdatesCommand {
             notify_url: self.notify.as_deref().map(read_notify_url).transpose()?,
             ..self.request(None)?
         };
-        prefer_registry(
-            &mut request,
-            installer.client(),
-            released_image(),
-            &Terminal,
-        )
-        .await?;
-
-        let preview = installer.prepare(&request).await?;
+        let preview = installer.prepare(&mut request, released_image()).await?;
         let job = self.confirmed_job(&self.target.describe_target()?, &preview, request)?;
 
         let progress = ProgressDisplay::start(self.output.events, verbose > 0, false);

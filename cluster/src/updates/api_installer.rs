@@ -43,21 +43,24 @@ impl<'a> ApiInstaller<'a> {
         }
     }
 
-    pub fn client(&self) -> &Client {
-        &self.client
-    }
-
     /// Returns the changes that a dry run has skipped.
     pub fn planned(&self) -> Vec<String> {
         self.machine.dry_run.skipped()
     }
 
-    /// Predicts the changes of [`Self::enable`], and shows the warnings.
+    /// Predicts the changes of [`Self::enable`], and shows the warnings. Adds an image to `request`
+    /// as [`prefer_registry`] does.
     ///
     /// # Errors
     /// Fails if the API is unreachable, or if the request needs an image that the hosts may lack.
-    pub async fn prepare(&self, request: &EnableRequest) -> Result<EnablePreview> {
+    pub async fn prepare(
+        &self,
+        request: &mut EnableRequest,
+        released: Option<&str>,
+    ) -> Result<EnablePreview> {
         let installed = read_operator(&self.client).await?;
+        prefer_registry(request, &installed, released, self.console)?;
+
         if request.needs_imported_image() {
             let own = operator_image(&self.machine)?;
             if installed.build.as_deref() != Some(own.reference().version()) {
@@ -135,8 +138,11 @@ impl<'a> ApiInstaller<'a> {
     }
 }
 
+/// Reads the version of the installed operator.
+///
+/// # Errors
 /// Unlike later requests, this request is not retried, so that a wrong kubeconfig fails at once.
-async fn read_operator(client: &Client) -> Result<InstalledOperator> {
+pub async fn read_operator(client: &Client) -> Result<InstalledOperator> {
     InstalledOperator::read(client)
         .await
         .map_err(|e| k3s::api_failure("cannot read the operator's version", &e))
@@ -146,10 +152,10 @@ async fn read_operator(client: &Client) -> Result<InstalledOperator> {
 /// `released` is the image of this release. Call this function if smartup cannot import its own image.
 ///
 /// # Errors
-/// Fails if the API is unreachable.
-pub async fn prefer_registry(
+/// Fails if `released` is not an image reference.
+pub fn prefer_registry(
     request: &mut EnableRequest,
-    client: &Client,
+    installed: &InstalledOperator,
     released: Option<&str>,
     console: &dyn Console,
 ) -> Result<()> {
@@ -158,7 +164,7 @@ pub async fn prefer_registry(
     }
 
     let released = released.map(str::parse).transpose()?;
-    if let Some(image) = choose_image(&read_operator(client).await?, released) {
+    if let Some(image) = choose_image(installed, released) {
         console.notice(&format!("The nodes pull the operator's image {image}."));
         request.image = Some(image.to_string());
     }
