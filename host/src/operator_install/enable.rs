@@ -525,8 +525,9 @@ mod tests {
     /// Applies a Job and a `DaemonSet`. The Job's pod starts after a few requests if `can_pull` is true.
     async fn try_image(api: &FakeApi, can_pull: bool) -> Result<()> {
         let mut manifest = Vec::new();
+        let job = format!("{}1", names::JOB_PREFIX);
         for (version, name, kind) in [
-            ("batch/v1", "deploy", "Job"),
+            ("batch/v1", job.as_str(), "Job"),
             ("apps/v1", "agent", "DaemonSet"),
         ] {
             let plural = format!("{}s", kind.to_lowercase());
@@ -549,7 +550,7 @@ mod tests {
             if request.method == "PATCH" {
                 return Some((201, objects.put(path, request.body.clone())));
             }
-            if path.ends_with("/jobs/deploy") && objects.get(path).is_some() {
+            if path.ends_with(&job) && objects.get(path).is_some() {
                 reads += 1;
                 if !can_pull {
                     objects.put(&format!("{PODS}/deploy"), pod_without_image());
