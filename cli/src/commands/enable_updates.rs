@@ -178,7 +178,10 @@ impl EnableUpdatesCommand {
         }
 
         // Without cluster.yaml, only `init` and `join` import the image.
-        if hosts.is_local() && Membership::load(machine)?.is_none() {
+        if request.needs_imported_image()
+            && hosts.is_local()
+            && Membership::load(machine)?.is_none()
+        {
             let route = ApiRoute::from_kubeconfigs(&[local_kubeconfig()?], None).await?;
             let client = route.with_timeout(REQUEST_TIMEOUT).into_client()?;
             let installed = read_operator(&client).await?;
