@@ -54,7 +54,7 @@ fn probes_report_dns(api: &FakeApi, result: &Value) {
     );
 }
 
-/// Records a baseline, applies `change`, and returns the result of a new gate after 90 s.
+/// Records a baseline, applies `change`, and returns the result of a new gate after two minutes.
 async fn result_after(change: impl FnOnce(&FakeApi)) -> HealthResult {
     results_after(change, 1).await.remove(0)
 }
@@ -94,14 +94,14 @@ async fn results_after(change: impl FnOnce(&FakeApi), count: usize) -> Vec<Healt
     change(&api);
     let mut gate = new_gate();
     let mut results = Vec::new();
-    for _ in 0..45 + count {
+    for _ in 0..60 + count {
         results.push(gate.compare(&spec, &baseline, Scope::Workloads).await);
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 
     gate.close().await;
     assert_eq!(api.get(&format!("{PROBES}/probe")), None);
-    results.split_off(45)
+    results.split_off(60)
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,6 +277,45 @@ async fn workloads_are_queried_after_the_probes_and_at_a_limited_rate() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_probe_pod_has_more_time_than_a_pod_with_an_error() {
+    let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
+    let node: Node = serde_json::from_value(node).unwrap();
+
+    let waiting = |reason: &str| json!({ "state": { "waiting": { "reason": reason } } });
+    let creating = waiting("ContainerCreating");
+    let mut subpath = creating.clone();
+    subpath["name"] = json!("subpath");
+    let exit = json!({ "exitCode": 0, "message": "{}" });
+    let finished = json!({ "state": { "terminated": exit } });
+
+    for (containers, probe, seconds) in [
+        (json!([creating]), Probe::PodStart, 80),
+        (
+            json!([waiting("CreateContainerError")]),
+            Probe::PodStart,
+            45,
+        ),
+        (json!([finished, subpath]), Probe::SubPath, 45),
+    ] {
+        let api = FakeApi::default();
+        api.on(move |objects, request| {
+            let pod = json!({ "status": { "containerStatuses": containers } });
+            (request.method == "POST").then(|| (201, objects.put(&format!("{PROBES}/probe"), pod)))
+        });
+        let mut prober = Prober::new(api.client(), Some("image".into()));
+
+        for elapsed in [0, seconds - 1] {
+            tokio::time::advance(Duration::from_secs(elapsed)).await;
+            assert_eq!(prober.latest_results(&node).await.unwrap(), None);
+        }
+
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let results = prober.latest_results(&node).await.unwrap().unwrap();
+        assert_ne!(results[&probe], compare::ProbeResult::Passed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_running_round_probes_an_update_agent_that_becomes_ready() {
     const AGENTS: &str = "/api/v1/namespaces/vz-maintenance-operator/pods";
 
@@ -315,6 +354,9 @@ async fn a_running_round_probes_an_update_agent_that_becomes_ready() {
             .iter()
             .filter(|r| r.starts_with("POST ") && r.contains("/pods"));
         assert_eq!(created.count(), pods);
+
+        // The second pod is still within its own timeout when the first pod has timed out.
+        tokio::time::advance(Duration::from_secs(30)).await;
     }
 }
 

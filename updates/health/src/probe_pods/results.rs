@@ -6,6 +6,9 @@ use updates_api::api::Probe;
 use super::manifest::IDLE_CONTAINER;
 use crate::compare::{ProbeResult, ProbeResults};
 
+/// The reason of a waiting container for which the kubelet reports no error.
+const CREATING: &str = "ContainerCreating";
+
 /// Returns the results of the pod for `probe`, or `None` if the pod still has time to finish.
 pub(super) fn results_of(
     pod: Option<&Pod>,
@@ -19,7 +22,7 @@ pub(super) fn results_of(
     };
 
     let status = pod.status.as_ref();
-    let state = status.and_then(|s| s.container_statuses.as_ref()?.first()?.state.as_ref());
+    let state = probe_container(pod);
     let exit = state.and_then(|state| state.terminated.as_ref());
     let report = exit.and_then(|exit| exit.message.as_deref());
 
@@ -66,6 +69,19 @@ pub(super) fn results_of(
     Some([(probe, result)].into())
 }
 
+/// Returns true if the container with the probes is being created or runs, and has no error.
+pub(super) fn is_starting(pod: &Pod) -> bool {
+    probe_container(pod).is_some_and(|state| match &state.waiting {
+        Some(waiting) => waiting.reason.as_deref() == Some(CREATING),
+        None => state.running.is_some(),
+    })
+}
+
+fn probe_container(pod: &Pod) -> Option<&ContainerState> {
+    let statuses = pod.status.as_ref()?.container_statuses.as_ref()?;
+    statuses.first()?.state.as_ref()
+}
+
 fn idle_container(pod: &Pod) -> Option<&ContainerState> {
     let statuses = pod.status.as_ref()?.container_statuses.as_ref()?;
     statuses
@@ -83,8 +99,8 @@ fn subpath_result(state: &ContainerState, is_late: bool) -> Option<ProbeResult> 
         (None, _) => return Some(ProbeResult::Passed),
     };
 
-    let reason = reason.unwrap_or("ContainerCreating");
-    (is_late || reason != "ContainerCreating").then(|| {
+    let reason = reason.unwrap_or(CREATING);
+    (is_late || reason != CREATING).then(|| {
         ProbeResult::Failed(format!(
             "a container with a subPath mount does not start ({reason})"
         ))

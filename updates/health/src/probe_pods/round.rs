@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use updates_api::api::Probe;
 
 use super::manifest::{Role, probe_pod};
-use super::results::{results_of, termination_results};
+use super::results::{is_starting, results_of, termination_results};
 use crate::compare::{ProbeResult, ProbeResults};
 use crate::network_probe::ProbeRequest;
 use crate::probe_evidence::Circumstances;
@@ -20,6 +20,11 @@ use crate::probe_targets::{self, AgentPod};
 /// The time that a probe pod has to start and finish.
 const POD_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// The time that the probe pod on the observed node has while the kubelet reports no error. A busy host with
+/// one emulated CPU needs a minute. The failure must then last 30 s, which fits into the two minutes after
+/// which `pod-start` fails an update.
+const SLOW_START_TIMEOUT: Duration = Duration::from_secs(80);
+
 /// The time that the API has to create a probe pod. By default, the API server waits 10 s for an
 /// admission webhook, and then names the webhook in its response.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -28,6 +33,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct ProbePod {
     role: Role,
     pub(super) name: String,
+    created_at: Instant,
     deleted_at: Option<Instant>,
 }
 
@@ -115,6 +121,7 @@ impl Round {
                 self.pods.push(ProbePod {
                     role,
                     name: pod.name_any(),
+                    created_at: Instant::now(),
                     deleted_at: None,
                 });
                 return Ok(());
@@ -164,11 +171,16 @@ impl Round {
         for ProbePod {
             role,
             name,
+            created_at,
             deleted_at,
         } in self.pods.clone()
         {
             let pod = self.api.get_opt(&name).await?;
-            let is_late = deleted_at.unwrap_or(self.started_at).elapsed() >= POD_TIMEOUT;
+            let timeout = match (role, deleted_at, &pod) {
+                (Role::Outbound, None, Some(pod)) if is_starting(pod) => SLOW_START_TIMEOUT,
+                _ => POD_TIMEOUT,
+            };
+            let is_late = deleted_at.unwrap_or(created_at).elapsed() >= timeout;
             let results = match deleted_at {
                 Some(_) => termination_results(pod.as_ref(), is_late),
                 None => results_of(pod.as_ref(), role.probe(), is_late, is_watch),
@@ -189,6 +201,7 @@ impl Round {
                 self.pods.push(ProbePod {
                     role,
                     name,
+                    created_at,
                     deleted_at: Some(Instant::now()),
                 });
             }
