@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use config::json::{lenient, lenient_list, status_of};
 use k3s::{MemberState, NodeInfo};
+use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ContainerStatus, Event, Pod, PodStatus};
 use kube::ResourceExt as _;
 use serde::Deserialize;
 use serde_json::Value;
+use updates_api::names;
 
 /// The maximum number of waiting pods that a progress message lists.
 const MAX_LISTED_PODS: usize = 3;
@@ -50,14 +52,16 @@ pub enum ImageFailure {
 }
 
 /// Returns the status of the deployment, based on the Job, the Job's pods, and the other `pods`
-/// that use the manifest's `images`. `warnings` explains why a pod does not start.
+/// that use the manifest's `images`. `warnings` explains why a pod does not start. If `replaced` is
+/// set, the deployment is complete only after the rollout of that `DaemonSet`.
 pub fn deployment_status(
     job: &Job,
+    replaced: Option<&DaemonSet>,
     pods: &[Pod],
     images: &BTreeSet<String>,
     warnings: &Warnings,
 ) -> DeploymentStatus {
-    if true_condition(job, "Complete").is_some() {
+    if true_condition(job, "Complete").is_some() && replaced.is_none_or(is_rolled_out) {
         return DeploymentStatus::Complete;
     }
 
@@ -180,6 +184,28 @@ pub fn pods_without_image<'a>(pods: &'a [Pod], images: &BTreeSet<String>) -> Vec
     pods.iter()
         .filter(|p| is_alive(p) && uses_any_image(p, images) && image_error(p).is_some())
         .collect()
+}
+
+/// Returns true if the pod of an update agent has none of `images`, or cannot get its image.
+pub fn has_agent_to_replace(pods: &[Pod], images: &BTreeSet<String>) -> bool {
+    let is_agent = |pod: &&Pod| {
+        let owners = pod.owner_references();
+        is_alive(pod) && owners.iter().any(|o| o.name == names::AGENT_DAEMON_SET)
+    };
+    pods.iter()
+        .filter(is_agent)
+        .any(|pod| !uses_any_image(pod, images) || image_error(pod).is_some())
+}
+
+/// Applies the rule of `kubectl rollout status`.
+fn is_rolled_out(daemon_set: &DaemonSet) -> bool {
+    daemon_set.status.as_ref().is_some_and(|status| {
+        // The API omits a count of 0.
+        let has_all = |count: Option<i32>| count.unwrap_or(0) >= status.desired_number_scheduled;
+        status.observed_generation >= daemon_set.metadata.generation
+            && has_all(status.updated_number_scheduled)
+            && has_all(status.number_available)
+    })
 }
 
 fn true_condition(job: &Job, kind: &str) -> Option<String> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use k3s::K3sHost;
+use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{Api, DeleteParams, DynamicObject, ListParams, LogParams};
@@ -81,7 +82,7 @@ pub async fn enable_updates(
         }
         // An image that cannot be pulled must not replace working pods.
         let tries_image = request.image.is_some() && installation.is_installed && !awaits_cni;
-        apply_manifest(&objects, manifest, &pods, tries_image, &mut enabled).await?;
+        let goal = apply_manifest(&objects, manifest, &pods, tries_image, &mut enabled).await?;
         if let Some(secret) = &installation.notify_secret {
             enabled.record_applied(secret, objects.apply(secret).await?);
         }
@@ -91,7 +92,7 @@ pub async fn enable_updates(
         }
 
         if !awaits_cni {
-            await_job(&objects, &job, &pods, JobGoal::Complete).await?;
+            await_job(&objects, &job, &pods, goal).await?;
         }
         for old in objects.other_jobs(&pods.namespace, Some(&job.name)).await? {
             objects.delete(&old).await?;
@@ -211,6 +212,15 @@ impl OperatorPods {
         )
     }
 
+    async fn agents(&self, objects: &ApiObjects<'_>) -> Result<DaemonSet> {
+        let api = Api::<DaemonSet>::namespaced(self.client.clone(), &self.namespace);
+        objects
+            .retry_request("reading the update agents' DaemonSet", async || {
+                api.get(names::AGENT_DAEMON_SET).await
+            })
+            .await
+    }
+
     async fn list_pods(&self, objects: &ApiObjects<'_>) -> Result<Vec<Pod>> {
         objects
             .retry_request("listing the operator's pods", async || {
@@ -227,13 +237,14 @@ impl OperatorPods {
 /// get their image in an earlier attempt, because the kubelet retries only after several minutes.
 ///
 /// If `tries_image` is true, the controller and the update agents change only after the Job's pod has started.
+/// Returns the state in which the deployment is finished.
 async fn apply_manifest(
     objects: &ApiObjects<'_>,
     manifest: &OperatorManifest,
     pods: &OperatorPods,
     tries_image: bool,
     enabled: &mut EnableResult,
-) -> Result<()> {
+) -> Result<JobGoal> {
     let before = pods.list_pods(objects).await?;
 
     let job = manifest.job()?;
@@ -284,7 +295,10 @@ async fn apply_manifest(
         enabled.record_applied(object, objects.apply(object).await?);
     }
 
-    Ok(())
+    if tries_image && deployment_status::has_agent_to_replace(&before, &pods.images) {
+        return Ok(JobGoal::RolledOut);
+    }
+    Ok(JobGoal::Complete)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, derive_more::Display)]
@@ -293,6 +307,10 @@ enum JobGoal {
     Started,
     #[display("complete")]
     Complete,
+    /// The Job compares only versions, so it can complete while the update agents still have another
+    /// image of the same version.
+    #[display("complete, and for the new update agents")]
+    RolledOut,
 }
 
 /// Waits until the deployment Job has reached `goal`. Fails as soon as the Job cannot complete.
@@ -323,8 +341,13 @@ async fn await_job(
                 return Ok(ProbeResult::Done(()));
             }
 
+            let replaced = match goal {
+                JobGoal::RolledOut => Some(pods.agents(objects).await?),
+                JobGoal::Started | JobGoal::Complete => None,
+            };
             match deployment_status::deployment_status(
                 &found,
+                replaced.as_ref(),
                 &pods.list_pods(objects).await?,
                 &pods.images,
                 &pods.pod_warnings().await,
@@ -509,7 +532,7 @@ mod tests {
 
     use super::*;
 
-    const AGENTS: &str = "/apis/apps/v1/namespaces/ns/daemonsets/agent";
+    const AGENTS: &str = "/apis/apps/v1/namespaces/ns/daemonsets/smartup-agent";
     const PODS: &str = "/api/v1/namespaces/ns/pods";
 
     fn pod_spec() -> Value {
@@ -522,13 +545,13 @@ mod tests {
         json!({ "spec": pod_spec(), "status": { "containerStatuses": [status] } })
     }
 
-    /// Applies a Job and a `DaemonSet`. The Job's pod starts after a few requests if `can_pull` is true.
+    /// Applies a Job and a `DaemonSet`. If `can_pull` is true, the Job starts and then completes.
     async fn try_image(api: &FakeApi, can_pull: bool) -> Result<()> {
         let mut manifest = Vec::new();
         let job = format!("{}1", names::JOB_PREFIX);
         for (version, name, kind) in [
             ("batch/v1", job.as_str(), "Job"),
-            ("apps/v1", "agent", "DaemonSet"),
+            ("apps/v1", names::AGENT_DAEMON_SET, "DaemonSet"),
         ] {
             let plural = format!("{}s", kind.to_lowercase());
             let resource = json!({ "name": plural, "kind": kind, "namespaced": true });
@@ -554,6 +577,10 @@ mod tests {
                 reads += 1;
                 if !can_pull {
                     objects.put(&format!("{PODS}/deploy"), pod_without_image());
+                } else if reads > 3 {
+                    let status =
+                        json!({ "conditions": [{ "type": "Complete", "status": "True" }] });
+                    objects.change(path, |job| job["status"] = status);
                 } else if reads > 2 {
                     objects.change(path, |job| job["status"] = json!({ "ready": 1 }));
                 }
@@ -574,7 +601,8 @@ mod tests {
         };
         let objects = ApiObjects::new(&waiter, api.client());
         let mut enabled = EnableResult::default();
-        apply_manifest(&objects, &manifest, &pods, true, &mut enabled).await
+        let goal = apply_manifest(&objects, &manifest, &pods, true, &mut enabled).await?;
+        await_job(&objects, manifest.job()?, &pods, goal).await
     }
 
     #[tokio::test(start_paused = true)]
@@ -585,6 +613,41 @@ mod tests {
 
         assert!(error.chain().contains("ErrImagePull"), "{}", error.chain());
         assert_eq!(api.get(AGENTS), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_image_of_the_same_version_must_reach_every_node() {
+        for has_image in [true, false] {
+            let api = FakeApi::default();
+            let owner = json!({ "name": names::AGENT_DAEMON_SET, "apiVersion": "apps/v1", "kind": "DaemonSet", "uid": "u" });
+            let old = json!({
+                "metadata": { "ownerReferences": [owner] },
+                "spec": { "containers": [{ "name": "main", "image": "example.org/operator:1" }] },
+            });
+            api.put(&format!("{PODS}/agent"), old);
+
+            api.on(move |objects, request| {
+                if request.method == "GET" && request.path == AGENTS && objects.get(AGENTS).is_some() {
+                    let status = json!({
+                        "observedGeneration": 1, "desiredNumberScheduled": 2, "updatedNumberScheduled": 2,
+                        "numberAvailable": if has_image { 2 } else { 1 },
+                    });
+                    objects.change(AGENTS, |agents| agents["status"] = status);
+                    if !has_image {
+                        objects.put(&format!("{PODS}/agent"), pod_without_image());
+                    }
+                }
+                None
+            });
+
+            match try_image(&api, true).await {
+                Ok(()) => assert!(has_image),
+                Err(error) => {
+                    let error = error.chain();
+                    assert!(!has_image && error.contains("ErrImagePull"), "{error}");
+                }
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -57,6 +57,7 @@ fn describe_status(job: &Job, pods: &[Pod]) -> String {
     ];
     match deployment_status(
         job,
+        None,
         pods,
         &BTreeSet::from([IMAGE.to_owned()]),
         &last_warnings(events.into()),
