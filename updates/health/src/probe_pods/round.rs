@@ -20,7 +20,7 @@ use crate::probe_targets::{self, AgentPod};
 /// The time that a probe pod has to start and finish.
 const POD_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The time that the probe pod on the observed node has while the kubelet reports no error. A busy host with
+/// The time that a probe pod has while the kubelet reports no error. A busy host with
 /// one emulated CPU needs a minute. The failure must then last 30 s, which fits into the two minutes after
 /// which `pod-start` fails an update.
 const SLOW_START_TIMEOUT: Duration = Duration::from_secs(80);
@@ -176,8 +176,8 @@ impl Round {
         } in self.pods.clone()
         {
             let pod = self.api.get_opt(&name).await?;
-            let timeout = match (role, deleted_at, &pod) {
-                (Role::Outbound, None, Some(pod)) if is_starting(pod) => SLOW_START_TIMEOUT,
+            let timeout = match (deleted_at, &pod) {
+                (None, Some(pod)) if is_starting(pod) => SLOW_START_TIMEOUT,
                 _ => POD_TIMEOUT,
             };
             let is_late = deleted_at.unwrap_or(created_at).elapsed() >= timeout;
