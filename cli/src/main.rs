@@ -30,9 +30,7 @@ fn main() -> ExitCode {
     if let Err(e) = logging::init_logging(&cli) {
         return exit::report_error(&e);
     }
-    // All TLS connections use one crypto provider. The call fails only if a provider is already
-    // set.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    k3s::install_tls_provider();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cli.worker_threads())
         .enable_all()

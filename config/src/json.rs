@@ -32,7 +32,7 @@ pub fn status_of<T: DeserializeOwned + Default>(object: &Value) -> T {
 }
 
 fn read_field<T: DeserializeOwned + Default>(object: &Value, key: &str) -> T {
-    object.get(key).map(read_or_default).unwrap_or_default()
+    object.get(key).map_or_default(read_or_default)
 }
 
 /// Deserializes a field for serde's `deserialize_with`. A value that does not match `T` becomes the

@@ -21,11 +21,11 @@ impl Timeout {
     /// minutes.
     pub const READY: Self = Self(Duration::from_secs(600));
 
-    pub(crate) const TWELVE_HOURS: Self = Self(Duration::from_secs(12 * 3600));
+    pub(crate) const TWELVE_HOURS: Self = Self(Duration::from_hours(12));
 
     /// The maximum timeout, one week. Longer timeouts are not useful, and the limit prevents
     /// overflows in clock arithmetic.
-    const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
+    const MAX_DURATION: Duration = Duration::from_hours(7 * 24);
 
     pub fn get(self) -> Duration {
         self.0
@@ -57,7 +57,7 @@ mod tests {
     fn durations() {
         assert_eq!(
             "1h30m".parse::<Timeout>().unwrap().get(),
-            Duration::from_secs(5400)
+            Duration::from_mins(90)
         );
         assert_eq!("10m".parse::<Timeout>().unwrap(), Timeout::READY);
         assert!("168h".parse::<Timeout>().is_ok());

@@ -93,7 +93,7 @@ impl NodeFilter {
     /// Fails if the file cannot be read.
     pub fn saved_nodes(machine: &Machine) -> Result<BTreeSet<IpAddr>> {
         let rules = machine.fs.read_text(Self::SAVED_RULES)?;
-        Ok(rules.as_deref().map(parse_nodes).unwrap_or_default())
+        Ok(rules.as_deref().map_or_default(parse_nodes))
     }
 
     /// Replaces the node filter's nftables table atomically, and saves the ruleset for the next

@@ -181,7 +181,7 @@ impl FirewallRules {
 
     /// Returns the ports of the CNI plugin and of `firewall.allow`.
     fn additional_ports(&self) -> Vec<AllowedPort> {
-        let mut ports = self.cni.map(Cni::ports).unwrap_or_default();
+        let mut ports = self.cni.map_or_default(Cni::ports);
         ports.extend_from_slice(&self.settings.allow);
         ports
     }

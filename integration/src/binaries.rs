@@ -14,14 +14,16 @@ use crate::recipe;
 fn directory() -> Result<PathBuf> {
     let current_exe =
         std::env::current_exe().context("cannot determine the path of this binary")?;
-    // Test binaries are in the subdirectory `deps`.
-    let directory = current_exe
+
+    // Test binaries are in the subdirectory `build/PACKAGE/HASH/out`.
+    let is_test = current_exe
+        .parent()
+        .is_some_and(|path| path.ends_with("out"));
+    current_exe
         .ancestors()
-        .skip(1)
-        .find(|directory| !directory.ends_with("deps"));
-    directory
+        .nth(if is_test { 5 } else { 1 })
         .map(Path::to_owned)
-        .ok_or_else(|| anyhow!("{} has no parent directory", current_exe.display()))
+        .ok_or_else(|| anyhow!("{} is not in a target directory", current_exe.display()))
 }
 
 /// Returns the path of the `lab` binary, which supervises the running hosts.

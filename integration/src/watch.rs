@@ -49,8 +49,7 @@ impl Watch {
     pub fn changes(&self) -> Vec<Change> {
         self.changes
             .lock()
-            .map(|changes| changes.clone())
-            .unwrap_or_default()
+            .map_or_default(|changes| changes.clone())
     }
 
     /// Returns the names of the hosts that currently hold the VIP.

@@ -111,15 +111,12 @@ impl Writes {
 
     /// Returns the completed read requests, which the API server handles without etcd.
     pub fn read_requests(&self) -> Vec<Request> {
-        self.reads
-            .lock()
-            .map(|reads| reads.clone())
-            .unwrap_or_default()
+        self.reads.lock().map_or_default(|reads| reads.clone())
     }
 
     /// Returns all completed writes, both successful and failed.
     pub fn all(&self) -> Vec<Write> {
-        self.all.lock().map(|all| all.clone()).unwrap_or_default()
+        self.all.lock().map_or_default(|all| all.clone())
     }
 
     /// Returns the start time and success of each completed write.

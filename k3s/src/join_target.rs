@@ -405,7 +405,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_ca_certificate_indicates_a_k3s_server() {
-        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        crate::install_tls_provider();
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\n-----BEGIN CERTIFICATE-----\n", true),
             ("HTTP/1.1 200 OK\r\n\r\n<html>", false),

@@ -122,6 +122,7 @@ pub use transport::kube_client::{
     ApiService, client_builder, client_with_connector, keepalive_client_builder,
 };
 pub use transport::proto as etcd_proto;
+pub use transport::tls::{install_tls_provider, tls_provider};
 pub use upgrade::host_upgrade::{
     K3sUpgrade, check_join_version, check_version_unchanged, retry_request, version_to_upgrade,
 };

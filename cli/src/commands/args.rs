@@ -280,7 +280,7 @@ mod tests {
                 && parse_checked::<ReleaseReference>("latest").is_err()
                 && parse_checked::<K3sMirror>("ftp://x").is_err()
         );
-        assert_eq!(parse_duration("1h30m").unwrap(), Duration::from_secs(5400));
+        assert_eq!(parse_duration("1h30m").unwrap(), Duration::from_mins(90));
         assert_eq!(
             parse_duration("0s").unwrap_err(),
             "must be greater than zero"

@@ -101,11 +101,7 @@ fn applied_host<'a>(
         _ => (None, None),
     };
     let changes = match outcome {
-        Some(HostOutcome::WouldChange) => hosts
-            .changes()
-            .get(&host)
-            .map(Vec::as_slice)
-            .unwrap_or_default(),
+        Some(HostOutcome::WouldChange) => hosts.changes().get(&host).map_or_default(Vec::as_slice),
         _ => &[],
     };
     let changes = changes

@@ -25,7 +25,7 @@ impl Console for Terminal {
     }
 
     fn error(&self, error: &Error) {
-        exit::report_error(error);
+        let _ = exit::report_error(error);
     }
 
     fn host_progress(&self, names: Vec<String>, options: ProgressOptions) -> Box<dyn HostProgress> {

@@ -150,7 +150,7 @@ pub async fn enable_from_config(
             .extend(takeovers.into_iter().map(StateChange::new));
     }
 
-    let notice = preview.as_ref().map(installed_notice).unwrap_or_default();
+    let notice = preview.as_ref().map_or_default(installed_notice);
     let result = match (preview.and_then(refuse_custom_operator), mode) {
         (Ok(preview), _) if preview.changes.is_empty() => return Ok(()),
         (Ok(preview), ApplyMode::Plan) => {

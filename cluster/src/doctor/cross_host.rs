@@ -470,8 +470,7 @@ pub fn check_connectivity(
             .and_then(|o| o.examination.address)
             .map(|a| a.to_string())
             .filter(|a| a != name)
-            .map(|a| format!(" ({a})"))
-            .unwrap_or_default();
+            .map_or_default(|a| format!(" ({a})"));
         let message = format!("to {name}{address}, {}: {reason}", ports.join(", "));
 
         host_finding(

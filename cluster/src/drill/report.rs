@@ -207,8 +207,7 @@ pub fn format_reports(all: &[FaultReport]) -> String {
         let from = r
             .probed_from
             .as_deref()
-            .map(|h| format!(" The API was probed from {h}."))
-            .unwrap_or_default();
+            .map_or_default(|h| format!(" The API was probed from {h}."));
         text.push(format!("{}: {summary}.{from}", r.fault));
         text.extend(r.service_notes());
         text.extend(r.problems.iter().map(|t| format!("  unhealthy: {t}")));

@@ -77,7 +77,7 @@ impl RemoteHosts {
     /// Fails if any file is unreadable or invalid.
     pub fn load(file: &Path, connect: ConnectOptions, console: Arc<dyn Console>) -> Result<Self> {
         let cluster = load_cluster(file, &*console)?;
-        let directory = file.parent().map(Path::to_owned).unwrap_or_default();
+        let directory = file.parent().map_or_default(Path::to_owned);
         let token = cluster
             .token_file
             .as_ref()

@@ -71,14 +71,16 @@ fn check_syntax(text: &str) -> Result<bool, InvalidYaml> {
         }
 
         match event {
-            Event::DocumentStart(..) if has_document => {
+            Event::DocumentStart { .. } if has_document => {
                 let reason = "the file contains more than one YAML document";
                 return Err(InvalidYaml(reason.to_owned()));
             }
-            Event::DocumentStart(..) => has_document = true,
-            Event::MappingStart(..) | Event::SequenceStart(..) => has_content = true,
+            Event::DocumentStart { .. } => has_document = true,
+            Event::MappingStart { .. } | Event::SequenceStart { .. } => has_content = true,
             // The parser reports an empty document as a scalar of length zero.
-            Event::Scalar(..) => has_content |= span.byte_range().is_some_and(|at| !at.is_empty()),
+            Event::Scalar { .. } => {
+                has_content |= span.byte_range().is_some_and(|at| !at.is_empty());
+            }
             _ => {}
         }
     }
@@ -91,11 +93,19 @@ fn check_syntax(text: &str) -> Result<bool, InvalidYaml> {
 fn unsupported_reason(event: &Event<'_>) -> Option<&'static str> {
     const UNSUPPORTED: &str = "YAML merge keys and tags are not supported";
     match event {
-        Event::Scalar(_, _, _, Some(_))
-        | Event::SequenceStart(_, _, Some(_))
-        | Event::MappingStart(_, _, Some(_)) => Some(UNSUPPORTED),
-        Event::Scalar(text, ScalarStyle::Plain, ..) if &**text == "<<" => Some(UNSUPPORTED),
-        Event::Scalar(text, ScalarStyle::Plain, ..) if is_mixed_case_keyword(text) => {
+        Event::Scalar { tag: Some(_), .. }
+        | Event::SequenceStart { tag: Some(_), .. }
+        | Event::MappingStart { tag: Some(_), .. } => Some(UNSUPPORTED),
+        Event::Scalar {
+            value,
+            style: ScalarStyle::Plain { .. },
+            ..
+        } if &**value == "<<" => Some(UNSUPPORTED),
+        Event::Scalar {
+            value,
+            style: ScalarStyle::Plain { .. },
+            ..
+        } if is_mixed_case_keyword(value) => {
             Some("a string that resembles a boolean or null must be quoted")
         }
         _ => None,

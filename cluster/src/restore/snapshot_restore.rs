@@ -393,9 +393,7 @@ fn confirm_restore(
         target,
         &format!(
             "{}This restore discards {loss}.\n",
-            healthy
-                .map(|quorum| format!("The cluster is healthy ({quorum}).\n"))
-                .unwrap_or_default()
+            healthy.map_or_default(|quorum| format!("The cluster is healthy ({quorum}).\n"))
         ),
     )? {
         Ok(())

@@ -241,7 +241,7 @@ fn describe_survey(survey: &CertificateSurvey) -> String {
         CertificateState::Unverified => "are from an unfinished renewal, and expire",
         CertificateState::Expiring | CertificateState::Valid => "expire",
     };
-    let day = survey.expires_at.map(date).unwrap_or_default();
+    let day = survey.expires_at.map_or_default(date);
     format!("{}: certificates {verb} on {day}", survey.node)
 }
 

@@ -565,7 +565,7 @@ mod tests {
     }
 
     async fn route_through(proxy: &str) -> Result<ApiRoute> {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        k3s::install_tls_provider();
         let file = tempfile::NamedTempFile::new().unwrap();
         let cluster = format!("server: 'http://api.invalid:6443', proxy-url: '{proxy}'");
         write_kubeconfig(file.path(), "test", "test", &cluster);
@@ -645,7 +645,7 @@ mod tests {
 
     #[tokio::test]
     async fn reports_an_unreachable_api_with_a_hint() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        k3s::install_tls_provider();
         let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
         not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = not_listening.local_addr().unwrap();

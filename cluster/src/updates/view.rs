@@ -228,7 +228,7 @@ fn describe_unreported(
     let end = spec
         .suspension_end()
         .map(|end| spec.format_time(end, TIME_FORMAT));
-    let until = end.map(|end| format!(" until {end}")).unwrap_or_default();
+    let until = end.map_or_default(|end| format!(" until {end}"));
 
     let banned: Vec<_> = spec
         .banned_versions(&diagnosis.bans)

@@ -73,13 +73,11 @@ impl FileProblem {
         let snippet = self
             .snippet
             .as_ref()
-            .map(|s| s.render_line(self.line))
-            .unwrap_or_default();
+            .map_or_default(|s| s.render_line(self.line));
         let hint = self
             .hint
             .as_ref()
-            .map(|h| format!("\n{:LINE_NUMBER_WIDTH$}   hint: {h}", ""))
-            .unwrap_or_default();
+            .map_or_default(|h| format!("\n{:LINE_NUMBER_WIDTH$}   hint: {h}", ""));
         format!(
             "{file}:{}:{}: {}{snippet}{hint}",
             self.line, self.column, self.message

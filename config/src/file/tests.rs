@@ -233,7 +233,7 @@ fn the_spec_contains_the_cluster_wide_keys() {
     assert_eq!(schedule.recipients, cluster.snapshot_recipients);
     assert_eq!(
         (schedule.every.get(), schedule.keep),
-        (Duration::from_secs(6 * 3600), 12)
+        (Duration::from_hours(6), 12)
     );
     assert_eq!(json!(schedule.targets), written["snapshots"]["targets"]);
 }

@@ -71,7 +71,7 @@ impl K3sConfig {
     }
 
     fn items(&self, key: &str) -> &[String] {
-        self.get(key).map(K3sValue::items).unwrap_or_default()
+        self.get(key).map_or_default(K3sValue::items)
     }
 
     /// Sets the k3s setting `key` without validation. A single item is stored as a list if the

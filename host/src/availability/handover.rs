@@ -208,8 +208,7 @@ async fn release_lease(
     // Another server can have the same hostname. Its next renewal makes the release fail.
     let age = now
         .zip(spec.renew_time)
-        .map(|(now, time)| now.duration_since(time.0))
-        .unwrap_or_default()
+        .map_or_default(|(now, time)| now.duration_since(time.0))
         .clamp(SignedDuration::ZERO, RENEWAL_TIMEOUT);
     sleep((RENEWAL_TIMEOUT - age).unsigned_abs()).await;
 

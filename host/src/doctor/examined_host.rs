@@ -157,9 +157,7 @@ impl ExaminedHost {
     }
 
     fn requested_settings(&self) -> HostSettings {
-        self.options()
-            .map(|o| o.settings.clone())
-            .unwrap_or_default()
+        self.options().map_or_default(|o| o.settings.clone())
     }
 
     fn k3s_of_new_host(&self, token: JoinToken) -> Option<k3s::K3sSettings> {

@@ -32,7 +32,7 @@ pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
     if member.role == Role::Server {
         // With cluster.yaml, the result is the same as in `plan`. Otherwise, the files on disk count.
         let options = examined.options();
-        let config = options.map(|o| o.k3s_config.clone()).unwrap_or_default();
+        let config = options.map_or_default(|o| o.k3s_config.clone());
         let mode = options.map_or(SetupMode::Merge, |options| options.mode);
         let mut requested = member.k3s_settings(generate_token()?, config, mode);
         add_interface_facts(facts, &mut requested);

@@ -151,8 +151,7 @@ pub fn check_rules(syntax: OptionSyntax, state: &FirewallState) -> Vec<DoctorFin
             let zone = r
                 .zone
                 .as_ref()
-                .map(|zone| format!(" (zone {zone})"))
-                .unwrap_or_default();
+                .map_or_default(|zone| format!(" (zone {zone})"));
             let setup_hint = format!("run {} again to add the rule", syntax.setup_command());
             match (r.runtime, r.permanent) {
                 (Some(false), Some(false)) => Some(DoctorFinding::fail(

@@ -95,9 +95,8 @@ mod tests {
     fn reports_a_backup_target_without_recent_snapshots() {
         let url: BackupUrl = "ssh://backup@nas/srv".parse().unwrap();
         let at = |hours: i64| Timestamp::from_second(1_797_964_423 + hours * 3600).unwrap();
-        let verdict = |newest| {
-            check_backup_target(&url, newest, Duration::from_secs(12 * 3600), at(0)).verdict
-        };
+        let verdict =
+            |newest| check_backup_target(&url, newest, Duration::from_hours(12), at(0)).verdict;
         assert_eq!(verdict(Ok(Some(at(-13)))), DoctorVerdict::Ok);
         assert_eq!(verdict(Ok(Some(at(-25)))), DoctorVerdict::Fail);
         assert_eq!(verdict(Ok(None)), DoctorVerdict::Warn);

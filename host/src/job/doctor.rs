@@ -45,8 +45,7 @@ impl Job for DoctorJob {
 
         let open = listeners
             .as_ref()
-            .map(|ports| ports.open.clone())
-            .unwrap_or_default();
+            .map_or_default(|ports| ports.open.clone());
         context.send(FromNode::Examined(Box::new(
             describe_examined(&examined, Payload::encode(&findings)?, open).await?,
         )));
@@ -94,7 +93,7 @@ async fn describe_examined(
             None => None,
         },
         cluster: saved.map(|m| (m.api.clone(), m.port)),
-        networks: saved.map(|m| m.networks.clone()).unwrap_or_default(),
+        networks: saved.map_or_default(|m| m.networks.clone()),
         holds_vip: examined
             .vip()
             .is_some_and(|vip| facts.has_address(vip.addr())),

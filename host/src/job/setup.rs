@@ -410,7 +410,7 @@ pub(super) async fn receive_file(
     sha256: &str,
     context: &JobContext,
 ) -> Result<()> {
-    const TRANSFER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+    const TRANSFER_TIMEOUT: Duration = Duration::from_hours(24);
     if host.fs.exists(path)? {
         return Ok(());
     }

@@ -127,8 +127,7 @@ pub fn deployment_status(
 fn describe_waiting_pod(pod: &Pod, warnings: &Warnings) -> Option<String> {
     let message = warnings
         .get(&pod.name_any())
-        .map(|message| format!(" ({message})"))
-        .unwrap_or_default();
+        .map_or_default(|message| format!(" ({message})"));
     Some(format!(
         "{}: {}{message}",
         pod_with_node(pod),
@@ -263,8 +262,7 @@ fn image_error(pod: &Pod) -> Option<(String, String)> {
         let message = waiting
             .message
             .as_ref()
-            .map(|m| format!(": {m}"))
-            .unwrap_or_default();
+            .map_or_default(|m| format!(": {m}"));
         Some((reason.clone(), format!("{reason} for {}{message}", c.image)))
     })
 }

@@ -204,11 +204,7 @@ impl OperatorPods {
         let params =
             ListParams::default().fields("type=Warning,involvedObject.kind=Pod,reason!=Unhealthy");
         deployment_status::last_warnings(
-            events
-                .list(&params)
-                .await
-                .map(|list| list.items)
-                .unwrap_or_default(),
+            events.list(&params).await.map_or_default(|list| list.items),
         )
     }
 

@@ -111,7 +111,7 @@ fn with_complete_no_proxy(
         let direct = direct_destinations(
             &membership.api.host(),
             membership.node_ip,
-            link.map(|link| link.addrs.as_slice()).unwrap_or_default(),
+            link.map_or_default(|link| link.addrs.as_slice()),
             &membership.networks,
         );
         complete_no_proxy(&mut variables, own, &direct);

@@ -404,7 +404,7 @@ fn require_root(host: &Host) -> Result<()> {
 
 fn undo_options(packages: bool, existing: Option<&Handover>) -> UndoOptions {
     UndoOptions {
-        keep: existing.map(Handover::kept_files).unwrap_or_default(),
+        keep: existing.map_or_default(Handover::kept_files),
         keep_unit: existing.and_then(Handover::kept_unit),
         packages,
     }

@@ -177,7 +177,7 @@ fn choose_address(
     let fits = |address: &IpAddr| vip.is_none_or(|vip| address.is_ipv6() == vip.is_ipv6());
 
     let Some(address) = addresses.find(fits) else {
-        let vip = vip.map(|vip| vip.to_string()).unwrap_or_default();
+        let vip = vip.map_or_default(|vip| vip.to_string());
         return Err(Error::invalid(format!(
             "the k3s setting `node-ip` has no address in the IP family of the VIP {vip}"
         ))

@@ -21,10 +21,9 @@ pub fn tls(ca: &[u8], identity: Option<(&[u8], &[u8])>) -> Result<ClientConfig> 
     for cert in CertificateDer::pem_slice_iter(ca) {
         roots.add(cert?)?;
     }
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(crate::security::tls_provider())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots);
     Ok(match identity {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => {
@@ -50,7 +49,7 @@ pub fn http(tls: ClientConfig) -> Result<reqwest::Client> {
 /// A verifier that accepts any server certificate. Used only to fetch the CA bundle, which is then
 /// verified against the hash in the token.
 #[derive(Debug)]
-struct AnyServer(rustls::crypto::CryptoProvider);
+struct AnyServer(Arc<rustls::crypto::CryptoProvider>);
 
 impl rustls::client::danger::ServerCertVerifier for AnyServer {
     fn verify_server_cert(
@@ -95,14 +94,12 @@ impl rustls::client::danger::ServerCertVerifier for AnyServer {
 }
 
 fn insecure() -> Result<ClientConfig> {
-    let provider = rustls::crypto::ring::default_provider();
-    Ok(
-        ClientConfig::builder_with_provider(Arc::new(provider.clone()))
-            .with_safe_default_protocol_versions()?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyServer(provider)))
-            .with_no_client_auth(),
-    )
+    let provider = crate::security::tls_provider();
+    Ok(ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyServer(provider)))
+        .with_no_client_auth())
 }
 
 /// Returns a client for the k3s server at `url`, for use by a k3s subcommand on this host. If

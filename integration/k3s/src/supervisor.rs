@@ -391,7 +391,7 @@ fn not_ready() -> Response<Body> {
 /// `listen tcp :6443: bind: address already in use`.
 pub fn listen(bind: Option<IpAddr>, port: u16) -> Result<TcpListener> {
     use socket2::{Domain, Socket, Type};
-    let host = bind.map(|a| a.to_string()).unwrap_or_default();
+    let host = bind.map_or_default(|a| a.to_string());
     let open = |address: IpAddr| -> std::io::Result<TcpListener> {
         let address = SocketAddr::new(address, port);
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;

@@ -33,7 +33,7 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The ticks that pass at once while a run only polls. A Lease must still be renewed in time.
 const IDLE_TICKS: u64 = 3;
 /// The simulated time after which a run counts as hanging.
-const RUN_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
+const RUN_TIMEOUT: Duration = Duration::from_hours(2);
 /// The futures of the workstation and of a host are nested, and are large in a debug build.
 const STACK_BYTES: usize = 16 << 20;
 

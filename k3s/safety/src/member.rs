@@ -115,8 +115,7 @@ impl MemberState {
         let address = member
             .peer_urls
             .first()
-            .map(|url| host_of(url).to_owned())
-            .unwrap_or_default();
+            .map_or_default(|url| host_of(url).to_owned());
         let (status, error) = match result {
             Ok(h) if !h.errors.is_empty() => (Some(h.clone()), Some(h.errors.join("; "))),
             Ok(h) if h.leader.is_none() => (Some(h), Some("the member has no leader".to_owned())),

@@ -320,8 +320,7 @@ impl EffectiveSettings {
     fn flags_of(&self, key: &str) -> &[Flag] {
         self.settings
             .get(k3s_keys::canonical(key))
-            .map(Vec::as_slice)
-            .unwrap_or_default()
+            .map_or_default(Vec::as_slice)
     }
 
     fn secret(&self, machine: &Machine, key: &str, file_key: &str) -> Result<Option<String>> {

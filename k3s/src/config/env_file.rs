@@ -78,8 +78,7 @@ impl EnvFile {
 
     pub fn flags(&self) -> K3sFlags {
         self.get(FLAGS)
-            .map(|flags| K3sFlags::parse(&flags))
-            .unwrap_or_default()
+            .map_or_default(|flags| K3sFlags::parse(&flags))
     }
 
     pub fn set_flags(&mut self, flags: &K3sFlags) {

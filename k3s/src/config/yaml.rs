@@ -127,16 +127,16 @@ impl<'a> Reader<'a> {
     fn event(&mut self) -> Result<Event<'a>> {
         match self.events.next() {
             Some(result) => Ok(result.context("invalid YAML")?.0),
-            None => Ok(Event::StreamEnd),
+            None => Err(Error::invalid("the document is incomplete")),
         }
     }
 
     fn document(&mut self) -> Result<Vec<(Node, Node)>> {
         loop {
             match self.event()? {
-                Event::StreamStart | Event::DocumentStart(..) => {}
-                Event::StreamEnd => return Ok(Vec::new()),
-                Event::MappingStart(..) => return self.pairs(),
+                Event::StreamStart { .. } | Event::DocumentStart { .. } => {}
+                Event::StreamEnd { .. } => return Ok(Vec::new()),
+                Event::MappingStart { .. } => return self.pairs(),
                 other => {
                     return match self.node(other)?.value {
                         Value::Null => Ok(Vec::new()),
@@ -165,7 +165,7 @@ impl<'a> Reader<'a> {
     /// Reads the next node of a list or map. Returns `None` at the end of the collection.
     fn child(&mut self) -> Result<Option<Node>> {
         match self.event()? {
-            Event::SequenceEnd | Event::MappingEnd => Ok(None),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => Ok(None),
             event => self.node(event).map(Some),
         }
     }
@@ -173,26 +173,32 @@ impl<'a> Reader<'a> {
     /// Reads the complete YAML node that starts with the parser event `event`.
     fn node(&mut self, event: Event<'a>) -> Result<Node> {
         let (anchor, node) = match event {
-            Event::Alias(anchor) => return self.alias(anchor),
-            Event::Scalar(text, style, anchor, tag) => {
-                let is_typed = tag.map_or(style == ScalarStyle::Plain, |tag| {
+            Event::Alias { anchor_id, .. } => return self.alias(anchor_id),
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => {
+                let is_typed = tag.map_or(matches!(style, ScalarStyle::Plain { .. }), |tag| {
                     tag.core_suffix().is_some_and(|name| name != "str")
                 });
                 let node = if is_typed {
-                    scalar::resolve(&text).map_or_else(Node::null, Node::scalar)
+                    scalar::resolve(&value).map_or_else(Node::null, Node::scalar)
                 } else {
-                    Node::scalar(text.into_owned())
+                    Node::scalar(value.into_owned())
                 };
-                (anchor, node)
+                (anchor_id, node)
             }
-            Event::SequenceStart(_, anchor, _) => {
+            Event::SequenceStart { anchor_id, .. } => {
                 let mut items = Vec::new();
                 while let Some(item) = self.child()? {
                     items.push(item);
                 }
-                (anchor, Node::list(&items))
+                (anchor_id, Node::list(&items))
             }
-            Event::MappingStart(_, anchor, _) => (anchor, Node::map(&self.pairs()?)),
+            Event::MappingStart { anchor_id, .. } => (anchor_id, Node::map(&self.pairs()?)),
             _ => return Err(Error::invalid("the document is incomplete")),
         };
 

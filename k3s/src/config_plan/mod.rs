@@ -226,8 +226,7 @@ pub fn planned_installation(
         .env
         .into_iter()
         .rfind(|(path, _)| path.as_deref() == Some(Path::new(ENV_FILE)))
-        .map(|(_, variables)| variables)
-        .unwrap_or_default();
+        .map_or_default(|(_, variables)| variables);
     host.installation.planned(k3s, &drop_in, &env)
 }
 

@@ -131,10 +131,7 @@ pub async fn check_agent_files(k3s: &K3sHost, binary: &Path) -> Result<()> {
     let Some(key) = unknown.iter().next().map(name_of) else {
         return Ok(());
     };
-    let file = files
-        .source(key)
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let file = files.source(key).map_or_default(ToString::to_string);
     Err(Error::refused(format!(
         "k3s does not start on an agent node with the setting `{key}` in {file}"
     ))

@@ -141,7 +141,7 @@ pub(crate) async fn lower_cluster_version(k3s: &K3sHost, host: &Host) -> Result<
 /// Returns the error for a downgrade to `target` that did not finish in time. `last_error` is the
 /// last error that etcd returned, if any.
 fn timeout_error(target: &str, last_error: Option<&EtcdError>) -> Error {
-    let cause = last_error.map(|e| format!(": {e}")).unwrap_or_default();
+    let cause = last_error.map_or_default(|e| format!(": {e}"));
     Error::failed(format!(
         "the etcd storage version was not downgraded to {target} within {}s{cause}",
         DOWNGRADE_TIMEOUT.as_secs()

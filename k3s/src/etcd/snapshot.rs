@@ -249,7 +249,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let created = |name: &str| {
             let path = directory.path().join(name);
-            let modified = std::time::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+            let modified = std::time::UNIX_EPOCH + Duration::from_hours(500_000);
             let file = fs::File::create(&path).unwrap();
             file.set_modified(modified).unwrap();
             let snapshot =

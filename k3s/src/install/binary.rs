@@ -476,7 +476,7 @@ mod tests {
     const FOUND: &str = "200 OK";
 
     fn test_ca() -> (Certificate, TlsAcceptor) {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        crate::install_tls_provider();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let ca_key = KeyPair::generate().unwrap();
@@ -486,7 +486,9 @@ mod tests {
             .unwrap()
             .signed_by(&key, &Issuer::new(params, ca_key))
             .unwrap();
-        let config = rustls::ServerConfig::builder()
+        let config = rustls::ServerConfig::builder_with_provider(crate::tls_provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_no_client_auth()
             .with_single_cert(
                 vec![certificate.der().clone()],

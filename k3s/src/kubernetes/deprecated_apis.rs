@@ -69,8 +69,7 @@ impl DeprecatedApi {
 
         let group = label_value(labels, "group")
             .filter(|g| !g.is_empty())
-            .map(|g| format!(".{g}"))
-            .unwrap_or_default();
+            .map_or_default(|g| format!(".{g}"));
         let name = format!(
             "{}{group}/{}",
             label_value(labels, "resource")?,

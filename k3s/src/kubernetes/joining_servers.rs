@@ -145,8 +145,7 @@ fn watch_admissions(client: Client) -> impl Stream<Item = Admissions> {
                     .state()
                     .pop()
                     .as_deref()
-                    .map(parse_admissions)
-                    .unwrap_or_default()
+                    .map_or_default(parse_admissions)
             });
             std::future::ready(current)
         })

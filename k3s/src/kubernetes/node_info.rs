@@ -95,8 +95,7 @@ impl NodeInfo {
             },
             version: status
                 .and_then(|s| s.node_info.as_ref())
-                .map(|i| i.kubelet_version.clone())
-                .unwrap_or_default(),
+                .map_or_default(|i| i.kubelet_version.clone()),
             address: status
                 .and_then(|s| {
                     s.addresses
@@ -104,8 +103,7 @@ impl NodeInfo {
                         .iter()
                         .find(|a| a.type_ == "InternalIP")
                 })
-                .map(|a| a.address.clone())
-                .unwrap_or_default(),
+                .map_or_default(|a| a.address.clone()),
             cordoned: node
                 .spec
                 .as_ref()

@@ -11,7 +11,7 @@ use crate::config_plan::role_flags::unknown_flags;
 use crate::{EnvFile, K3sFlags, K3sHost, SnapshotFile, effective_settings, host_binary};
 
 /// Timeout for a test restore. The value allows for a large database on a slow disk.
-const TEST_RESTORE_TIMEOUT: Duration = Duration::from_secs(900);
+const TEST_RESTORE_TIMEOUT: Duration = Duration::from_mins(15);
 /// The name of the transient systemd unit that runs a test restore. The fixed name prevents two
 /// concurrent test restores.
 const UNIT: &str = "smartup-snapshot-verify.service";

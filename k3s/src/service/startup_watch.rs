@@ -87,8 +87,7 @@ impl<'a> StartupWatch<'a> {
                     ),
                 };
                 let first = crash_loop::other_first_exit(&log, message)
-                    .map(|first| format!("\n  first error: {first}"))
-                    .unwrap_or_default();
+                    .map_or_default(|first| format!("\n  first error: {first}"));
                 return Err(Error::failed(format!(
                     "{} exited {} times with the same error: {message}{first}",
                     self.unit,

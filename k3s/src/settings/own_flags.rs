@@ -156,8 +156,7 @@ impl OwnFlags<'_> {
                 .settings
                 .network
                 .as_ref()
-                .map(|n| n.cidrs.clone())
-                .unwrap_or_default();
+                .map_or_default(|n| n.cidrs.clone());
         }
         let configured = self.configured("cluster-cidr");
         if configured.is_empty() {

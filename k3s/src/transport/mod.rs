@@ -8,4 +8,5 @@ pub mod http_client;
 pub(crate) mod kube_client;
 pub mod proto;
 pub(crate) mod resolver;
+pub(crate) mod tls;
 pub(crate) mod write_log;

@@ -123,12 +123,12 @@ async fn log_in(
     let login_timeout = PausableTimeout::new(options.connect_timeout);
     let verifier = HostKeyVerifier::new(hop, options.accept_new, &options.host_keys)?;
     let closed = verifier.closed_token();
-    let config = Arc::new(client::Config {
-        preferred: verifier.preferred_algorithms(),
-        keepalive_interval: Some(KEEPALIVE_SETTINGS.0),
-        keepalive_max: KEEPALIVE_SETTINGS.1,
-        ..client::Config::default()
-    });
+
+    let mut config = client::Config::default();
+    config.preferred = verifier.preferred_algorithms();
+    config.keepalive_interval = Some(KEEPALIVE_SETTINGS.0);
+    config.keepalive_max = KEEPALIVE_SETTINGS.1;
+    let config = Arc::new(config);
 
     let work = async {
         let mut handle = match (proxy, through) {

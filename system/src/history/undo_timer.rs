@@ -117,7 +117,7 @@ fn exec_command(
     command: &[String],
     may_fail: bool,
 ) -> Result<(String, Vec<String>, bool)> {
-    let binary = command.first().map(String::as_str).unwrap_or_default();
+    let binary = command.first().map_or_default(String::as_str);
     let path = machine
         .which(binary)
         .ok_or_else(|| Error::failed(format!("{binary} not found on this host")))?;

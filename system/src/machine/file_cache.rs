@@ -11,7 +11,7 @@ use crate::{FileSystem, Machine, Result, if_found};
 
 /// The time after which unchanged files are read again. The metadata can miss a change, for example a
 /// second write of the same size within the resolution of the timestamps.
-const TTL: Duration = Duration::from_secs(15 * 60);
+const TTL: Duration = Duration::from_mins(15);
 
 /// Whether a caller accepts the value of an earlier read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -223,7 +223,7 @@ pub fn os_release_field<'a>(os_release: &'a str, key: &str) -> Option<&'a str> {
 
 /// The timeout for package manager commands. The value allows for a slow mirror and a slow
 /// connection. A command that takes longer is considered hung.
-pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(900);
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_mins(15);
 
 #[cfg(test)]
 mod tests {

@@ -244,9 +244,7 @@ fn transaction_progress(
             drain_first,
             ..
         }) => (skipped.clone(), *drain_first),
-        _ => before
-            .map(|b| (b.skipped_packages.clone(), b.drain_first))
-            .unwrap_or_default(),
+        _ => before.map_or_default(|b| (b.skipped_packages.clone(), b.drain_first)),
     };
 
     let (skipped, drain_first) = match refused {
@@ -307,8 +305,7 @@ fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, no
         .progress
         .as_ref()
         .filter(|progress| progress.transaction == transaction.id)
-        .map(|progress| progress.skipped_packages.as_slice())
-        .unwrap_or_default();
+        .map_or_default(|progress| progress.skipped_packages.as_slice());
     let mut run = UpdateRun::of_transaction(transaction, now);
     run.set_package_names(transaction.packages.iter().filter(|p| !skipped.contains(p)));
     if run.failure.is_none() {

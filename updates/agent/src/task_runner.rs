@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for one run of a hook command, such as `healthCheckCommand`.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout for a command that a user requested. The update agent stops a hung command earlier.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const COMMAND_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// A task that changes or prepares the k3s installation of a host.
 #[derive(Debug, Clone, PartialEq, Eq)]

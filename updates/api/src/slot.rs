@@ -33,8 +33,7 @@ impl UpdateSlot {
         let uid = lease
             .owner_references()
             .first()
-            .map(|o| o.uid.clone())
-            .unwrap_or_default();
+            .map_or_default(|o| o.uid.clone());
         Some(Self { number, node, uid })
     }
 

@@ -82,7 +82,7 @@ pub fn kernels(machine: &Machine) -> Result<Kernels> {
     Ok(Kernels {
         pinned: menu.as_ref().and_then(Menu::pinned).map(str::to_owned),
         confirmed: record.as_ref().map(|record| record.confirmed.clone()),
-        withheld: record.map(|record| record.withheld).unwrap_or_default(),
+        withheld: record.map_or_default(|record| record.withheld),
     })
 }
 

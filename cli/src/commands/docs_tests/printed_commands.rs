@@ -128,7 +128,7 @@ fn parses(words: &[String], usage: Usage) -> bool {
         return true;
     };
 
-    let context = |kind: ContextKind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let context = |kind: ContextKind| error.get(kind).map_or_default(ToString::to_string);
     let argument = context(ContextKind::InvalidArg);
     let value = context(ContextKind::InvalidValue);
     let parses_with = |placeholder: &str, sample: &str| {

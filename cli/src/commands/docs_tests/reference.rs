@@ -291,9 +291,8 @@ fn argument_table(rows: &[String]) -> String {
 fn argument_row(arg: &Arg) -> String {
     let short = arg
         .get_short()
-        .map(|short| format!("-{short}, "))
-        .unwrap_or_default();
-    let mut help = vec![arg.get_help().map(ToString::to_string).unwrap_or_default()];
+        .map_or_default(|short| format!("-{short}, "));
+    let mut help = vec![arg.get_help().map_or_default(ToString::to_string)];
     if arg.get_action().takes_values() {
         let defaults: Vec<_> = arg
             .get_default_values()

@@ -135,7 +135,7 @@ pub(super) fn input_file<'a>(key: &'a str, item: &'a str) -> Option<&'a str> {
 }
 
 fn items_of<'a>(config: &'a K3sConfig, key: &str) -> &'a [String] {
-    config.get(key).map(K3sValue::items).unwrap_or_default()
+    config.get(key).map_or_default(K3sValue::items)
 }
 
 /// Returns true if two `NAME=VALUE` items of a k3s setting have the same name, so that the later

@@ -13,7 +13,7 @@ const CSV_HEADER: &str = "node,kind,package,old_version,new_version,advisories,a
 /// for each notice. The row of a node distinguishes a node without missing fixes from a node that
 /// was not checked.
 pub fn format_csv(report: &Report) -> String {
-    let time = |at: Option<Timestamp>| at.map(|at| format!("{at:.0}")).unwrap_or_default();
+    let time = |at: Option<Timestamp>| at.map_or_default(|at| format!("{at:.0}"));
     let fix_cells = |fix: &Fix| {
         [
             fix.to.name().to_owned(),
@@ -38,7 +38,7 @@ pub fn format_csv(report: &Report) -> String {
                status: [String; 4],
                times: [Option<Timestamp>; 2]| {
         let cells = (names.map(str::to_owned).into_iter())
-            .chain(fix.map(fix_cells).unwrap_or_default())
+            .chain(fix.map_or_default(fix_cells))
             .chain(status)
             .chain(times.map(time));
         csv_row(cells)

@@ -34,7 +34,7 @@ const RELEASE_DELAY: Duration = Duration::from_secs(120);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which the API may be unavailable. The value is the default reboot timeout, because
 /// the fix may reboot the only server.
-const API_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const API_TIMEOUT: Duration = Duration::from_mins(20);
 
 /// Requests the fixes of `rollout`, and returns the outcome for each node and target after the
 /// rollout has finished or stalled. The request is then withdrawn. A dry run only

@@ -24,7 +24,7 @@ fn stored(hours: i64) -> StoredSnapshot {
 
 #[test]
 fn a_snapshot_is_due_when_the_newest_is_old_enough() {
-    let every = Duration::from_secs(12 * 3600);
+    let every = Duration::from_hours(12);
     let at = |hours| stored(hours).name.taken;
     assert!(is_due(None, every, at(0)));
     assert!(!is_due(Some(at(0)), every, at(11)));
@@ -241,7 +241,7 @@ async fn an_unverified_snapshot_replaces_only_unverified_snapshots() {
 
 #[tokio::test]
 async fn a_request_to_s3_uses_the_proxy_of_k3s() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    k3s::install_tls_provider();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, requests) = std::sync::mpsc::channel();

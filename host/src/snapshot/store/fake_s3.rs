@@ -41,7 +41,7 @@ impl FakeS3 {
     }
 
     pub(crate) fn open(&self) -> OpenStore {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        k3s::install_tls_provider();
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("key"), "id:secret").unwrap();
         let store = BackupTarget {

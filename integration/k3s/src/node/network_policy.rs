@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The environment variable that overrides how long the network policy controller waits for the
 /// node to become Ready, in seconds.
 const TIMEOUT_VARIABLE: &str = "LAB_K3S_NETPOL_TIMEOUT";
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Waits until the Node `name` is Ready. After 15 minutes, exits with status 0 and k3s's misleading

@@ -65,32 +65,38 @@ fn first_document(text: &str) -> Result<Value> {
     for parsed in Parser::new_from_str(text) {
         let (event, _) = parsed.map_err(|e| anyhow!("yaml: {e}"))?;
         let (anchor, value) = match event {
-            Event::SequenceStart(_, anchor, _) | Event::MappingStart(_, anchor, _) => {
-                open.push((anchor, Vec::new()));
+            Event::SequenceStart { anchor_id, .. } | Event::MappingStart { anchor_id, .. } => {
+                open.push((anchor_id, Vec::new()));
                 continue;
             }
-            Event::SequenceEnd => {
+            Event::SequenceEnd { .. } => {
                 let (anchor, children) = open.pop().unwrap_or_default();
                 (anchor, Value::List(children))
             }
-            Event::MappingEnd => {
+            Event::MappingEnd { .. } => {
                 let (anchor, children) = open.pop().unwrap_or_default();
                 (anchor, mapping(children))
             }
-            Event::Scalar(scalar, style, anchor, tag) => {
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => {
                 let is_string = match tag {
                     Some(tag) => tag.suffix() == "str",
-                    None => style != ScalarStyle::Plain,
+                    None => !matches!(style, ScalarStyle::Plain { .. }),
                 };
                 if is_string {
-                    (anchor, Value::Scalar(scalar.into_owned()))
+                    (anchor_id, Value::Scalar(value.into_owned()))
                 } else {
-                    (anchor, plain(&scalar))
+                    (anchor_id, plain(&value))
                 }
             }
-            Event::Alias(anchor) => {
-                let target = anchors.get(&anchor).context("yaml: unknown anchor")?;
-                (anchor, target.clone())
+            Event::Alias { anchor_id, .. } => {
+                let target = anchors.get(&anchor_id).context("yaml: unknown anchor")?;
+                (anchor_id, target.clone())
             }
             _ => continue,
         };

@@ -35,7 +35,7 @@ impl Verifier {
         for cert in CertificateDer::pem_slice_iter(ca) {
             roots.add(cert?)?;
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::security::tls_provider();
         Ok(Arc::new(Self(
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
                 .allow_unauthenticated()
@@ -111,11 +111,10 @@ pub fn server_tls(
     verifier: Arc<Verifier>,
     certificate: Arc<dyn ResolvesServerCert>,
 ) -> Result<ServerConfig> {
-    let mut config =
-        ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(certificate);
+    let mut config = ServerConfig::builder_with_provider(crate::security::tls_provider())
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }

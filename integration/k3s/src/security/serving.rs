@@ -79,7 +79,7 @@ impl ServingCertificate {
     async fn follow(&self, api: &Api<Secret>) -> Result<()> {
         let mut versions = std::pin::pin!(watch_object(api.clone(), SECRET));
         while let Some(secret) = versions.try_next().await? {
-            let shared = secret.as_ref().map(names_of).unwrap_or_default();
+            let shared = secret.as_ref().map_or_default(names_of);
             let own = self.add(&shared)?;
             if own == shared {
                 continue;
@@ -132,7 +132,7 @@ fn issue(layout: &Layout, key: &str, names: BTreeSet<String>) -> Result<Issued> 
     let certificate = CertifiedKey::from_der(
         CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>()?,
         PrivateKeyDer::from_pem_slice(key.as_bytes())?,
-        &rustls::crypto::ring::default_provider(),
+        &crate::security::tls_provider(),
     )?;
     write(&layout.tls(NAMES_FILE), &serde_json::to_vec(&names)?, 0o600)?;
     Ok(Issued {

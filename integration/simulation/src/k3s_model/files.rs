@@ -11,10 +11,10 @@ use sha2::{Digest, Sha256};
 use super::{AGENT_PROXY_PORT, DATA, K3sProcess};
 use crate::{API_PORT, Cluster, HostId, State, VIP};
 
-const CERTIFICATE_TTL: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const CERTIFICATE_TTL: Duration = Duration::from_hours(365 * 24);
 
 /// The remaining validity below which k3s renews a certificate when it starts.
-const RENEWAL_WINDOW: Duration = Duration::from_secs(120 * 24 * 60 * 60);
+const RENEWAL_WINDOW: Duration = Duration::from_hours(120 * 24);
 
 const NODE_CERTIFICATES: &[&str] = &["agent/client-kubelet"];
 pub(super) const SERVER_CERTIFICATES: &[&str] = &[

@@ -99,8 +99,7 @@ impl State {
     /// Returns the values of a setting, such as `ExecStartPre`, in the loaded definition of a unit.
     pub fn unit_setting(&mut self, host: HostId, name: &str, key: &str) -> Vec<String> {
         self.load_unit(host, name)
-            .map(|file| file.values(key).to_vec())
-            .unwrap_or_default()
+            .map_or_default(|file| file.values(key).to_vec())
     }
 
     /// Reads the files of all loaded units again, like `systemctl daemon-reload`.

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
-pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
-pub(super) const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+pub(super) const DAY: Duration = Duration::from_hours(24);
+pub(super) const WEEK: Duration = Duration::from_hours(7 * 24);
 /// The leader must renew its Lease within 13 seconds.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -22,7 +22,7 @@ const NIGHTLY: &str = "0 1 * * *";
 /// The time from a host's check for updates until the wall clock stops for the next check. The check
 /// is due after 24 hours, and counts as outdated after 25 hours. Hosts whose checks are less than 45
 /// minutes apart share a stop.
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600 + 45 * 60);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_mins(24 * 60 + 45);
 
 /// Returns the first time after `now` that is a multiple of `period` away from a window's opening.
 pub(super) fn next_multiple(now: Timestamp, period: Duration) -> Timestamp {

@@ -24,7 +24,7 @@ const LONG_GRACE_PERIOD: &str =
 /// number starves the servers, which share the same two CPU cores.
 const JOIN_PARALLELISM: &str = "8";
 /// The timeout for all attempts of a setup command. On two cores, the joins take about ten minutes.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(1200);
+const SETUP_TIMEOUT: Duration = Duration::from_mins(20);
 /// A script that logs in to each host in `known_hosts` with the key `$0`. The script uses the same
 /// parallelism as `apply`, and the cheapest key exchange.
 const LOGINS: &str = "cut -d ' ' -f 1 .ssh/known_hosts | xargs -P 32 -I HOST ssh -i \"$0\" \

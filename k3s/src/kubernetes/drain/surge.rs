@@ -24,7 +24,7 @@ use crate::kubernetes::api_error::{describe_api_error, is_transient};
 /// usual causes are a quota or the lack of another node.
 const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest wait for a slow start. The author of a pod chooses the time that its probes allow.
-const SLOW_START_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+const SLOW_START_TIMEOUT: Duration = Duration::from_hours(2);
 /// The time for which a replacement without a readiness probe must run, because such a pod is ready
 /// until it exits. The kubelet's first restart backoff has the same length.
 const UNPROBED_DELAY: Duration = Duration::from_secs(10);

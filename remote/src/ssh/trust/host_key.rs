@@ -175,9 +175,7 @@ impl HostKeyVerifier {
                 certificate,
                 first_use,
             } => {
-                let reason = certificate
-                    .map(|reason| format!(": {reason}"))
-                    .unwrap_or_default();
+                let reason = certificate.map_or_default(|reason| format!(": {reason}"));
                 let file = new_keys
                     .as_ref()
                     .map_or("a known_hosts file".to_owned(), |f| f.display().to_string());
@@ -368,13 +366,13 @@ fn append_line(file: &Path, line: &str) -> io::Result<()> {
         .mode(0o600)
         .open(file)?;
 
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if file.seek(SeekFrom::End(0))? > 0 {
         file.seek(SeekFrom::End(-1))?;
         file.read_exact(&mut last)?;
     }
 
-    let separator = if last == [b'\n'] { "" } else { "\n" };
+    let separator = if last == *b"\n" { "" } else { "\n" };
     file.write_all(format!("{separator}{line}\n").as_bytes())
 }
 

@@ -77,7 +77,7 @@ impl LocalRollback {
 
         // The last check has the latest settings that the host has received.
         let last_check = StateDir::of(host).read_task(TaskUnit::Check)?;
-        let rules = last_check.map(|task| task.rules).unwrap_or_default();
+        let rules = last_check.map_or_default(|task| task.rules);
         let update = &self.record.transaction;
         rollback::roll_back(
             host,

@@ -9,7 +9,7 @@ use updates_packages::FindManager;
 use crate::task::{CheckResult, FixTask};
 
 /// The timeout for a lookup. The rest of the 15 minutes of a check is for the listing.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Returns the builds for a request. `check` is the result of the listing that has just finished.
 pub(super) async fn run(

@@ -76,7 +76,7 @@ pub(super) fn release_digest(
 fn field_text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::Array(items) => items.first().map(go_text).unwrap_or_default(),
+        Value::Array(items) => items.first().map_or_default(go_text),
         other => go_text(other),
     }
 }

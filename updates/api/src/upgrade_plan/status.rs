@@ -48,9 +48,7 @@ impl PlanProgress {
             }
             progress.waiting += 1;
 
-            let backoffs = update
-                .map(|u| u.plan_backoffs.as_slice())
-                .unwrap_or_default();
+            let backoffs = update.map_or_default(|u| u.plan_backoffs.as_slice());
             let failed = backoffs
                 .iter()
                 .find(|known| known.plan == plan.name && known.hash == release.hash);

@@ -319,8 +319,7 @@ fn regex_problem(e: &regex::Error) -> String {
     e.to_string()
         .lines()
         .last()
-        .map(|l| l.trim_start_matches("error: ").to_owned())
-        .unwrap_or_default()
+        .map_or_default(|l| l.trim_start_matches("error: ").to_owned())
 }
 
 text_type!(AlertPattern, {

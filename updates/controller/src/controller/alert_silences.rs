@@ -232,7 +232,7 @@ impl SilenceSet {
     /// and returns the first error.
     async fn reconcile(&mut self, desired: Option<&DesiredSilences>) -> Result<(), String> {
         let settings = desired.map(|w| (w.settings.clone(), w.ca_bundle.clone()));
-        let keys = desired.map(DesiredSilences::silences).unwrap_or_default();
+        let keys = desired.map_or_default(DesiredSilences::silences);
         let mut result = Ok(());
 
         // If no silence exists, the previous settings may contain an unusable CA bundle.
@@ -341,12 +341,12 @@ impl<'a> AlertmanagerApi<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::http_client::tests::{install_provider, serve_responses};
+    use super::super::http_client::tests::serve_responses;
     use super::*;
 
     #[tokio::test]
     async fn recovers_after_an_unusable_ca_bundle_is_removed() {
-        install_provider();
+        k3s::install_tls_provider();
         let (url, _) = serve_responses(vec![(200, r#"{"silenceID":"1"}"#.to_owned())]).await;
         let settings = serde_json::json!({ "alertmanagerUrl": url, "nodeLabels": ["node"] });
         let pem = "-----BEGIN CERTIFICATE-----\nMA==\n-----END CERTIFICATE-----\n";
@@ -403,7 +403,7 @@ mod external {
 
     impl Alertmanager {
         async fn start() -> Self {
-            let _ = rustls::crypto::ring::default_provider().install_default();
+            k3s::install_tls_provider();
             let files = tempfile::tempdir().unwrap();
             let config = files.path().join("alertmanager.yml");
             let text = "route: {receiver: discard}\nreceivers: [{name: discard}]\n";

@@ -14,12 +14,12 @@ use super::k3s_rollout::KnownChannels;
 
 /// The interval between two queries of the release channels. k3s publishes a release every few
 /// weeks.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const REFRESH_INTERVAL: Duration = Duration::from_hours(6);
 /// The delay before querying the release channels again while the channels are unknown.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 /// The age after which a failed query makes the last result unknown. A short outage of the release
 /// server therefore does not interrupt a rollout.
-const RESULT_TTL: Duration = Duration::from_secs(48 * 3600);
+const RESULT_TTL: Duration = Duration::from_hours(48);
 
 /// The release channels, and the time of the last successful query.
 type Cache = Mutex<(KnownChannels, Option<Instant>)>;

@@ -48,12 +48,6 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Installs the rustls crypto provider, which every HTTP client requires. smartup's `main` also
-    /// installs the provider.
-    pub(in super::super) fn install_provider() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
-    }
-
     /// Starts an HTTP server that sends the given responses in order and then stops. Returns the
     /// server's URL and the recorded requests. Every response has a `Location` header for testing
     /// redirects.
@@ -109,13 +103,13 @@ pub(super) mod tests {
     fn loads_all_root_certificates() {
         let all = webpki_root_certs::TLS_SERVER_ROOT_CERTS;
         assert!(all.len() > 50 && all.iter().all(|der| Certificate::from_der(der).is_ok()));
-        install_provider();
+        k3s::install_tls_provider();
         http_client(None).unwrap();
     }
 
     #[tokio::test]
     async fn trusts_a_private_ca_only_if_configured() {
-        install_provider();
+        k3s::install_tls_provider();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
@@ -126,7 +120,9 @@ pub(super) mod tests {
             .unwrap()
             .signed_by(&server_key, &Issuer::new(params, key))
             .unwrap();
-        let config = rustls::ServerConfig::builder()
+        let config = rustls::ServerConfig::builder_with_provider(k3s::tls_provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_no_client_auth()
             .with_single_cert(
                 vec![certificate.der().clone()],

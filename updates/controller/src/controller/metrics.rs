@@ -350,11 +350,7 @@ impl ControllerMetrics {
             self.stages.get_or_create(&StageLabel { stage }).inc();
 
             for (kind, items) in [("packages", rpm_packages), ("patches", ready_kernel)] {
-                let reason = items
-                    .reason
-                    .as_ref()
-                    .map(ToString::to_string)
-                    .unwrap_or_default();
+                let reason = items.reason.as_ref().map_or_default(ToString::to_string);
                 self.node_status
                     .get_or_create(&StatusLabel {
                         kind,

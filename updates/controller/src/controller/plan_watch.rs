@@ -25,7 +25,7 @@ use super::store::ObjectStore;
 
 /// The interval between two queries of an upgrade Plan's channel URL. Matches the default of
 /// system-upgrade-controller.
-const POLL_INTERVAL: Duration = Duration::from_secs(15 * 60);
+const POLL_INTERVAL: Duration = Duration::from_mins(15);
 /// The interval between two queries of an upgrade Plan's channel URL that has returned only errors.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -216,12 +216,12 @@ async fn newest_version(url: &str, ca_bundle: Option<&CaBundle>) -> ChannelResul
 
 #[cfg(test)]
 mod tests {
-    use super::super::http_client::tests::{install_provider, serve_responses};
+    use super::super::http_client::tests::serve_responses;
     use super::*;
 
     #[tokio::test]
     async fn retries_a_failed_first_query_before_the_poll_interval() {
-        install_provider();
+        k3s::install_tls_provider();
         let (url, _) = serve_responses(vec![(503, String::new()), (302, String::new())]).await;
         let mut cache = ChannelCache {
             known: Arc::default(),
@@ -241,7 +241,7 @@ mod tests {
 
     #[tokio::test]
     async fn resolves_a_channel_url_to_a_version() {
-        install_provider();
+        k3s::install_tls_provider();
         // Every response has the header `Location: /elsewhere`.
         let (url, _) = serve_responses(vec![
             (302, String::new()),

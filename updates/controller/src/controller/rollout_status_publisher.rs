@@ -15,7 +15,7 @@ use updates_api::names;
 pub(super) const STATUS_KEY: &str = "status";
 /// The interval after which an unchanged rollout status is written again. Downstream clusters use
 /// the timestamp as a heartbeat.
-const REPUBLISH_INTERVAL: Duration = Duration::from_secs(1800);
+const REPUBLISH_INTERVAL: Duration = Duration::from_mins(30);
 
 /// A publisher that writes the rollout status of this cluster to a `ConfigMap`, and remembers the
 /// last write.

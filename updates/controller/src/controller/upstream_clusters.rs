@@ -223,9 +223,9 @@ mod tests {
     #[tokio::test]
     async fn the_proxy_variables_apply_to_webhooks_but_not_to_kubernetes() {
         use crate::controller::http_client::http_client;
-        use crate::controller::http_client::tests::{install_provider, serve_responses};
+        use crate::controller::http_client::tests::serve_responses;
 
-        install_provider();
+        k3s::install_tls_provider();
         if std::env::var_os("SMARTUP_TEST_CHILD").is_none() {
             let (proxy, _requests) = serve_responses(vec![(200, String::new())]).await;
             // Under `make arm64`, the child needs the emulator too.

@@ -144,7 +144,7 @@ mod proto {
         /// empty string matches no image.
         pub fn digest(self) -> String {
             let target = self.image.and_then(|image| image.target);
-            target.map(|target| target.digest).unwrap_or_default()
+            target.map_or_default(|target| target.digest)
         }
     }
 

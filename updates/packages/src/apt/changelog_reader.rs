@@ -87,7 +87,7 @@ const UNREADABLE_TTL: SignedDuration = SignedDuration::from_hours(7 * 24);
 const BATCH_SIZE: u64 = 32 << 20;
 
 /// The timeout for all downloads together. A check for updates has 15 minutes, and can read twice.
-const READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const READ_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The number of versions of a source package that one run downloads, starting with the newest.
 /// Debian has three suites for a release, but a vendor can keep hundreds of versions.

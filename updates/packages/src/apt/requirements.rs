@@ -99,10 +99,7 @@ impl<'a> Catalog<'a> {
         let mut needs = Vec::new();
         for alternatives in &new.depends {
             if !self.installed.satisfies(alternatives, new, new) {
-                let name = alternatives
-                    .first()
-                    .map(ToString::to_string)
-                    .unwrap_or_default();
+                let name = alternatives.first().map_or_default(ToString::to_string);
                 needs.push(Need {
                     options: self.options(alternatives, new, new),
                     problem: format!("{new} depends on {name}, which is not available"),

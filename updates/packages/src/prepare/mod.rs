@@ -22,7 +22,7 @@ use crate::{DownloadRetry, PackageManager, PackageTransaction};
 
 /// Maximum time to search for the packages that cannot be downloaded. Each attempt can wait for a
 /// network timeout, and the default of `timeouts.download` is one hour.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const SEARCH_TIMEOUT: Duration = Duration::from_mins(20);
 
 impl dyn PackageManager + '_ {
     /// Downloads the largest part of `allowed` that can be installed without other builds. Checks

@@ -213,9 +213,7 @@ fn describe_sentinel(host: &Machine, path: &str) -> Option<String> {
 
     // An unreadable boot configuration must not hide a request. A rolled-back kernel that is still
     // running requires the reboot.
-    let mut withheld = updates_boot::kernels(host)
-        .map(|kernels| kernels.withheld)
-        .unwrap_or_default();
+    let mut withheld = updates_boot::kernels(host).map_or_default(|kernels| kernels.withheld);
     withheld.remove(&host.kernel_release());
     packages.retain(|name| {
         !withheld

@@ -39,7 +39,7 @@ pub use crate::prepare::store::path as stored_path;
 pub const DIRECTORIES: [&str; 2] = [record::DIRECTORY, store::DIRECTORY];
 
 /// Maximum time by which the download of the previous packages delays an update.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const FETCH_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The changes that roll back an update.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -43,9 +43,7 @@ impl Experiment {
         now: Timestamp,
     ) -> Option<Self> {
         let own = input.node(&case.failure.period.node);
-        let blocked = own
-            .map(|node| case.blocked_by_bans(node, &is_banned))
-            .unwrap_or_default();
+        let blocked = own.map_or_default(|node| case.blocked_by_bans(node, &is_banned));
         case.versions.retain(|version| match version {
             Version::Package(package) => !blocked.contains(package),
             Version::Plan { .. } => !input
@@ -58,9 +56,7 @@ impl Experiment {
         case.candidates = &case.candidates & &case.versions;
 
         // A package that cannot be rolled back is never tried again without a person.
-        let mut irreversible = own
-            .map(|node| case.irreversible_candidates(node))
-            .unwrap_or_default();
+        let mut irreversible = own.map_or_default(|node| case.irreversible_candidates(node));
         irreversible.retain(|version| !is_banned(version));
         if !irreversible.is_empty() {
             case.versions.extend(irreversible);

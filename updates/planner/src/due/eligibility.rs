@@ -319,12 +319,8 @@ pub(crate) fn cancel_reason(
         return spec_change(&version, Permission::Suspect);
     }
 
-    let packages = status
-        .map(|s| listed_updates(s.packages.as_ref()))
-        .unwrap_or_default();
-    let patches = status
-        .map(|s| listed_updates(s.patches.as_ref()))
-        .unwrap_or_default();
+    let packages = status.map_or_default(|s| listed_updates(s.packages.as_ref()));
+    let patches = status.map_or_default(|s| listed_updates(s.patches.as_ref()));
 
     let decisions: HashMap<_, _> = (packages.iter().map(|item| &item.name))
         .zip(selection::decide(packages, scope, rules))

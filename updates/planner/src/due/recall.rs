@@ -119,8 +119,7 @@ pub(crate) fn unchecked_probes(node: &NodeInput<'_>, recalls: &[Recall<'_>]) -> 
         .installed()
         .into_iter()
         .next()
-        .map(|update| update.unchecked)
-        .unwrap_or_default();
+        .map_or_default(|update| update.unchecked);
     // Without another node, this probe is not even attempted.
     if probes.contains(&Probe::Pods) && !probes.contains(&Probe::Inbound) {
         probes.push(Probe::Inbound);

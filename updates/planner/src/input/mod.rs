@@ -82,8 +82,7 @@ impl<'a> PlanInput<'a> {
 pub(crate) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[AvailableUpdate<T>] {
     listing
         .filter(|l| l.error.is_none() && l.checked_at.is_some())
-        .map(|l| l.available.as_slice())
-        .unwrap_or_default()
+        .map_or_default(|l| l.available.as_slice())
 }
 
 /// The state of one cluster node, as input to the planner.

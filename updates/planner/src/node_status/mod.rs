@@ -111,16 +111,14 @@ pub fn desired_specs<'a>(
 
         // `plan_updates` manages the updates in progress.
         let before = node.update.map(|u| &u.spec);
-        let (download, transaction, retry, plan_backoffs) = before
-            .map(|b| {
-                (
-                    b.download.clone(),
-                    b.transaction.clone(),
-                    b.retry.clone(),
-                    b.plan_backoffs.clone(),
-                )
-            })
-            .unwrap_or_default();
+        let (download, transaction, retry, plan_backoffs) = before.map_or_default(|b| {
+            (
+                b.download.clone(),
+                b.transaction.clone(),
+                b.retry.clone(),
+                b.plan_backoffs.clone(),
+            )
+        });
         Some((
             node.name,
             NodeUpdateSpec {
@@ -128,9 +126,7 @@ pub fn desired_specs<'a>(
                 requested_stage: policy,
                 check,
                 host: host_rules(manager, node),
-                withheld_kernels: before
-                    .map(|b| b.withheld_kernels.clone())
-                    .unwrap_or_default(),
+                withheld_kernels: before.map_or_default(|b| b.withheld_kernels.clone()),
                 k3s,
                 fix: None,
                 download,
@@ -138,11 +134,11 @@ pub fn desired_specs<'a>(
                 broken_since: before.and_then(|b| b.broken_since.clone()),
                 watch: before.and_then(|b| b.watch.clone()),
                 finished_at: before.and_then(|b| b.finished_at.clone()),
-                evidence: before.map(|b| b.evidence.clone()).unwrap_or_default(),
+                evidence: before.map_or_default(|b| b.evidence.clone()),
                 retry,
                 plan_backoffs,
                 drain_blocker: before.and_then(|b| b.drain_blocker.clone()),
-                disrupted: before.map(|b| b.disrupted.clone()).unwrap_or_default(),
+                disrupted: before.map_or_default(|b| b.disrupted.clone()),
             },
         ))
     };

@@ -128,11 +128,7 @@ fn describe_decision(reason: StopReason, case: &Case, exposed_nodes: &[String]) 
     };
 
     // One version releases the whole suspect.
-    let version = case
-        .versions
-        .first()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let version = case.versions.first().map_or_default(ToString::to_string);
 
     // The ban of an administrator would end the protection of these nodes, and leave the version installed.
     if !exposed_nodes.is_empty() {

@@ -214,7 +214,7 @@ impl<'g> Goal<'g> {
             Some(NodeTask::Trial(trial)) => builder.trial(trial.clone()),
             None => {
                 let next = |status| eligibility::next_versions(self.node, status, self.ctx.rules);
-                let (packages, patches) = self.node.status().map(next).unwrap_or_default();
+                let (packages, patches) = self.node.status().map_or_default(next);
                 builder.update(packages, patches)
             }
         }

@@ -501,7 +501,7 @@ impl<'a> GroupObservation<'a> {
 /// Returns the available updates that the last successful check on a node found, even if a later
 /// check failed.
 fn last_known<T>(listing: Option<&UpdateListing<T>>) -> &[updates_api::api::AvailableUpdate<T>] {
-    listing.map(|l| l.available.as_slice()).unwrap_or_default()
+    listing.map_or_default(|l| l.available.as_slice())
 }
 
 /// Rollout state of an update in a group. Updates that a node still lacks sort first.

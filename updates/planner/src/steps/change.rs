@@ -315,8 +315,7 @@ impl ActiveUpdate<'_, '_> {
     pub(super) fn installable_packages(&self) -> Vec<PackageId> {
         let skipped = self
             .progress
-            .map(|p| p.skipped_packages.as_slice())
-            .unwrap_or_default();
+            .map_or_default(|p| p.skipped_packages.as_slice());
         self.transaction
             .packages
             .iter()

@@ -345,8 +345,7 @@ impl ActiveUpdate<'_, '_> {
     fn drain_obstacle(&self) -> (Reason, String) {
         let blockers = self
             .drain_observation()
-            .map(|observation| observation.blockers.as_slice())
-            .unwrap_or_default();
+            .map_or_default(|observation| observation.blockers.as_slice());
         PodBlocker::summarize(blockers.iter())
             .unwrap_or((Reason::DrainFailed, "the drain timed out".into()))
     }

@@ -296,8 +296,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             skipped: t
                 .baseline
                 .as_ref()
-                .map(|baseline| baseline.skipped_probes.clone())
-                .unwrap_or_default(),
+                .map_or_default(|baseline| baseline.skipped_probes.clone()),
             ..Period::new(self.node.name(), attempt, change, self.ctx.now)
         }
     }

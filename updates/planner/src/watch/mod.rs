@@ -178,8 +178,7 @@ impl Watched<'_> {
         match self.watch.subject {
             WatchSubject::Rollback => self
                 .period()
-                .map(|period| period.versions.clone())
-                .unwrap_or_default(),
+                .map_or_default(|period| period.versions.clone()),
             _ => self
                 .activations()
                 .into_iter()

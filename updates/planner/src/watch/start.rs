@@ -338,8 +338,7 @@ fn short_hold_end(
             .spec
             .health_checks
             .settle_time
-            .map(updates_api::WindowDuration::get)
-            .unwrap_or_default();
+            .map_or_default(updates_api::WindowDuration::get);
         let turn = (duration * 2).max(ctx.spec.timeouts.workloads.get()) + pause;
         wait = wait.min(
             closes

@@ -14,9 +14,9 @@ const TOLERATION_TIMEOUT: Duration = Duration::from_secs(300);
 const CONTROLLER_TOLERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a new pod with a `nodeName` stays on an unreachable node. Kubernetes replaces such a
 /// pod every five minutes, which would keep the time from jumping for the whole outage.
-const REPLACEMENT_TOLERATION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const REPLACEMENT_TOLERATION_TIMEOUT: Duration = Duration::from_hours(24);
 /// The time for which the pods of a workload have run when a scenario adds the workload.
-const INITIAL_AGE: Duration = Duration::from_secs(24 * 3600);
+const INITIAL_AGE: Duration = Duration::from_hours(24);
 
 impl Workloads {
     /// Adds a workload whose pods have been running for a day.

@@ -39,9 +39,9 @@ const MAX_SETTLE_ROUNDS: usize = 8;
 /// The time after a jump in which every loop of smartup runs at least once.
 const ROUND_DURATION: Duration = Duration::from_secs(70);
 /// The time without a change after which an update counts as stuck. No default timeout is longer.
-const STUCK_TIMEOUT: Duration = Duration::from_secs(65 * 60);
+const STUCK_TIMEOUT: Duration = Duration::from_mins(65);
 /// The time for which the time does not jump after a change, so that Kubernetes can react.
-const REACTION_TIMEOUT: Duration = Duration::from_secs(6 * 60);
+const REACTION_TIMEOUT: Duration = Duration::from_mins(6);
 /// The time that `run until=HOST:PHASE` waits for the phase.
 const PHASE_TIMEOUT: Duration = WEEK.saturating_mul(2);
 /// The time within which a cluster must come to rest: twice a window. Otherwise, the run ends early.

@@ -65,7 +65,7 @@ fn run(text: &str, stop_at: Option<&str>) -> Report {
         is_ordinary: outcome.as_ref().is_some_and(|outcome| outcome.is_ordinary),
         has_rolled_back: outcome.as_ref().is_some_and(|o| o.has_rolled_back),
         has_banned: outcome.as_ref().is_some_and(|o| o.has_banned),
-        timeline: outcome.map(|outcome| outcome.timeline).unwrap_or_default(),
+        timeline: outcome.map_or_default(|outcome| outcome.timeline),
         duration: started.elapsed(),
     }
 }

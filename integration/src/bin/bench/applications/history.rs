@@ -25,7 +25,7 @@ pub fn text(value: &Value) -> &str {
 
 /// Returns the elements of the array in `value`, or no elements for any other type.
 pub fn elements(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
+    value.as_array().map_or_default(Vec::as_slice)
 }
 
 /// Returns the `Ready` condition of a pod or a node, or null if the condition is absent.

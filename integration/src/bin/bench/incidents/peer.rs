@@ -90,9 +90,9 @@ impl Updater for Peer<'_> {
     /// the uncordon.
     fn time_limit(&self, incident: Incident) -> Duration {
         if !incident.has_fault() {
-            Duration::from_secs(15 * 60)
+            Duration::from_mins(15)
         } else if incident.needs_reboot() {
-            Duration::from_secs(6 * 60)
+            Duration::from_mins(6)
         } else {
             Duration::from_secs(60)
         }

@@ -17,7 +17,7 @@ use crate::operator::{self, NAMESPACE};
 const WATCH_TIME: &str = "1m";
 /// Like the default watch, this watch outlasts the delay of the late fault and its detection.
 const LATE_WATCH_TIME: &str = "10m";
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(40 * 60);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_mins(40);
 
 #[derive(Debug)]
 pub struct Smartup<'a> {

@@ -105,8 +105,7 @@ impl ReadClient {
     pub fn requests(&self) -> Vec<Request> {
         self.requests
             .lock()
-            .map(|requests| requests.clone())
-            .unwrap_or_default()
+            .map_or_default(|requests| requests.clone())
     }
 
     /// Returns true if all requests succeeded during the last `period`, ignoring recent requests

@@ -39,7 +39,7 @@ const RELEASE_TTL: SignedDuration = SignedDuration::from_mins(15);
 /// The age at which a release is renewed. The rest of [`RELEASE_TTL`] covers the post-update hooks.
 const RENEW_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 /// The interval at which a long-running process calls [`restore_abandoned_pods`].
-pub const ABANDONED_POD_INTERVAL: Duration = Duration::from_secs(10 * 60);
+pub const ABANDONED_POD_INTERVAL: Duration = Duration::from_mins(10);
 /// The time for kube-proxy to drop an endpoint: three times its default `minSyncPeriod`. The delay
 /// must stay below the 10 seconds after which the kubelet restores the `Ready` condition.
 pub(super) const ENDPOINT_DELAY: Duration = Duration::from_secs(3);

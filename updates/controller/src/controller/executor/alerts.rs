@@ -100,7 +100,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::controller::http_client::tests::{install_provider, serve_responses};
+    use crate::controller::http_client::tests::serve_responses;
 
     fn rules(url: &str) -> BlockingAlerts {
         serde_json::from_value(
@@ -145,7 +145,7 @@ mod tests {
             (200, " ".repeat(MAX_RESPONSE_BYTES + 1)),
         ])
         .await;
-        install_provider();
+        k3s::install_tls_provider();
         let rules = rules(&format!("{url}/prom/t0ken/"));
         let query = async || firing_alerts(None, &rules).await;
         assert_eq!(

@@ -136,7 +136,7 @@ impl Notification {
         let headline = overview.map(|overview| overview.headline() + "\n");
         Self {
             event: TEST_EVENT,
-            cluster: overview.map(|o| o.cluster.clone()).unwrap_or_default(),
+            cluster: overview.map_or_default(|o| o.cluster.clone()),
             message: headline.unwrap_or_default() + "This is a test notification.",
         }
     }
@@ -343,7 +343,7 @@ mod tests {
     use k3s_fake_api::FakeApi;
 
     use super::*;
-    use crate::controller::http_client::tests::{install_provider, serve_responses};
+    use crate::controller::http_client::tests::serve_responses;
 
     fn webhook(api: &FakeApi, settings: NotifySettings) -> Webhook {
         Webhook {
@@ -455,7 +455,7 @@ mod tests {
             (404, String::new()),
         ])
         .await;
-        install_provider();
+        k3s::install_tls_provider();
         let api = FakeApi::default();
         let secret = format!(
             "/api/v1/namespaces/{}/secrets/{NOTIFY_SECRET}",
@@ -513,7 +513,7 @@ mod tests {
             (200, r#"{"ok": false, "error": "channel_not_found"}"#.into()),
         ])
         .await;
-        install_provider();
+        k3s::install_tls_provider();
         let api = FakeApi::default();
         let secret = format!(
             "/api/v1/namespaces/{}/secrets/{NOTIFY_SECRET}",

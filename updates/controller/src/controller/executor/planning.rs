@@ -254,9 +254,7 @@ impl Executor {
         now: Timestamp,
     ) -> NodeDecisions {
         let status = cluster.manager.as_ref().map(|m| &m.status);
-        let mut rollout_statuses = status
-            .map(|s| s.rollout_statuses.clone())
-            .unwrap_or_default();
+        let mut rollout_statuses = status.map_or_default(|s| s.rollout_statuses.clone());
         if let Some(annotation) = cluster
             .manager
             .as_ref()

@@ -139,7 +139,7 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
 }
 
 fn new_executor(api: &FakeApi) -> Executor {
-    http_client::tests::install_provider();
+    k3s::install_tls_provider();
     Executor::new(
         &ClusterClients::for_test(api.client()),
         Arc::new(HttpSender),

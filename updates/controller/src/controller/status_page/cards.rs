@@ -106,9 +106,7 @@ pub(super) fn verdict(cluster: &ObservedCluster) -> PageVerdict {
             None => Severity::Ok,
         },
         text: overview.verdict.clone(),
-        action: action
-            .map(|action| action.remedy.clone())
-            .unwrap_or_default(),
+        action: action.map_or_default(|action| action.remedy.clone()),
         findings: findings
             .chain(unmet.map(|c| format!("{}: {}.", c.reason, c.message)))
             .collect(),

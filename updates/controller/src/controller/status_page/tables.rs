@@ -178,13 +178,11 @@ fn waiting_table(cluster: &ObservedCluster) -> PageTable {
     .with_rows(waiting.into_iter().map(|((next, reason, fixes), nodes)| {
         vec![
             shorten_list(&nodes, MAX_NAMES, ", "),
-            fixes.map(|count| count.to_string()).unwrap_or_default(),
-            next.map(|at| cluster.format_time(at, TIME_FORMAT))
-                .unwrap_or_default(),
+            fixes.map_or_default(|count| count.to_string()),
+            next.map_or_default(|at| cluster.format_time(at, TIME_FORMAT)),
             reason
                 .as_ref()
-                .map(|reason| reason.meaning().to_owned())
-                .unwrap_or_default(),
+                .map_or_default(|reason| reason.meaning().to_owned()),
         ]
     }))
 }

@@ -35,7 +35,7 @@ impl WeekAxis {
 
     /// Formats `at` in the time zone of `window`. Names the zone if the axis uses another zone.
     fn label(&self, at: Timestamp, window: Option<&MaintenanceWindow>) -> String {
-        let zone = window.map(MaintenanceWindow::zone).unwrap_or_default();
+        let zone = window.map_or_default(MaintenanceWindow::zone);
         let format = if *zone.get() == self.zone {
             "%a %-d %b %H:%M"
         } else {
@@ -48,7 +48,7 @@ impl WeekAxis {
 /// Builds the timeline, with one lane per group that defines maintenance windows and one lane for
 /// all other nodes. The timeline uses the time zone of the first window.
 pub(super) fn window_timeline(spec: Option<&UpdateManagerSpec>, now: Timestamp) -> WindowTimeline {
-    let sets = spec.map(window_sets).unwrap_or_default();
+    let sets = spec.map_or_default(window_sets);
     let first = sets.iter().find_map(|(_, windows)| windows.first());
     let zone = first.map_or(TimeZone::UTC, |window| window.zone().get().clone());
 

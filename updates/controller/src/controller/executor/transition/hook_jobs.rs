@@ -109,10 +109,7 @@ fn build_job(name: &str, node: &str, template: CronJob) -> Job {
         controller: None,
         ..OwnerReference::default()
     };
-    let template = template
-        .spec
-        .map(|spec| spec.job_template)
-        .unwrap_or_default();
+    let template = template.spec.map_or_default(|spec| spec.job_template);
     let metadata = template.metadata.unwrap_or_default();
 
     let mut annotations = metadata.annotations.unwrap_or_default();
