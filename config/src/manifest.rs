@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 use serde_saphyr::{MessageFormatter as _, UserMessageFormatter};
 
 use crate::InvalidInput;
@@ -84,8 +85,9 @@ impl fmt::Debug for ManifestObject {
 /// Parses the YAML or JSON text of a manifest. Skips empty documents, and expands lists.
 ///
 /// # Errors
-/// Fails for invalid YAML, and for an object without `apiVersion`, `kind` or a name. Also fails for
-/// a file without any document, which is usually the output of a failed generator.
+/// Fails for invalid YAML, for an unquoted number such as `08`, and for an object without
+/// `apiVersion`, `kind` or a name. Also fails for a file without any document, which is usually the
+/// output of a failed generator.
 pub fn parse_manifest(text: &str, secret: bool) -> Result<Vec<ManifestObject>, InvalidInput> {
     let invalid = |location: String, reason: String| InvalidInput {
         subject: "manifest",
@@ -113,6 +115,11 @@ pub fn parse_manifest(text: &str, secret: bool) -> Result<Vec<ManifestObject>, I
             invalid(format!("at line {line}"), reason)
         })?;
 
+    if let Some(line) = line_of_invalid_octal(text) {
+        let reason = "a number with a leading zero must be octal; quote it, or remove the zero";
+        return Err(invalid(format!("at line {line}"), reason.to_owned()));
+    }
+
     if documents.is_empty() {
         let reason = "must contain at least one Kubernetes object";
         return Err(invalid("file".to_owned(), reason.to_owned()));
@@ -124,6 +131,29 @@ pub fn parse_manifest(text: &str, secret: bool) -> Result<Vec<ManifestObject>, I
             .map_err(|reason| invalid(format!("document {}", index + 1), reason))?;
     }
     Ok(objects)
+}
+
+/// Returns the line of the first unquoted scalar such as `08`. kubectl reads such a scalar as a
+/// decimal number, but serde-saphyr reads a string.
+fn line_of_invalid_octal(text: &str) -> Option<usize> {
+    let is_invalid_octal = |value: &str| {
+        let digits = value.strip_prefix(['-', '+']).unwrap_or(value);
+        digits.starts_with('0')
+            && digits.contains(['8', '9'])
+            && digits.bytes().all(|byte| byte.is_ascii_digit())
+    };
+
+    Parser::new_from_str(text)
+        .map_while(Result::ok)
+        .find_map(|(event, span)| match event {
+            Event::Scalar {
+                value,
+                style: ScalarStyle::Plain { .. },
+                tag: None,
+                ..
+            } if is_invalid_octal(&value) => Some(span.start.line()),
+            _ => None,
+        })
 }
 
 fn collect_objects(
@@ -205,6 +235,21 @@ mod tests {
         ] {
             let message = parse_manifest(text, false).unwrap_err().to_string();
             assert!(!message.contains("s3cret"), "{message}");
+        }
+    }
+
+    #[test]
+    fn refuses_a_number_that_is_neither_octal_nor_decimal() {
+        let parse = |value: &str| parse_manifest(&format!("a: {value}\n{OBJECT}"), false);
+        for value in ["08", "-019", "[1, 0900]"] {
+            let error = parse(value).unwrap_err().to_string();
+            assert!(
+                error.contains("line 1") && error.contains("quote it"),
+                "{error}"
+            );
+        }
+        for value in ["'08'", "!!str 08", "0.8", "80", "07", "08m"] {
+            assert!(parse(value).is_ok(), "{value}");
         }
     }
 

@@ -239,6 +239,14 @@ fn the_spec_contains_the_cluster_wide_keys() {
 }
 
 #[test]
+fn a_number_beyond_64_bits_keeps_its_text() {
+    for name in ["123456789012345678901234567890", "0x1234567890abcdef1234"] {
+        let text = format!("vip: fd00::10\nhosts: [{{host: {name}, role: server}}]");
+        assert_eq!(parse(&text).unwrap().hosts[0].host.as_str(), name);
+    }
+}
+
+#[test]
 fn accepts_a_minimal_config() {
     let cluster =
         parse("vip: fd00::10\nhosts: [{host: 12e4, role: server}, {host: 010, role: agent}]")

@@ -110,6 +110,14 @@ impl<'de> Visitor<'de> for RawVisitor {
         Ok(RawValue::Plain(v.to_string()))
     }
 
+    fn visit_i128<E>(self, v: i128) -> Result<RawValue, E> {
+        Ok(RawValue::Plain(v.to_string()))
+    }
+
+    fn visit_u128<E>(self, v: u128) -> Result<RawValue, E> {
+        Ok(RawValue::Plain(v.to_string()))
+    }
+
     fn visit_f64<E>(self, v: f64) -> Result<RawValue, E> {
         Ok(RawValue::Plain(v.to_string()))
     }
