@@ -115,7 +115,24 @@ fn expect_fallback(node: &Node<'_>, bad: &str) -> Result<()> {
     );
     ensure!(version(node.server, METAPACKAGE)? == "1 installed");
     ensure!(node.server.boot_id()? == server_boot);
-    Ok(())
+
+    withdraw(node, bad)
+}
+
+/// Removes the version `bad` from the server's repository, and lifts its ban. Otherwise, its failure
+/// would count as the first failure of the next scenario's kernel.
+fn withdraw(node: &Node<'_>, bad: &str) -> Result<()> {
+    node.server.sh(&format!(
+        "rm /srv/repo/{METAPACKAGE}_{bad}.deb; /root/release {METAPACKAGE} 1 true"
+    ))?;
+    node.updates(&["check"])?;
+    until("the server no longer lists the kernel", TIMEOUT, || {
+        let server = node.admin.update_of(node.server)?;
+        let available = server["status"]["packages"]["available"].to_string();
+        Ok((!available.contains(bad)).then_some(()))
+    })?;
+
+    node.unban(bad)
 }
 
 pub fn good_kernel_stays_the_default(node: &Node<'_>) -> Result<()> {
