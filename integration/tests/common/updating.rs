@@ -90,8 +90,7 @@ pub fn name(object: &Value) -> &str {
 pub fn is_ready(node: &Value) -> bool {
     node["status"]["conditions"]
         .as_array()
-        .map(Vec::as_slice)
-        .unwrap_or_default()
+        .map_or_default(Vec::as_slice)
         .iter()
         .any(|c| c["type"] == "Ready" && c["status"] == "True")
 }
@@ -319,8 +318,7 @@ impl<'a> Admin<'a> {
                 last = self.update_of(host)?;
                 let names: Vec<_> = last["status"]["packages"]["available"]
                     .as_array()
-                    .map(Vec::as_slice)
-                    .unwrap_or_default()
+                    .map_or_default(Vec::as_slice)
                     .iter()
                     .map(|a| text(&a["name"]))
                     .collect();

@@ -22,7 +22,7 @@ use crate::common::{self, Site, VIP, WAIT_TIMEOUT};
 use crate::{Nodes, sites};
 
 /// The timeout for updating all four nodes on a busy machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(720);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_mins(12);
 /// The longest permitted outage of the API address: twice the 3 s that VRRP needs with its default
 /// advertisement interval.
 const MAX_API_OUTAGE: Duration = Duration::from_secs(6);

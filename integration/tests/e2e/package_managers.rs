@@ -133,8 +133,7 @@ fn check_boot_space(tried: &ManagerClient<'_>) -> Result<()> {
     let message = tried
         .transaction(&[kernel])
         .err()
-        .map(|e| format!("{e:#}"))
-        .unwrap_or_default();
+        .map_or_default(|e| format!("{e:#}"));
     ensure!(
         message.contains("/boot") && message.contains("MiB"),
         "{message}"

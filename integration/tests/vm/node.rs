@@ -13,7 +13,7 @@ use crate::common::{Control, smartup_ok};
 /// The package that depends on the newest kernel.
 pub const METAPACKAGE: &str = "linux-image-cloud-amd64";
 /// The timeout for an update with two emulated boots on a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(1200);
+pub const TIMEOUT: Duration = Duration::from_mins(20);
 /// The delay between two requests to the API, which leaves the CPU to the emulation.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 

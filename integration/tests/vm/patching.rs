@@ -21,7 +21,7 @@ use crate::node::{self, TIMEOUT};
 /// The package of `bad-package.sh`.
 const BAD_PACKAGE: &str = "lab-netfilter";
 /// The timeout for the update and all its trials, each of which can reboot the VM twice.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(9000);
+const SEARCH_TIMEOUT: Duration = Duration::from_mins(150);
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs a shell script on the server of the cluster, and returns the standard output.
