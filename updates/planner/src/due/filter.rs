@@ -220,6 +220,14 @@ impl<'a> UpdateFilter<'a> {
         rules
     }
 
+    /// Returns the rules for a trial, which may install suspect versions. Such a version has no canary to
+    /// wait for, because no other node may boot it.
+    pub(crate) fn without_suspects(mut self) -> Self {
+        self.canary_holds
+            .retain(|_, hold| *hold != Permission::Suspect);
+        self
+    }
+
     pub(crate) fn recalls(&self, node: &NodeInput<'_>) -> &[Recall<'a>] {
         self.recalls.get(node.name()).map_or(&[], Vec::as_slice)
     }

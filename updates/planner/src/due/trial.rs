@@ -40,7 +40,7 @@ pub(crate) fn due_trial(
             if node.name() == case.failure.period.node && !case.failure.period.inherited {
                 return Some(trial);
             }
-            due_part(trial, case, &due_packages(node, diagnosis, input, rules))
+            due_part(trial, &due_packages(node, diagnosis, input, rules))
         })
 }
 
@@ -96,15 +96,15 @@ fn next_trial(
     })
 }
 
-/// Returns the part of `trial` that a node without the failure may run, if `due` has its due packages.
-fn due_part(mut trial: DueTrial, case: &Case, due: &[PackageId]) -> Option<DueTrial> {
-    let count = trial.packages.len();
-    trial.packages.retain(|package| due.contains(package));
+/// Returns the part of `trial` that a node without the failure may run, if `due` has its due packages. A
+/// security fix must not wait for the delay of an ordinary update in the same trial.
+fn due_part(mut trial: DueTrial, due: &[PackageId]) -> Option<DueTrial> {
+    if trial.packages.is_empty() {
+        return Some(trial);
+    }
 
-    // The fixes behind a `Broken` node have waited for a week, and must not wait for an ordinary update too.
-    let may_be_partial =
-        case.failure.aftermath == Aftermath::NodeBroken && !trial.packages.is_empty();
-    (trial.packages.len() == count || may_be_partial).then_some(trial)
+    trial.packages.retain(|package| due.contains(package));
+    (!trial.packages.is_empty()).then_some(trial)
 }
 
 /// Returns the packages that the stage delays and the approvals allow on `node`, including suspect ones.
@@ -114,11 +114,7 @@ fn due_packages(
     input: &PlanInput<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Vec<PackageId> {
-    let without_suspects = Diagnosis {
-        bans: diagnosis.bans.clone(),
-        ..Diagnosis::default()
-    };
-    let rules = UpdateFilter::new(rules.spec, input, &without_suspects, rules.now);
+    let rules = UpdateFilter::new(rules.spec, input, diagnosis, rules.now).without_suspects();
 
     node.status()
         .into_iter()
