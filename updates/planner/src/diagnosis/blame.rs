@@ -88,7 +88,7 @@ pub(crate) struct Case {
     pub(crate) needs_restart: bool,
     /// True if the node checks have passed with the versions, until the node has served again.
     pub(crate) needs_load: bool,
-    /// True if the first failure was that of an earlier version.
+    /// True if an earlier version has had the same failure.
     pub(crate) is_successor: bool,
     /// The longest time that the fault has needed to appear in a watch. A trial then continues as a watch.
     pub(crate) time_to_fail: Option<SignedDuration>,
@@ -265,6 +265,16 @@ impl Failures {
             .iter()
             .filter(|other| !other.versions.is_disjoint(&versions))
             .collect();
+
+        // The failure of a predecessor is evidence only for the same failure.
+        let mut evidence = related.clone();
+        evidence.retain(|other| !other.period.inherited || other.has_symptom_of(failure));
+
+        // After a failed node check, the trials drain the node.
+        let had_drained_trial = related
+            .iter()
+            .any(|other| other.period.result.failed_before_uncordon());
+
         let symptom = related
             .iter()
             .rfind(|other| other.aftermath != Aftermath::InstallFailed);
@@ -277,7 +287,7 @@ impl Failures {
                 })
                 .filter_map(|other| reading::time_to_fail(&other.period))
                 .max(),
-            ruling: ruling(failure, &candidates, &related, |version| {
+            ruling: ruling(failure, &candidates, &evidence, |version| {
                 self.latest.contains_key(version)
             }),
             failed_nodes: related
@@ -288,12 +298,12 @@ impl Failures {
             needs_boot: symptom.is_some_and(|other| other.period.booted),
             needs_restart: related.iter().any(|other| {
                 other.period.result == PeriodResult::ApplicationFailed
-                    && software::needs_drain(&other.period)
+                    && (had_drained_trial || software::needs_drain(&other.period))
             }),
             needs_load: related
                 .iter()
                 .any(|other| other.period.result.failed_after_uncordon()),
-            is_successor: related.iter().any(|other| other.period.inherited),
+            is_successor: evidence.iter().any(|other| other.period.inherited),
             failure: failure.clone(),
             versions,
             candidates,

@@ -72,6 +72,12 @@ impl Failure {
             && self.cause.check.is_none()
     }
 
+    /// Returns true if the same check has failed as in `other`, or if any workload has failed in both.
+    pub(super) fn has_symptom_of(&self, other: &Self) -> bool {
+        self.cause.check == other.cause.check
+            || self.period.result.is_workload_failure() && other.period.result.is_workload_failure()
+    }
+
     /// Returns the time from which an installation is a trial. An ordinary installation can start at
     /// the moment of a late failure, but the trials of that failure follow its rollback.
     pub(super) fn earliest_trial(&self) -> Timestamp {
