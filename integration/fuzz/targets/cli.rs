@@ -9,7 +9,7 @@ use cluster::drill::outage::{
 use cluster::hosts::clock::ClockOffset;
 use cluster::kubeconfig::{AdminAccess, EntryName, MergeChange, merge_kubeconfig};
 use config::ApiHost;
-use fuzz::split_input;
+use integration_fuzz::split_input;
 use libfuzzer_sys::{Corpus, fuzz_target};
 
 const URL: &str = "https://10.0.0.10:9443";

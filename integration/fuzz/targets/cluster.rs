@@ -9,7 +9,7 @@ use config::{
     K3sVersion, LabelKey, LabelValue, NodeName, PortSpec, PreflightCheck, RegistriesConfig,
     ReleaseReference, Role, SshDestination, SshHost, SshUser, Taint, TcpPort, Timeout, Vip,
 };
-use fuzz::{round_trip, split_input};
+use integration_fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
 
 fuzz_target!(|data: &[u8]| -> Corpus {

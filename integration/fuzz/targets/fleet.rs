@@ -5,7 +5,7 @@
 use std::fmt::Debug;
 
 use config::Role;
-use fuzz::split_input;
+use integration_fuzz::split_input;
 use libfuzzer_sys::{Corpus, fuzz_target};
 use remote::orchestrator::{HostOrder, ListedHost, Orchestrator};
 use remote::protocol::{FromNode, ToNode, WireSecret};

@@ -5,10 +5,10 @@
 use std::fmt::Debug;
 
 use config::{AgeRecipient, JoinToken, Role};
-use fuzz::split_input;
 use host::Membership;
 use host::age::{self, AgeIdentity};
 use host::operator_install::OperatorManifest;
+use integration_fuzz::split_input;
 use k3s::restore::RestoreMarker;
 use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};
@@ -50,7 +50,7 @@ fn age_file(file: &[u8]) {
     let _ = age::decrypt(&decoded.unwrap_or_else(|| file.to_vec()), &identities);
     if let Ok(text) = std::str::from_utf8(file) {
         let _ = AgeIdentity::parse_all(text);
-        fuzz::round_trip::<AgeRecipient>(text);
+        integration_fuzz::round_trip::<AgeRecipient>(text);
     }
 }
 

@@ -11,7 +11,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fuzz::{round_trip, split_input};
+use integration_fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
 use serde_json::json;
 use system::{CommandOutput, Commands, Machine};

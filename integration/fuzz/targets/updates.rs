@@ -8,7 +8,7 @@ mod notify_url;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use fuzz::{round_trip, split_input};
+use integration_fuzz::{round_trip, split_input};
 use jiff::{SignedDuration, Timestamp};
 use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};
@@ -222,6 +222,8 @@ fn plan(update: &NodeUpdate) {
     let node = |name, server| NodeInput {
         baseline: None,
         health: None,
+        moves: None,
+        sample: None,
         node: StatusInput {
             name,
             labels: &labels,
