@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use cluster::console::ProgressOptions;
 use cluster::hosts::local::LocalHost;
-use k3s::{K3sHost, NetworkConnector};
+use k3s::K3sHost;
+use kubernetes::NetworkConnector;
 use system::{Machine, Result, RunMode};
 
 use crate::output::Terminal;

@@ -12,13 +12,14 @@ use crate::output::{LogWriter, PlainLogFormat};
 
 /// The prefixes of the log targets of smartup's own code, one for each top-level directory. A
 /// prefix also matches the crates in the subdirectories, such as `updates_planner`.
-const CRATES: [&str; 11] = [
+const CRATES: [&str; 12] = [
     "cluster",
     "config",
     "firewall",
     "host",
     "k3s",
     "keepalived",
+    "kubernetes",
     "remote",
     "smartup",
     "system",

@@ -30,7 +30,7 @@ fn main() -> ExitCode {
     if let Err(e) = logging::init_logging(&cli) {
         return exit::report_error(&e);
     }
-    k3s::install_tls_provider();
+    kubernetes::install_tls_provider();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cli.worker_threads())
         .enable_all()

@@ -21,7 +21,7 @@ async fn config_maps(k3s: &K3sHost) -> Result<Api<ConfigMap>> {
 }
 
 fn api_error(action: &str, e: &kube::Error) -> Error {
-    let reason = k3s::describe_api_error(e);
+    let reason = kubernetes::describe_api_error(e);
     Error::failed(format!(
         "cannot {action} ConfigMap {NAMESPACE}/{NAME}: {reason}"
     ))

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use config::Role;
-use k3s::{ClusterLease, K3sHost, LeaseHolder, Quorum};
+use k3s::K3sHost;
 use kube::Client;
+use kubernetes::{ClusterLease, LeaseHolder, Quorum};
 use system::{Context as _, Error, ErrorReason, Host, HostFacts, Result, Waiter};
 
 use crate::health;
@@ -174,7 +175,7 @@ async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<
         return Ok(());
     }
 
-    let nodes = k3s::list_nodes(client).await?;
+    let nodes = kubernetes::list_nodes(client).await?;
     let server = nodes.iter().find(|n| {
         n.role == Role::Server && Some(n.name.as_str()) != except && updating.contains(&n.name)
     });
@@ -196,7 +197,7 @@ async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<
 
 /// Returns the error for a failed query of the nodes that are being updated.
 fn unknown_updates_error(error: &kube::Error) -> Error {
-    k3s::api_failure("cannot determine which nodes are being updated", error)
+    kubernetes::api_failure("cannot determine which nodes are being updated", error)
         .hint("run `smartup status --local` on a server to check the API")
 }
 

@@ -17,7 +17,6 @@ pub mod job;
 mod lock;
 pub mod manifests;
 mod membership;
-mod object_client;
 pub mod operator_image;
 pub mod operator_install;
 pub mod payload;

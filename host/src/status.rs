@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use config::Role;
 use firewall::RuleState;
-use k3s::{K3sHost, NodeInfo};
+use k3s::K3sHost;
+use kubernetes::NodeInfo;
 use remote::apply_status::ApplyStatus;
 use remote::protocol::VrrpWire;
 use serde::{Deserialize, Serialize};
@@ -32,7 +33,7 @@ pub struct StatusReport {
     /// The states of the etcd members, or the reason why the states are unknown. `None` on a server
     /// whose datastore is SQLite.
     #[serde(skip_serializing_if = "Option::is_none")]
-    etcd: Option<MaybeKnown<Vec<k3s::MemberState>>>,
+    etcd: Option<MaybeKnown<Vec<kubernetes::MemberState>>>,
     /// The status of the last config change that `apply --watch` handled. `None` on an agent node,
     /// or if `apply --watch` is not in use.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,7 +72,7 @@ impl ApiReport {
     /// # Errors
     /// Fails if the Nodes cannot be listed.
     pub async fn read(client: &kube::Client, now: jiff::Timestamp) -> Result<Self> {
-        let nodes = k3s::list_nodes(client).await?;
+        let nodes = kubernetes::list_nodes(client).await?;
         let updates = read_overview(client, now).await;
         Ok(Self {
             nodes,
@@ -185,7 +186,7 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
     let uses_sqlite = k3s.uses_sqlite()?;
 
     let (nodes, api, etcd, apply, updates, firewall, holder) = tokio::join!(
-        async { k3s::list_nodes(&k3s::api_client(k3s, kubeconfig, None).await?).await },
+        async { kubernetes::list_nodes(&k3s::api_client(k3s, kubeconfig, None).await?).await },
         k3s::check_api(k3s, kubeconfig, &url),
         async {
             match membership.role {
@@ -428,13 +429,13 @@ fn format_nodes(nodes: &[NodeInfo]) -> String {
 
 fn node_row(n: &NodeInfo) -> Vec<String> {
     let ready = match (n.ready, n.cordoned) {
-        (k3s::Readiness::Ready, false) => "Ready".to_owned(),
-        (k3s::Readiness::Ready, true) => "Ready,SchedulingDisabled".to_owned(),
-        (k3s::Readiness::NotReady, _) => format!(
+        (kubernetes::Readiness::Ready, false) => "Ready".to_owned(),
+        (kubernetes::Readiness::Ready, true) => "Ready,SchedulingDisabled".to_owned(),
+        (kubernetes::Readiness::NotReady, _) => format!(
             "NotReady: {}",
             n.reason.as_deref().unwrap_or("no reason reported")
         ),
-        (k3s::Readiness::Unknown, _) => {
+        (kubernetes::Readiness::Unknown, _) => {
             "Unknown: the kubelet is not posting node status".to_owned()
         }
     };

@@ -2,6 +2,7 @@
 //! and administrators.
 
 use config::{K3sVersion, Role};
+use kubernetes::{Member, MemberHealth, MemberState, etcd_proto as proto};
 use prost::Message as _;
 use system::OptionSyntax;
 
@@ -11,11 +12,10 @@ use crate::etcd::shared_files;
 use crate::install::{binary, unit};
 use crate::removal::packet_filter;
 use crate::service::crash_loop;
-use crate::transport::proto;
 use crate::upgrade::skew::{
     RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join,
 };
-use crate::{ClusterNetwork, EnvFile, K3sFlags, Member, MemberHealth, MemberState, diagnose_log};
+use crate::{ClusterNetwork, EnvFile, K3sFlags, diagnose_log};
 
 /// Checks that k3s flags survive formatting and parsing, and that merging is idempotent. Skips
 /// input with NUL bytes, which an environment variable cannot contain.
@@ -117,7 +117,7 @@ pub fn read_etcd_response(bytes: &[u8]) {
         return;
     };
     for member in list.members.into_iter().map(Member::from) {
-        let result = health.clone().map_err(|e| crate::EtcdError::Unusable {
+        let result = health.clone().map_err(|e| kubernetes::EtcdError::Unusable {
             path: "answer".into(),
             reason: e.to_string(),
         });

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use config::{ApiAddress, JoinToken, Role, TcpPort};
+use kubernetes::http_client::{Destination, HttpError, HttpRequest, ServerTrust};
 use reqwest::{Certificate, StatusCode};
 use serde::Deserialize;
 use system::{Context as _, Error, Result};
 
 use crate::etcd::shared_files::{SharedFiles, parse_secrets};
-use crate::transport::http_client::{Destination, HttpError, HttpRequest, ServerTrust};
 use crate::{ClusterNetwork, ClusterSettings, K3sHost};
 
 /// The API address, the port and the token of the cluster that a host is about to join.
@@ -405,7 +405,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_ca_certificate_indicates_a_k3s_server() {
-        crate::install_tls_provider();
+        kubernetes::install_tls_provider();
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\n-----BEGIN CERTIFICATE-----\n", true),
             ("HTTP/1.1 200 OK\r\n\r\n<html>", false),

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use config::{NodeName, Role};
+use kubernetes::http_client::HttpProxy;
+use kubernetes::{Connector, NetworkConnector};
 use system::{Error, HostOption, Machine, OptionSyntax, Result};
 
 use crate::fixed_paths::DEFAULT_BINARY;
-use crate::transport::http_client::HttpProxy;
-use crate::{Connector, EffectiveSettings, Installation, NetworkConnector, Origin};
+use crate::{EffectiveSettings, Installation, Origin};
 
 /// A machine, its k3s installation, and its connections to the cluster. The value is immutable and
 /// cheap to clone. A setup derives a second value for the planned installation.

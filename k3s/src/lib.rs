@@ -3,6 +3,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod api;
 mod config;
 mod config_plan;
 mod etcd;
@@ -16,16 +17,23 @@ mod installation;
 mod join_target;
 mod k3s_host;
 mod kept_settings;
-mod kubernetes;
 pub mod paths;
 mod removal;
 pub mod restore;
 mod secrets;
 mod service;
 mod settings;
-mod transport;
 mod upgrade;
 
+pub use api::api_certificate::serves_address;
+pub use api::client::{ClusterApi, api_client, check_api};
+pub use api::delete_node::{
+    NodeDeletion, delete_node, delete_node_password, delete_node_with_password,
+};
+pub use api::joining_servers::{admit_servers, watch_joining_servers};
+pub use api::node_addresses::{list_node_addresses, node_addresses, watch_nodes};
+pub use api::node_settings::reported_settings;
+pub use api::probe::ApiProbe;
 pub use config::cluster_network::ClusterNetwork;
 pub use config::cluster_settings::{ClusterSettings, SettingDifference};
 pub use config::env_file::{AGENT_TOKEN, EnvFile};
@@ -34,8 +42,7 @@ pub use config::{EffectiveSettings, SettingSource, SettingSources, read_drop_in}
 pub use config_plan::role_flags::{check_agent_files, flags_of_the_other_role, unknown_flags};
 pub use config_plan::{configured_node_ips, planned_installation};
 pub use etcd::client::{
-    CLIENT_PORT as ETCD_CLIENT_PORT, EtcdClient, EtcdError, Member, MemberHealth, MemberId,
-    MemberRemoval, MemberState, etcd_members, etcd_members_for_display, etcd_members_via,
+    etcd_members, etcd_members_for_display, etcd_members_via, local_etcd_client,
 };
 pub use etcd::local_member::{
     may_depart, may_restart_local_member, may_stop_here, quorum_needing_local_member,
@@ -64,36 +71,7 @@ pub use install::steps::{K3sSteps, plan};
 pub use installation::{DropIn, Installation, Origin};
 pub use join_target::{JoinResponse, JoinTarget, published_ca};
 pub use k3s_host::{K3sHost, effective_settings, host_binary};
-pub use k3s_safety::quorum::Quorum;
 pub use kept_settings::KeptSetting;
-pub use kubernetes::api_certificate::serves_address;
-pub use kubernetes::api_error::{api_failure, describe_api_error, is_transient};
-pub use kubernetes::client::{ClusterApi, api_client, check_api};
-pub use kubernetes::delete_node::{
-    NodeDeletion, delete_node, delete_node_password, delete_node_with_password,
-};
-pub use kubernetes::drain::{
-    ABANDONED_POD_INTERVAL, ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DeploymentName,
-    DrainFailure, DrainForecast, DrainObstacles, DrainOptions, DrainProgress, DrainResult,
-    DrainRules, DrainSession, EvictionGate, Outage, OutageEnd, PodName, Rejection, ReleasedPods,
-    Relief, SkipReason, SurgeStep, Surges, check_replacements, controller_of, cordon_node,
-    denied_replacements, drain_node, exclusive_claim, find_kept_pods, find_obstacles, fits_node,
-    forecast_drains, forecast_outages, has_budget, is_cordoned_for, is_pod_finished, is_probe_pod,
-    loses_data, may_move_to, may_run_on, parse_quantity, pod_ready_condition, pod_reports_ready,
-    preview_drain, request_eviction, restore_abandoned_pods, restore_pods, uncordon_during_surge,
-    uncordon_for,
-};
-pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};
-pub use kubernetes::kured::{Kured, find_kured};
-pub use kubernetes::lease::{ClusterLease, LeaseHolder, OperationWatch};
-pub use kubernetes::node_addresses::{list_node_addresses, node_addresses, watch_nodes};
-pub use kubernetes::node_attributes::{changes_of_a_new_node, set_attributes};
-pub use kubernetes::node_info::{NodeInfo, Readiness, list_nodes};
-pub use kubernetes::node_patch::patch_node;
-pub use kubernetes::node_settings::reported_settings;
-pub use kubernetes::pods::{list_pods, select_pods, summarize_pods};
-pub use kubernetes::probe::ApiProbe;
-pub use kubernetes::volumes::volumes_on;
 pub use removal::credentials::{erase_credentials, known_tokens, stop_all_units};
 pub use removal::handover::Handover;
 pub use removal::mounts::{check_identity_storage, check_reset_storage};
@@ -112,23 +90,10 @@ pub use service::restart::{config_rollback_plans, outage_restart_plan, restart_p
 pub use settings::cni::installed_cni;
 pub use settings::desired::K3sSettings;
 pub use settings::node_address::check_own_addresses;
-pub use tower::BoxError;
-pub use transport::connector::{
-    ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,
-};
-pub use transport::etcd_endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
-pub use transport::http_client;
-pub use transport::kube_client::{
-    ApiService, client_builder, client_with_connector, keepalive_client_builder,
-};
-pub use transport::proto as etcd_proto;
-pub use transport::tls::{install_tls_provider, tls_provider};
 pub use upgrade::host_upgrade::{
     K3sUpgrade, check_join_version, check_version_unchanged, retry_request, version_to_upgrade,
 };
 pub use upgrade::path::{UpgradeLeg, plan_upgrade_path};
 pub use upgrade::release_channels::ReleaseChannels;
 pub use upgrade::skew::RunningNode;
-pub use upgrade::supported::{
-    OLDEST_FOR_OPERATOR, check_version_supported, require_operator_support,
-};
+pub use upgrade::supported::check_version_supported;

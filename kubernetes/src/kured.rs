@@ -128,7 +128,7 @@ fn has_blocking_selector(set: &DaemonSet) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

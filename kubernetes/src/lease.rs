@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::kubernetes::api_error::{describe_api_error, is_transient};
+use crate::api_error::{describe_api_error, is_transient};
 
 /// The time for which a Lease stays valid after its last observed change. The value is the default
 /// of leader election in client-go, and exceeds the API downtime during a VIP failover.
@@ -162,7 +162,7 @@ fn acquired_lease(existing: Option<Lease>, key: &LeaseKey, holder: &str, now: Ti
         reason = "the timestamps do not affect the expiry"
     )
 )]
-pub(super) fn displayed_time() -> Timestamp {
+pub fn displayed_time() -> Timestamp {
     Timestamp::now()
 }
 

@@ -156,9 +156,9 @@ impl PageSplitter {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
     use k8s_openapi::api::core::v1::Pod;
     use kube::ResourceExt as _;
+    use kubernetes_fake_api::FakeApi;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 

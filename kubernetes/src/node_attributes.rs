@@ -9,7 +9,7 @@ use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value, json};
 use system::{Error, Result};
 
-use crate::kubernetes::node_patch::patch_node;
+use crate::node_patch::patch_node;
 
 /// The Node annotation that records the labels and taints that came from cluster.yaml, as a
 /// [`NodeAttributes`] in JSON. Only the recorded labels and taints are removed from the Node when
@@ -205,7 +205,7 @@ fn has_taint(node: &Node, taint: &Taint) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
 
     use super::*;
 

@@ -7,8 +7,8 @@ use kube::api::{Api, ListParams};
 use serde::{Deserialize, Serialize};
 use system::Result;
 
-use crate::kubernetes::api_error::api_failure;
-use crate::kubernetes::node_attributes::MANAGED_ATTRIBUTES_ANNOTATION;
+use crate::api_error::api_failure;
+use crate::node_attributes::MANAGED_ATTRIBUTES_ANNOTATION;
 
 /// Parts of the kubelet's message for a container runtime that has no CNI configuration.
 const MISSING_CNI: [&str; 2] = ["NetworkPluginNotReady", "cni plugin not initialized"];

@@ -8,7 +8,7 @@ use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Value, json};
 use system::{Error, Result, RetryPolicy};
 
-use crate::kubernetes::api_error::{describe_api_error, is_transient};
+use crate::api_error::{describe_api_error, is_transient};
 
 /// The maximum number of retries of a Node patch after a write conflict or a transient API error.
 const MAX_RETRIES: u32 = 10;

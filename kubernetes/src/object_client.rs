@@ -16,7 +16,7 @@ use serde::Serialize;
 type ServedKinds = HashMap<GroupVersionKind, (ApiResource, Scope)>;
 
 /// A client for objects of any kind. The caller decides whether to retry a failed request.
-pub(crate) struct ObjectClient {
+pub struct ObjectClient {
     client: Client,
     field_manager: &'static str,
     /// The kinds that have been discovered. A missing kind is not cached, because a CRD can add the
@@ -25,7 +25,7 @@ pub(crate) struct ObjectClient {
 }
 
 impl ObjectClient {
-    pub(crate) fn new(client: Client, field_manager: &'static str) -> Self {
+    pub fn new(client: Client, field_manager: &'static str) -> Self {
         Self {
             client,
             field_manager,
@@ -39,7 +39,7 @@ impl ObjectClient {
 
     /// Returns the API resource and the scope of a kind, or `None` if the API does not serve the
     /// kind.
-    pub(crate) async fn served_kind(
+    pub async fn served_kind(
         &self,
         gvk: &GroupVersionKind,
     ) -> kube::Result<Option<(ApiResource, Scope)>> {
@@ -56,7 +56,7 @@ impl ObjectClient {
 
     /// Returns the API for a kind in a namespace, or `None` if the API does not serve the kind. As
     /// in kubectl, the namespace defaults to `default`, and a cluster-scoped kind ignores it.
-    pub(crate) async fn api(
+    pub async fn api(
         &self,
         gvk: &GroupVersionKind,
         namespace: Option<&str>,
@@ -76,7 +76,7 @@ impl ObjectClient {
 
     /// Applies `content` with a forced server-side apply, and returns the resulting object.
     /// Overwrites the fields in `content` even if another field manager owns them.
-    pub(crate) async fn apply(
+    pub async fn apply(
         &self,
         api: &Api<DynamicObject>,
         name: &str,
@@ -90,7 +90,7 @@ impl ObjectClient {
 }
 
 /// Deletes an object. Returns false if the object does not exist.
-pub(crate) async fn delete_if_present(
+pub async fn delete_if_present(
     api: &Api<DynamicObject>,
     name: &str,
     params: &DeleteParams,

@@ -148,7 +148,7 @@ fn too_large(pod: &Pod) -> kube::Error {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::Value;
 
     use super::*;

@@ -7,7 +7,7 @@ use kube::Client;
 use kube::api::{Api, ListParams};
 use system::{Error, Result};
 
-use crate::kubernetes::api_error::describe_api_error;
+use crate::api_error::describe_api_error;
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// The path of the node name field, which is the only field that `matchFields` of a node selector

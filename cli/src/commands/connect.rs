@@ -72,7 +72,7 @@ impl ConnectArgs {
     pub fn load_hosts(&self, file: &Path, keep: bool) -> Result<RemoteHosts> {
         let options = ConnectOptions {
             transport: self.transport()?,
-            connector: Arc::new(k3s::NetworkConnector),
+            connector: Arc::new(kubernetes::NetworkConnector),
             workstation: system::Machine::local(),
             parallel: self.parallel(),
             mode: if keep {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use k3s::NodeInfo;
+use kubernetes::NodeInfo;
 use remote::apply::HostActivity;
 use remote::orchestrator::Orchestrator;
 use system::{Result, RunEvent};

@@ -130,7 +130,12 @@ async fn compare_attributes(remote: &RemoteHosts, targets: &[AttributeTarget]) -
     let mut changes: Changes = targets
         .iter()
         .filter(|t| !t.is_existing)
-        .map(|t| (t.node.clone(), k3s::changes_of_a_new_node(&t.attributes)))
+        .map(|t| {
+            (
+                t.node.clone(),
+                kubernetes::changes_of_a_new_node(&t.attributes),
+            )
+        })
         .collect();
     if targets.iter().any(|t| t.is_existing) {
         changes.extend(

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use k3s::Quorum;
+use kubernetes::Quorum;
 use remote::drill::{ClusterSurvey, HostHealth};
 use system::{Error, Result};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use config::{HostSpec, NodeName};
 use host::job::cluster::ListNodes;
 use host::job::host::{GetHostInfo, HostInfo};
-use k3s::NodeInfo;
+use kubernetes::NodeInfo;
 use system::{Error, ErrorReason, Result};
 use tokio::time::Instant;
 

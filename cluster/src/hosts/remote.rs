@@ -7,7 +7,7 @@ use std::sync::Arc;
 use config::file::{ClusterSpec, HostSpec};
 use config::{AuthPass, HostOptions, JoinToken, K3sSource, SecretText};
 use host::snapshot::store::OpenStore;
-use k3s::http_client::HttpProxy;
+use kubernetes::http_client::HttpProxy;
 use remote::orchestrator::ListedHost;
 use remote::protocol::WireSecret;
 use remote::transport::JobTransport;
@@ -25,7 +25,7 @@ pub const UNREACHABLE_HINT: &str = "check that the servers are running and reach
 pub struct ConnectOptions {
     pub transport: Arc<dyn JobTransport>,
     /// The connector for direct connections from the workstation to the Kubernetes API.
-    pub connector: Arc<dyn k3s::Connector>,
+    pub connector: Arc<dyn kubernetes::Connector>,
     pub workstation: system::Machine,
     /// The maximum number of hosts that are processed concurrently.
     pub parallel: usize,
@@ -50,7 +50,7 @@ pub struct RemoteHosts {
     /// The server token, for the server that initializes the cluster.
     pub token: Option<WireSecret>,
     /// The connector for direct connections from the workstation to the Kubernetes API.
-    pub connector: Arc<dyn k3s::Connector>,
+    pub connector: Arc<dyn kubernetes::Connector>,
     pub workstation: system::Machine,
     pub(super) auth_pass: Option<WireSecret>,
     runner: JobRunner,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use config::{HostSpec, NodeName, Role, SshHost};
 use host::job::removal::ForecastRemovals;
 use host::removal::node::RemovalOptions;
-use k3s::NodeInfo;
+use kubernetes::NodeInfo;
 use remote::apply::HostActivity;
 use remote::orchestrator::{HostId, HostOutcome, ListedHost, Orchestrator};
 use remote::protocol::ClusterNode;

@@ -6,8 +6,8 @@ use std::fmt;
 use config::{NodeName, Role};
 use host::snapshot::{FoundSnapshot, RestoreState};
 use jiff::Timestamp;
-use k3s::Quorum;
 use k3s::restore::RestoreStage;
+use kubernetes::Quorum;
 use system::{Error, ErrorReason, Result};
 
 use crate::hosts::remote::UNREACHABLE_HINT;

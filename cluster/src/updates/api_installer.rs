@@ -145,7 +145,7 @@ impl<'a> ApiInstaller<'a> {
 pub async fn read_operator(client: &Client) -> Result<InstalledOperator> {
     InstalledOperator::read(client)
         .await
-        .map_err(|e| k3s::api_failure("cannot read the operator's version", &e))
+        .map_err(|e| kubernetes::api_failure("cannot read the operator's version", &e))
 }
 
 /// Adds an image in a registry to a `request` that names no image, if the cluster can use one.

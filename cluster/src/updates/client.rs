@@ -8,7 +8,6 @@ use host::Membership;
 use host::job::cluster::GetServerKubeconfig;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
-use k3s::ApiService;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{
@@ -19,6 +18,7 @@ use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ClientBuilder};
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::{Client, Config, ResourceExt as _};
+use kubernetes::ApiService;
 use remote::ssh::{self, SshTunnel};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -201,7 +201,7 @@ impl ApiRoute {
         let kubeconfig = fetch_admin_access(remote).await?.0.expose()?;
         remote
             .connector
-            .kubernetes(&kubeconfig, None, k3s::ApiUsage::Requests)
+            .kubernetes(&kubeconfig, None, kubernetes::ApiUsage::Requests)
             .await
             .map_err(|e| Error::failed(format!("cannot use the server's kubeconfig: {e}")))
     }
@@ -275,7 +275,7 @@ impl ApiRoute {
         // kube fills this field from `$HTTPS_PROXY`, which is meant for downloads.
         self.config.proxy_url = None;
         match self.transport {
-            Transport::Direct => k3s::client_builder(self.config),
+            Transport::Direct => kubernetes::client_builder(self.config),
             Transport::Ssh(tunnel) => tunnelled_client(&self.config, tunnel),
             Transport::Proxy(proxy) => proxy.client(&self.config),
         }
@@ -515,8 +515,8 @@ pub fn api_error(context: impl Into<String>, error: kube::Error) -> Error {
             }
         }
         e => {
-            let error = Error::failed(format!("{context}: {}", k3s::describe_api_error(&e)));
-            if k3s::is_transient(&e) {
+            let error = Error::failed(format!("{context}: {}", kubernetes::describe_api_error(&e)));
+            if kubernetes::is_transient(&e) {
                 error.hint("run `smartup status --local` on a server to check the Kubernetes API")
             } else {
                 error
@@ -565,7 +565,7 @@ mod tests {
     }
 
     async fn route_through(proxy: &str) -> Result<ApiRoute> {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let file = tempfile::NamedTempFile::new().unwrap();
         let cluster = format!("server: 'http://api.invalid:6443', proxy-url: '{proxy}'");
         write_kubeconfig(file.path(), "test", "test", &cluster);
@@ -645,7 +645,7 @@ mod tests {
 
     #[tokio::test]
     async fn reports_an_unreachable_api_with_a_hint() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
         not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = not_listening.local_addr().unwrap();
@@ -669,7 +669,7 @@ mod tests {
     #[tokio::test]
     async fn only_smartups_operator_is_accepted() {
         let check = async |version: Option<&'static str>, kind: &'static str| {
-            let api = k3s_fake_api::FakeApi::default();
+            let api = kubernetes_fake_api::FakeApi::default();
             api.on(move |_, request| {
                 let group = version.map(|version| {
                     let served = json!({ "groupVersion": format!("{GROUP}/{version}"), "version": version });

@@ -55,7 +55,7 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     );
     if !drained.is_empty() {
         let rules = drain_rules(&sources.spec.drain, &clock);
-        shown.outages = Box::pin(k3s::forecast_outages(&client, &rules, &drained))
+        shown.outages = Box::pin(kubernetes::forecast_outages(&client, &rules, &drained))
             .await
             .map_err(|e| api_error("cannot check which applications would be down", e))?;
     }
@@ -204,7 +204,7 @@ fn simulated_node(node: &Node, update: Option<NodeUpdate>, now: Timestamp) -> Si
             .filter(|c| c.status != "True")
             .and_then(|c| Some(c.last_transition_time.as_ref()?.0.min(now))),
         server: Role::of_node(node.labels()) == Role::Server,
-        cordon: NodeCordon::of(unschedulable, node.annotations().get(k3s::CORDON)),
+        cordon: NodeCordon::of(unschedulable, node.annotations().get(kubernetes::CORDON)),
         run_requested: node
             .annotations()
             .get(names::RUN_ANNOTATION)
@@ -231,7 +231,7 @@ pub struct ShownPlan {
     blockers: Vec<Blocker>,
     /// The applications that are down if their node is drained, according to the current place of their pods.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    outages: Vec<k3s::Outage>,
+    outages: Vec<kubernetes::Outage>,
     /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,

@@ -1,7 +1,7 @@
 //! Shows what the drain of each node would meet in a cluster without the operator.
 
-use k3s::DrainForecast;
 use kube::Client;
+use kubernetes::DrainForecast;
 use serde::Serialize;
 use system::{Clock, Result};
 use updates_api::api::UpdateManagerSpec;
@@ -23,7 +23,7 @@ pub async fn check_readiness(client: &Client) -> Result<DrainReadiness> {
     let rules = drain_rules(&UpdateManagerSpec::default().drain, &Clock::default());
     let context = "cannot check the drains of the nodes";
 
-    match Box::pin(k3s::forecast_drains(client, &rules)).await {
+    match Box::pin(kubernetes::forecast_drains(client, &rules)).await {
         Ok(drains) => Ok(DrainReadiness { drains }),
         Err(e) if matches!(&e, kube::Error::Api(status) if status.code == 403) => {
             Err(api_error(context, e).hint(
@@ -51,7 +51,7 @@ pub fn format_readiness(readiness: &DrainReadiness) -> String {
     paragraphs.extend(drains.iter().map(format_node));
 
     if drains.iter().any(|drain| drain.admission_unchecked) {
-        paragraphs.push(format!("Warning: {}.", k3s::ADMISSION_UNCHECKED));
+        paragraphs.push(format!("Warning: {}.", kubernetes::ADMISSION_UNCHECKED));
     }
     paragraphs.join("\n\n")
 }
@@ -74,7 +74,7 @@ fn format_node(drain: &DrainForecast) -> String {
 
 #[cfg(test)]
 mod tests {
-    use k3s::{Outage, OutageEnd};
+    use kubernetes::{Outage, OutageEnd};
 
     use super::*;
 

@@ -140,7 +140,7 @@ fn describe_watch_error(error: &watcher::Error) -> String {
     match error {
         watcher::Error::InitialListFailed(e)
         | watcher::Error::WatchStartFailed(e)
-        | watcher::Error::WatchFailed(e) => k3s::describe_api_error(e),
+        | watcher::Error::WatchFailed(e) => kubernetes::describe_api_error(e),
         other => other.to_string(),
     }
 }

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use host::UPGRADE_CORDON_REASON;
 use jiff::{SignedDuration, Timestamp};
-use k3s::{DrainOptions, DrainRules};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, CustomResourceExt as _, Resource as _, ResourceExt as _};
+use kubernetes::{DrainOptions, DrainRules};
 use serde::{Deserialize, Serialize};
 use system::{Context as _, Error, Result, RetryPolicy, RunEvent};
 use tokio::time::{Instant, sleep};
@@ -199,12 +199,18 @@ impl UpgradeGate {
                 message: message.to_owned(),
             });
         };
-        Box::pin(k3s::drain_node(&self.client, node.name, &options, report)).await?;
+        Box::pin(kubernetes::drain_node(
+            &self.client,
+            node.name,
+            &options,
+            report,
+        ))
+        .await?;
 
         let result = upgrade.await;
         if result.is_err()
             && let Err(error) =
-                k3s::uncordon_for(&self.client, node.name, None, UPGRADE_CORDON_REASON).await
+                kubernetes::uncordon_for(&self.client, node.name, None, UPGRADE_CORDON_REASON).await
         {
             tracing::warn!("{}", error.chain());
         }
@@ -407,7 +413,7 @@ fn unverified_error(node: &str, checks: &str) -> Error {
 async fn retry<T>(context: &str, request: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
     RetryPolicy::every(POLL_INTERVAL)
         .with_timeout(RETRY_TIMEOUT)
-        .run(|| Box::pin(request()), k3s::is_transient)
+        .run(|| Box::pin(request()), kubernetes::is_transient)
         .await
-        .map_err(|e| k3s::api_failure(context, &e).hint(SKIP_HINT))
+        .map_err(|e| kubernetes::api_failure(context, &e).hint(SKIP_HINT))
 }

@@ -3,8 +3,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use k3s::{EtcdClient, K3sHost, api_failure};
+use k3s::K3sHost;
 use kube::{Api, Client};
+use kubernetes::{EtcdClient, api_failure};
 use system::Result;
 
 use super::endpoint_slice::{Endpoint, EndpointSlice};
@@ -74,7 +75,7 @@ impl ApiEndpoints {
 /// Returns an etcd client that uses the members on the hosts of `others` if the local member does
 /// not respond.
 pub(super) fn etcd_client(k3s: &K3sHost, others: &[SocketAddr]) -> Result<EtcdClient> {
-    let etcd = EtcdClient::connect_local(k3s)?;
+    let etcd = k3s::local_etcd_client(k3s)?;
     Ok(etcd.with_fallback_servers(others.iter().map(SocketAddr::ip)))
 }
 
@@ -84,7 +85,7 @@ fn address_of(endpoint: &Endpoint) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use k3s::api_failure;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, EvictParams, ListParams};
 use kube::{Client, ResourceExt as _};
+use kubernetes::api_failure;
 use system::Result;
 use updates_api::names;
 use updates_health::compare::is_pod_ready;
@@ -55,8 +55,8 @@ fn pod_to_move<'p>(pods: &'p [Pod], nodes: &[Arc<Node>]) -> Option<&'p Pod> {
     let is_target = |node: &Arc<Node>| {
         Some(node.name_any()) != node_of(newest)
             && node.creation_timestamp() > newest.creation_timestamp()
-            && k3s::NodeInfo::from_node(node).is_ready()
-            && k3s::may_run_on(newest, node)
+            && kubernetes::NodeInfo::from_node(node).is_ready()
+            && kubernetes::may_run_on(newest, node)
     };
     nodes.iter().any(is_target).then_some(newest)
 }

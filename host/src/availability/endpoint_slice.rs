@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use k3s::api_failure;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointPort};
 use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt as _};
+use kubernetes::api_failure;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use system::Result;

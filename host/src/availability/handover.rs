@@ -6,11 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k3s::{K3sHost, api_failure};
+use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
+use kubernetes::api_failure;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use system::{Context as _, Error, FileStep, LoadDropInsStep, Result, RetryPolicy, StepPlan};
@@ -231,7 +232,7 @@ async fn within_timeout(action: &str, work: impl Future<Output = Result<()>>) ->
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
 
     use super::*;
 

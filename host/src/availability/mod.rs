@@ -54,11 +54,11 @@ pub(crate) async fn run(
 async fn restore_abandoned_pods(k3s: &K3sHost, api_url: Option<&str>) {
     let mut errors = ErrorLog::default();
     loop {
-        tokio::time::sleep(k3s::ABANDONED_POD_INTERVAL).await;
+        tokio::time::sleep(kubernetes::ABANDONED_POD_INTERVAL).await;
 
         let restore = async {
             let client = admin_client(k3s, api_url).await?;
-            k3s::restore_abandoned_pods(&client, k3s.now()).await
+            kubernetes::restore_abandoned_pods(&client, k3s.now()).await
         };
         errors.record(restore.await.err());
     }

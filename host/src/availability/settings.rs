@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use config::{AvailabilityOptions, Role, SetupMode};
-use k3s::{K3sHost, api_failure, describe_api_error, is_transient};
+use k3s::K3sHost;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{Api, PostParams};
+use kubernetes::{api_failure, describe_api_error, is_transient};
 use system::{Error, Host, ProbeResult, Result, StateChange, Step, StepState};
 
 const NAMESPACE: &str = "kube-system";
@@ -185,7 +186,7 @@ fn is_retryable(error: &kube::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use k3s::{NodeInfo, Readiness};
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, ListParams};
 use kube::client::Body;
+use kubernetes::{NodeInfo, Readiness};
 use system::{Context as _, OptionSyntax, Result};
 
 use super::finding::DoctorFinding;
@@ -46,7 +46,7 @@ pub async fn request_readiness(
     let response = client
         .send(request)
         .await
-        .map_err(|e| system::Error::failed(k3s::describe_api_error(&e)))?;
+        .map_err(|e| system::Error::failed(kubernetes::describe_api_error(&e)))?;
     let received_at = now();
 
     let date = response
@@ -136,7 +136,7 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
         .map_err(|e| {
             system::Error::failed(format!(
                 "cannot list nodes: {}",
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             ))
         })?;
     Ok(list.items.iter().map(NodeAddresses::from_object).collect())
@@ -208,7 +208,7 @@ pub fn check_nodes(
                         "unless the node is under maintenance or has failed an update, run \
                          `kubectl uncordon {0}` and `kubectl annotate node {0} {1}-`",
                         n.info.name,
-                        k3s::CORDON
+                        kubernetes::CORDON
                     ),
                 )
             }),

@@ -180,7 +180,7 @@ fn verify_certificate(
         roots.add(certificate?)?;
     }
 
-    let config = ClientConfig::builder_with_provider(k3s::tls_provider())
+    let config = ClientConfig::builder_with_provider(kubernetes::tls_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
@@ -301,7 +301,7 @@ mod tests {
                 (date_time_ymd(2020, 1, 1), date_time_ymd(expiry_year, 1, 1));
             let key = KeyPair::generate().unwrap();
             let presented = params.signed_by(&key, &self.issuer).unwrap().der().clone();
-            let config = ServerConfig::builder_with_provider(k3s::tls_provider())
+            let config = ServerConfig::builder_with_provider(kubernetes::tls_provider())
                 .with_safe_default_protocol_versions()
                 .unwrap()
                 .with_no_client_auth()
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn requires_a_valid_server_certificate_for_the_vip() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let ca = TestCa::new();
         let found = ca.check_vip("10.0.0.10", 2100);
         assert!(
@@ -354,7 +354,7 @@ mod tests {
 
     #[test]
     fn the_certificate_must_include_the_name_of_an_endpoint() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let ca = TestCa::new();
         let api = ApiAddress::Endpoint("lb.example.org:6443".parse().unwrap());
         let verdicts =
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn an_unreachable_server_has_an_unknown_certificate() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
         not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let free = not_listening.local_addr().unwrap();

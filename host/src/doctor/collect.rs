@@ -202,7 +202,7 @@ pub(super) async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<D
     let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
     let pods = system_pods::list_pods(&client).await?;
     let nodes = if uses_external_cni(examined) {
-        k3s::list_nodes(&client).await?
+        kubernetes::list_nodes(&client).await?
     } else {
         Vec::new()
     };

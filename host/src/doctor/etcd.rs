@@ -1,6 +1,7 @@
 //! Checks of the etcd members and their databases.
 
-use k3s::{K3sFlags, K3sHost, MemberHealth, MemberState, Quorum};
+use k3s::{K3sFlags, K3sHost};
+use kubernetes::{MemberHealth, MemberState, Quorum};
 
 use super::finding::DoctorFinding;
 
@@ -256,7 +257,7 @@ fn or_ok(
 
 #[cfg(test)]
 mod tests {
-    use k3s::MemberId;
+    use kubernetes::MemberId;
 
     use super::super::finding::DoctorVerdict;
     use super::*;

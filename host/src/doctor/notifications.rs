@@ -14,7 +14,8 @@ const CHECK: &str = "notifications";
 /// # Errors
 /// Fails if the API is unreachable or rejects a request.
 pub(super) async fn check_target(client: &Client) -> Result<DoctorFinding> {
-    let failure = |e: kube::Error| k3s::api_failure("cannot read the notification target", &e);
+    let failure =
+        |e: kube::Error| kubernetes::api_failure("cannot read the notification target", &e);
 
     let operator = InstalledOperator::read(client).await.map_err(failure)?;
 
@@ -29,7 +30,7 @@ pub(super) async fn check_target(client: &Client) -> Result<DoctorFinding> {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::super::finding::DoctorVerdict;

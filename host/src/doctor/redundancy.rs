@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use k3s::api_failure;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
+use kubernetes::api_failure;
 use system::Result;
 
 use super::finding::DoctorFinding;

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use jiff::{SignedDuration, Timestamp};
-use k3s::NodeInfo;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
+use kubernetes::NodeInfo;
 use system::{Error, Result};
 use updates_health::compare::is_pod_ready;
 
@@ -38,7 +38,7 @@ pub(super) async fn list_pods(client: &Client) -> Result<Vec<Pod>> {
     list.map(|list| list.items).map_err(|e| {
         Error::failed(format!(
             "cannot list the pods in {NAMESPACE}: {}",
-            k3s::describe_api_error(&e)
+            kubernetes::describe_api_error(&e)
         ))
     })
 }
@@ -133,7 +133,7 @@ fn awaits_cni(pod: &Pod, nodes: &[NodeInfo]) -> bool {
 fn start_problem(pod: &Pod, now: Timestamp) -> Option<String> {
     let status = pod.status.as_ref()?;
     let phase = status.phase.as_deref();
-    if pod.metadata.deletion_timestamp.is_some() || k3s::is_pod_finished(pod) {
+    if pod.metadata.deletion_timestamp.is_some() || kubernetes::is_pod_finished(pod) {
         return None;
     }
 
@@ -165,7 +165,7 @@ fn start_problem(pod: &Pod, now: Timestamp) -> Option<String> {
     };
 
     // After a reboot, the containers of an old pod are created again, so its age does not count.
-    let since = k3s::pod_ready_condition(pod)
+    let since = kubernetes::pod_ready_condition(pod)
         .and_then(|condition| condition.last_transition_time.as_ref())
         .or(pod.metadata.creation_timestamp.as_ref())?;
     let waited = now.duration_since(since.0);

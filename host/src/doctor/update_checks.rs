@@ -44,7 +44,9 @@ async fn check_without_overview(client: &Client) -> Result<DoctorFinding> {
     let agents = Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE)
         .get_opt(names::AGENT_DAEMON_SET)
         .await
-        .map_err(|e| k3s::api_failure("cannot read the DaemonSet of the update agents", &e))?;
+        .map_err(|e| {
+            kubernetes::api_failure("cannot read the DaemonSet of the update agents", &e)
+        })?;
     if agents.is_none() {
         return Ok(DoctorFinding::ok(
             PATCHING,
@@ -77,7 +79,12 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
             Ok(page) => page,
             // The operator is not installed.
             Err(kube::Error::Api(status)) if status.code == 404 => break,
-            Err(error) => return Err(k3s::api_failure("cannot list the NodeUpdates", &error)),
+            Err(error) => {
+                return Err(kubernetes::api_failure(
+                    "cannot list the NodeUpdates",
+                    &error,
+                ));
+            }
         };
 
         // `smartup updates status` reports an invalid object.
@@ -150,7 +157,7 @@ pub(super) async fn check_kured(client: &Client) -> Result<Vec<DoctorFinding>> {
     };
     let is_pilot = pilot_of(&manager.data)?.is_some_and(|nodes| !nodes.is_empty());
 
-    Ok(k3s::find_kured(client)
+    Ok(kubernetes::find_kured(client)
         .await?
         .into_iter()
         .filter(|kured| kured.conflicts(is_pilot))
@@ -160,7 +167,7 @@ pub(super) async fn check_kured(client: &Client) -> Result<Vec<DoctorFinding>> {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::super::finding::DoctorVerdict;
@@ -242,7 +249,7 @@ mod tests {
         use super::super::finding::DoctorVerdict::{Fail, Ok};
 
         let now: jiff::Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
-        let api = k3s_fake_api::FakeApi::default();
+        let api = kubernetes_fake_api::FakeApi::default();
         let verdict = async || check_patching(&api.client(), now).await.unwrap().verdict;
         assert_eq!(verdict().await, Ok);
 

@@ -276,7 +276,9 @@ impl DrillParticipant {
             .transpose()?;
 
         let (nodes, members, api, holders) = tokio::join!(
-            async { k3s::list_nodes(&k3s::api_client(&self.k3s, kubeconfig, None).await?).await },
+            async {
+                kubernetes::list_nodes(&k3s::api_client(&self.k3s, kubeconfig, None).await?).await
+            },
             k3s::etcd_members(&self.k3s),
             k3s::check_api(&self.k3s, kubeconfig, &url),
             async {

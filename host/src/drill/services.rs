@@ -160,7 +160,7 @@ pub(super) async fn list_unready(k3s: &K3sHost, node_ip: IpAddr) -> Result<BTree
 fn unready_names(pods: &[Pod], api_servers: &EndpointSlice, node_ip: IpAddr) -> BTreeSet<String> {
     let mut names: BTreeSet<String> = pods
         .iter()
-        .filter(|pod| !k3s::pod_reports_ready(pod))
+        .filter(|pod| !kubernetes::pod_reports_ready(pod))
         .map(|pod| {
             format!(
                 "pod {}/{}",
@@ -182,7 +182,7 @@ fn unready_names(pods: &[Pod], api_servers: &EndpointSlice, node_ip: IpAddr) -> 
 }
 
 fn api_error(object: &str, error: &kube::Error) -> Error {
-    let cause = k3s::describe_api_error(error);
+    let cause = kubernetes::describe_api_error(error);
     Error::failed(format!("cannot read {object}: {cause}"))
 }
 

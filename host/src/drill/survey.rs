@@ -1,8 +1,8 @@
 //! Evaluates the health of the cluster for a drill, as seen from one server. This module performs
 //! no I/O.
 
-use k3s::{MemberState, NodeInfo, Quorum};
 use keepalived::VipHolders;
+use kubernetes::{MemberState, NodeInfo, Quorum};
 use remote::drill::ClusterSurvey;
 use system::Result;
 

@@ -113,7 +113,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_healthy_server_that_is_not_stopping_passes_the_probe() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
 
         for (is_healthy, is_stopping, expected) in [
             (true, false, true),
@@ -141,7 +141,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_endpoint_is_an_error() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         assert!(

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use config::HEALTH_PORT;
 use k3s::K3sHost;
-use k3s::http_client::{Destination, HttpRequest};
+use kubernetes::http_client::{Destination, HttpRequest};
 use system::{Context as _, Host, ProbeResult, Result, Step, StepState};
 use templates::daemon::UNIT;
 

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use config::{NodeAttributes, NodeName, Role};
-use k3s::{K3sHost, NodeInfo};
+use k3s::K3sHost;
+use kubernetes::NodeInfo;
 use remote::apply_status::ApplyStatus;
 use remote::protocol::{ClusterNode, KubeconfigResponse, WireSecret};
 use serde::{Deserialize, Serialize};
@@ -64,7 +65,7 @@ impl Job for ListNodes {
     type Output = Vec<NodeInfo>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        k3s::list_nodes(&admin_client(&context.k3s, None).await?).await
+        kubernetes::list_nodes(&admin_client(&context.k3s, None).await?).await
     }
 }
 
@@ -86,7 +87,7 @@ impl Job for SetAttributes {
         let mut by_node = BTreeMap::new();
         for (name, desired) in self.nodes {
             let changes =
-                k3s::set_attributes(&client, name.as_str(), &desired, self.dry_run).await?;
+                kubernetes::set_attributes(&client, name.as_str(), &desired, self.dry_run).await?;
             if !changes.is_empty() {
                 by_node.insert(name, changes);
             }
@@ -115,7 +116,8 @@ pub(super) async fn cluster_nodes(k3s: &K3sHost, role: Role) -> Option<Vec<Clust
     }
 
     let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
-    let request = async { k3s::list_nodes(&k3s::api_client(k3s, kubeconfig, None).await?).await };
+    let request =
+        async { kubernetes::list_nodes(&k3s::api_client(k3s, kubeconfig, None).await?).await };
     let nodes = tokio::time::timeout(Duration::from_secs(3), request).await;
     let nodes = nodes.ok()?.ok()?.into_iter().map(|node| ClusterNode {
         name: node.name,

@@ -77,7 +77,7 @@ impl Job for DescribeCluster {
         description.env = shared_variables(&settings);
         description.has_registries = k3s.fs.exists(k3s::paths::REGISTRIES)?;
 
-        let kured = k3s::find_kured(&admin_client(k3s, None).await?).await?;
+        let kured = kubernetes::find_kured(&admin_client(k3s, None).await?).await?;
         description.other_tools = kured.iter().map(|kured| kured.warning(false)).collect();
 
         Ok(description)
@@ -124,7 +124,7 @@ async fn describe_nodes(
     let client = admin_client(k3s, None).await.map_err(with_hint)?;
 
     let mut nodes = Vec::new();
-    for node in k3s::list_nodes(&client).await.map_err(with_hint)? {
+    for node in kubernetes::list_nodes(&client).await.map_err(with_hint)? {
         let reported = k3s::reported_settings(&client, &node.name).await?;
         let docker = reported.as_ref().is_some_and(|own| own.is_true("docker"));
         let config = match reported {

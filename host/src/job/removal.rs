@@ -102,7 +102,7 @@ impl Job for ListLocalVolumes {
     type Output = Vec<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        k3s::volumes_on(&admin_client(&context.k3s, None).await?, &self.0).await
+        kubernetes::volumes_on(&admin_client(&context.k3s, None).await?, &self.0).await
     }
 }
 
@@ -117,7 +117,7 @@ impl Job for ListRunningServers {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let k3s = &context.k3s;
-        let nodes = async { k3s::list_nodes(&admin_client(k3s, None).await?).await };
+        let nodes = async { kubernetes::list_nodes(&admin_client(k3s, None).await?).await };
         if let Ok(mut nodes) = nodes.await {
             nodes.retain(|node| node.role == Role::Server && node.is_running());
             return Ok(nodes.into_iter().map(|n| (n.name, n.address)).collect());

@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 
 use config::{ManifestObject, ObjectRef};
-use k3s::api_failure;
 use k8s_openapi::ByteString;
 use kube::api::{Api, DeleteParams, DynamicObject, GroupVersionKind, Preconditions};
+use kubernetes::{ObjectClient, api_failure, delete_if_present};
 use serde_json::{Value, json};
 use system::{Error, Result};
-
-use crate::object_client::{ObjectClient, delete_if_present};
 
 /// The annotation with the [`checksum`] of an applied object. smartup never deletes an object that
 /// lacks the annotation.
@@ -92,7 +90,7 @@ pub(super) async fn apply(
                 status.code
             )))
         }
-        Err(error) => Err(failure(&k3s::describe_api_error(&error))),
+        Err(error) => Err(failure(&kubernetes::describe_api_error(&error))),
     }
 }
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::ObjectRef;
-use k3s::api_failure;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{Api, PostParams};
+use kubernetes::api_failure;
 use system::{Context as _, Result};
 
 const NAME: &str = "smartup-manifests";

@@ -12,17 +12,16 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use applied::{CHECKSUM, checksum};
 use config::{ManifestObject, ObjectRef};
+use diff::DiffRenderer;
+use inventory::Inventory;
 use kube::api::DynamicObject;
 use kube::{Client, ResourceExt as _};
+use kubernetes::ObjectClient;
 use serde::{Deserialize, Serialize};
 use system::{Error, Result, StateChange};
 use tokio::time::Instant;
-
-use crate::object_client::ObjectClient;
-use applied::{CHECKSUM, checksum};
-use diff::DiffRenderer;
-use inventory::Inventory;
 
 const FIELD_MANAGER: &str = "smartup-manifests";
 

@@ -1,4 +1,4 @@
-use k3s_fake_api::{FakeApi, status};
+use kubernetes_fake_api::{FakeApi, status};
 use serde_json::json;
 
 use super::*;

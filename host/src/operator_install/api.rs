@@ -10,6 +10,7 @@ use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, Patch
 use kube::core::{GroupVersion, GroupVersionKind};
 use kube::discovery::{self, ApiGroup, Scope, verbs};
 use kube::{Client, ResourceExt as _};
+use kubernetes::{ObjectClient, delete_if_present};
 use serde_json::Value;
 use system::{Error, ProbeResult, Result, RetryPolicy, Waiter};
 use tokio::time::Instant;
@@ -17,7 +18,6 @@ use updates_api::names;
 
 use super::manifest::ManifestObject;
 use super::ownership::{NamespaceContents, is_foreign};
-use crate::object_client::{ObjectClient, delete_if_present};
 
 /// The time that the API may take to serve a kind after the CRD is established.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,13 +79,15 @@ impl<'a> ApiObjects<'a> {
             .wait_for("API", "the Kubernetes API", async || {
                 match request().await {
                     Ok(response) => Ok(ProbeResult::Done(response)),
-                    Err(e) if k3s::is_transient(&e) => Ok(ProbeResult::still_missing(format!(
-                        "API request failed while {description}: {}",
-                        k3s::describe_api_error(&e)
-                    ))),
+                    Err(e) if kubernetes::is_transient(&e) => {
+                        Ok(ProbeResult::still_missing(format!(
+                            "API request failed while {description}: {}",
+                            kubernetes::describe_api_error(&e)
+                        )))
+                    }
                     Err(e) => Err(Error::failed(format!(
                         "API request failed while {description}: {}",
-                        k3s::describe_api_error(&e)
+                        kubernetes::describe_api_error(&e)
                     ))),
                 }
             })
@@ -519,7 +521,7 @@ async fn discover_group(client: &Client, version: &GroupVersion) -> kube::Result
     let discover = || discovery::pinned_group(client, version);
     RetryPolicy::every(Duration::from_secs(1))
         .with_timeout(GROUP_TIMEOUT)
-        .run(discover, k3s::is_transient)
+        .run(discover, kubernetes::is_transient)
         .await
 }
 
@@ -548,13 +550,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn group_discovery_is_retried_for_a_limited_time() {
-        let fake = k3s_fake_api::FakeApi::default();
+        let fake = kubernetes_fake_api::FakeApi::default();
         let mut failures = 0..2_u32;
         fake.on(move |_, _| {
             let list = json!({ "groupVersion": "apps/v1", "resources": [] });
             let failure = failures
                 .next()
-                .map(|_| k3s_fake_api::status(503, "starting"));
+                .map(|_| kubernetes_fake_api::status(503, "starting"));
             failure.or(Some((200, list)))
         });
         let (client, version) = (fake.client(), GroupVersion::gv("apps", "v1"));
@@ -567,7 +569,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unavailable_api_is_distinguished_from_a_deleted_api() {
-        let fake = k3s_fake_api::FakeApi::default();
+        let fake = kubernetes_fake_api::FakeApi::default();
         let resources = json!({ "groupVersion": "apps/v1", "resources": [] });
         fake.on(move |_, _| Some((200, resources.clone())));
         fake.fail("GET", "/apis/deleted.example.com/v1", 404);

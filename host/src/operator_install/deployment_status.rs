@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use config::json::{lenient, lenient_list, status_of};
-use k3s::{MemberState, NodeInfo};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ContainerStatus, Event, Pod, PodStatus};
 use kube::ResourceExt as _;
+use kubernetes::{MemberState, NodeInfo};
 use serde::Deserialize;
 use serde_json::Value;
 use updates_api::names;

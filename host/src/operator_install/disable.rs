@@ -153,12 +153,12 @@ async fn nodes_without_agent(
     client: &Client,
     updates: &Api<DynamicObject>,
 ) -> kube::Result<Vec<String>> {
-    let running = k3s::summarize_pods(
+    let running = kubernetes::summarize_pods(
         Api::namespaced(client.clone(), names::NAMESPACE),
         ListParams::default().labels(names::AGENT_SELECTOR),
         |pod| {
             let node = pod.spec.as_ref()?.node_name.clone();
-            node.filter(|_| k3s::pod_reports_ready(pod))
+            node.filter(|_| kubernetes::pod_reports_ready(pod))
         },
     )
     .await?;
@@ -398,11 +398,11 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
 
         if node
             .annotations()
-            .get(k3s::CORDON)
+            .get(kubernetes::CORDON)
             .is_some_and(|reason| reason == names::UPDATE_CORDON_REASON)
         {
             if !dry_run.is_active() {
-                k3s::uncordon_for(
+                kubernetes::uncordon_for(
                     &objects.client,
                     &name,
                     node.metadata.uid.as_deref(),
@@ -435,7 +435,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
 
     // A move can have left an extra pod on a node without a cordon.
     if !dry_run.is_active() {
-        k3s::restore_abandoned_pods(&objects.client, jiff::Timestamp::MAX).await?;
+        kubernetes::restore_abandoned_pods(&objects.client, jiff::Timestamp::MAX).await?;
     }
     Ok(())
 }
@@ -462,7 +462,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_lease_of_a_node_reveals_its_update_in_progress() {
-        let fake = k3s_fake_api::FakeApi::default();
+        let fake = kubernetes_fake_api::FakeApi::default();
         let kind = GroupVersionKind::gvk(names::GROUP, names::VERSION, "NodeUpdate");
         let resource = kube::core::ApiResource::from_gvk(&kind);
         let leases = Api::<Lease>::namespaced(fake.client(), names::NAMESPACE);
@@ -488,7 +488,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_is_unreleased_if_its_agent_has_reported_and_is_not_ready() {
-        let fake = k3s_fake_api::FakeApi::default();
+        let fake = kubernetes_fake_api::FakeApi::default();
         let kind = GroupVersionKind::gvk(names::GROUP, names::VERSION, "NodeUpdate");
         let resource = kube::core::ApiResource::from_gvk(&kind);
         let pods = Api::<Pod>::namespaced(fake.client(), names::NAMESPACE);

@@ -63,7 +63,7 @@ pub(crate) async fn stop_after_restore(k3s: &K3sHost) -> Option<String> {
 
 /// Returns false without smartup's operator. A vendor's operator would ignore the annotation.
 async fn stop_own_operator(client: &Client) -> Result<bool> {
-    let failure = |error| k3s::api_failure("cannot suspend updates", &error);
+    let failure = |error| kubernetes::api_failure("cannot suspend updates", &error);
     let crds = Api::<CustomResourceDefinition>::all(client.clone());
     let crd = crds.get_metadata_opt(NodeUpdate::crd_name()).await;
 
@@ -72,7 +72,7 @@ async fn stop_own_operator(client: &Client) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use updates_api::StoredSpec;
 
     use super::*;

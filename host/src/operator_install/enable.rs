@@ -165,7 +165,7 @@ async fn find_cluster_problems(
     client: &Client,
     awaits_cni: bool,
 ) -> Result<Vec<String>> {
-    let mut nodes = k3s::list_nodes(client).await?;
+    let mut nodes = kubernetes::list_nodes(client).await?;
     nodes.retain(|node| !(awaits_cni && node.awaits_cni()));
     // A cluster that smartup did not create may use another datastore than embedded etcd.
     let members = if let Some(k3s) = server
@@ -501,7 +501,7 @@ async fn await_reports(objects: &ApiObjects<'_>, manager: &ManifestObject) -> Re
                 let found = objects
                     .retry_request(&description, async || api.get(&manager.name).await)
                     .await?;
-                let nodes: Vec<String> = match k3s::list_nodes(&objects.client).await {
+                let nodes: Vec<String> = match kubernetes::list_nodes(&objects.client).await {
                     Ok(nodes) => nodes.into_iter().map(|n| n.name).collect(),
                     Err(e) => return Ok(ProbeResult::Missing(e.chain())),
                 };
@@ -521,7 +521,7 @@ async fn await_reports(objects: &ApiObjects<'_>, manager: &ManifestObject) -> Re
 mod tests {
     use std::time::Duration;
 
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::Value;
     use system::{EventReporter, Machine};
     use tokio_util::sync::CancellationToken;

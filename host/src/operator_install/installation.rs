@@ -146,7 +146,7 @@ impl Installation {
         let server = objects
             .retry_request("reading the Kubernetes version", read)
             .await?;
-        k3s::require_operator_support(&server.git_version)?;
+        updates_installer::require_operator_support(&server.git_version)?;
 
         let read = async || InstalledOperator::read(&objects.client).await;
         let installed = objects.retry_request("reading the operator's version", read);
@@ -385,7 +385,7 @@ pub(super) async fn compare_with_cluster(
         ));
     }
 
-    let kured = k3s::find_kured(&objects.client).await?;
+    let kured = kubernetes::find_kured(&objects.client).await?;
     let is_pilot = installation
         .pilot_nodes
         .as_ref()

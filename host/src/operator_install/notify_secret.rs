@@ -53,7 +53,7 @@ pub(crate) async fn has_url(client: &Client) -> kube::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
 
     use super::*;
 

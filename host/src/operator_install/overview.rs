@@ -27,7 +27,7 @@ pub async fn has_controller(leases: &Api<Lease>, now: Timestamp) -> Result<bool>
     let lease = leases
         .get_opt(CONTROLLER_LEASE)
         .await
-        .map_err(|e| k3s::api_failure("cannot read the controller's Lease", &e))?;
+        .map_err(|e| kubernetes::api_failure("cannot read the controller's Lease", &e))?;
     let renewed = lease.and_then(|lease| lease.spec?.renew_time);
     let has_leader = renewed.is_some_and(|at| now.duration_since(at.0) < LEADER_TIMEOUT);
     Ok(has_leader && !is_uninstalled(leases.clone().into_client()).await?)
@@ -46,7 +46,7 @@ fn proves_deletion(error: kube::Error) -> Result<bool> {
         kube::Error::Api(status) if status.code == 404 => Ok(true),
         // The Lease alone decides for a user who may not read Deployments.
         kube::Error::Api(status) if status.code == 403 => Ok(false),
-        other => Err(k3s::api_failure(
+        other => Err(kubernetes::api_failure(
             "cannot read the controller's Deployment",
             &other,
         )),
@@ -60,7 +60,10 @@ pub(crate) async fn read_manager(client: &Client) -> Result<Option<DynamicObject
     match api.get(INSTANCE).await {
         Ok(manager) => Ok(Some(manager)),
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
-        Err(error) => Err(k3s::api_failure("cannot read the UpdateManager", &error)),
+        Err(error) => Err(kubernetes::api_failure(
+            "cannot read the UpdateManager",
+            &error,
+        )),
     }
 }
 

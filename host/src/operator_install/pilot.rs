@@ -38,7 +38,7 @@ pub(super) fn choose_pilot(
 
 /// Checks that the nodes of a pilot exist, and that kured would wait for the operator.
 pub(super) async fn check_pilot(client: &Client, pilot: &[ObjectName]) -> Result<()> {
-    let nodes = k3s::list_nodes(client).await?;
+    let nodes = kubernetes::list_nodes(client).await?;
     let known: Vec<_> = nodes.iter().map(|node| node.name.as_str()).collect();
     if let Some(unknown) = pilot.iter().find(|name| !known.contains(&name.as_str())) {
         let known = config::shorten_list(&known, MAX_LISTED_NODES, ", ");
@@ -48,7 +48,7 @@ pub(super) async fn check_pilot(client: &Client, pilot: &[ObjectName]) -> Result
         );
     }
 
-    let installations = k3s::find_kured(client).await?;
+    let installations = kubernetes::find_kured(client).await?;
     match installations.iter().find(|kured| kured.conflicts(true)) {
         Some(kured) => Err(Error::refused(kured.describe()).hint(kured.hint(true))),
         None => Ok(()),
@@ -57,7 +57,7 @@ pub(super) async fn check_pilot(client: &Client, pilot: &[ObjectName]) -> Result
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

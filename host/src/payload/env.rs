@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use config::{ApiHost, EnvVariable, SecretText, k3s_keys};
 use ipnet::IpNet;
-use k3s::http_client::HttpProxy;
 use k3s::{DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, SettingSource};
+use kubernetes::http_client::HttpProxy;
 use system::{Error, FileStep, Host, RestoreFileStep, Result, Step, StepPlan, StepState};
 
 use crate::Membership;

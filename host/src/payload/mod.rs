@@ -5,7 +5,7 @@ mod files;
 
 use config::HostPayload;
 use k3s::K3sHost;
-use k3s::http_client::HttpProxy;
+use kubernetes::http_client::HttpProxy;
 use system::{Host, Result, StepPlan};
 
 use crate::Membership;

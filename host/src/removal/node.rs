@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use config::Role;
-use k3s::{DrainOptions, DrainRules, EtcdClient, K3sHost, Quorum};
+use k3s::K3sHost;
 use k3s_safety::removal::Liveness;
 use kube::Client;
+use kubernetes::{DrainOptions, DrainRules, Quorum};
 use remote::protocol::WireFailure;
 use serde::{Deserialize, Serialize};
 use system::{Error, ErrorReason, Host, ProbeResult, Result, RunEvent, UndoneChange};
@@ -283,7 +284,7 @@ impl<'a> Removal<'a> {
             (true, true) => {
                 let rules = drain_rules(options.force);
                 host.dry_run
-                    .record(k3s::preview_drain(&self.client, name, &rules).await?);
+                    .record(kubernetes::preview_drain(&self.client, name, &rules).await?);
             }
             (false, false) => self.changes.push(format!(
                 "skipped the drain of {name} because the node is NotReady"
@@ -315,7 +316,7 @@ impl<'a> Removal<'a> {
 
         // Another server can have failed during the drain.
         self.check_quorum().await?;
-        EtcdClient::connect_local(self.k3s)?
+        k3s::local_etcd_client(self.k3s)?
             .remove_member(member.id)
             .await?;
 
@@ -564,8 +565,7 @@ async fn find_own_member(
                 "first move the cluster to another API address (see docs/guides/setup/api-address.md)",
             ));
         }
-    } else if target.successor.is_some()
-        || EtcdClient::connect_local(k3s)?.is_local_responsive().await
+    } else if target.successor.is_some() || k3s::local_etcd_client(k3s)?.is_local_responsive().await
     {
         return Err(foreign_member_error(name));
     }
@@ -576,7 +576,7 @@ async fn find_own_member(
 /// Refuses the removal if the node has local volumes, whose data would be lost. `force` overrides
 /// the refusal.
 async fn refuse_local_volumes(client: &Client, name: &str, force: bool) -> Result<()> {
-    let volumes = k3s::volumes_on(client, name).await?;
+    let volumes = kubernetes::volumes_on(client, name).await?;
     k3s_safety::removal::check_volumes(name, &volumes, force)
 }
 
@@ -594,12 +594,12 @@ fn drain_rules(force: bool) -> DrainRules {
 async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<String>> {
     let rules = drain_rules(force);
 
-    let found = k3s::find_obstacles(client, name, &rules)
+    let found = kubernetes::find_obstacles(client, name, &rules)
         .await
         .map_err(|e| {
             Error::failed(format!(
                 "cannot check the pods on {name}: {}",
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             ))
         })?;
 
@@ -616,7 +616,7 @@ async fn wait_until_not_ready(client: &Client, name: &str) {
     const POLL_INTERVAL: Duration = Duration::from_secs(5);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let nodes = k3s::list_nodes(client).await.unwrap_or_default();
+        let nodes = kubernetes::list_nodes(client).await.unwrap_or_default();
         if nodes
             .iter()
             .any(|node| node.name == name && !node.is_ready())
@@ -647,7 +647,7 @@ async fn drain_node(
         reason: "node removal".into(),
         stop: host.stop.clone(),
     };
-    let drained = k3s::drain_node(client, name, &drain_options, |message| {
+    let drained = kubernetes::drain_node(client, name, &drain_options, |message| {
         host.report_waiting(&step, message);
     })
     .await?;

@@ -254,7 +254,7 @@ pub async fn has_rejoined(k3s: &K3sHost) -> Result<bool> {
 /// Returns true if this host certainly runs no etcd member. A slow member has not stopped.
 pub(crate) async fn has_etcd_stopped(k3s: &K3sHost) -> Result<bool> {
     let connection = k3s.connect_tcp(
-        ([127, 0, 0, 1], k3s::ETCD_CLIENT_PORT).into(),
+        ([127, 0, 0, 1], kubernetes::ETCD_CLIENT_PORT).into(),
         Duration::from_secs(2),
     );
     Ok(!k3s.fs.exists(k3s::paths::etcd(k3s))?

@@ -1,8 +1,9 @@
 //! Finds the Node and the etcd member of a removal. [`k3s_safety::removal`] makes the decision.
 
-use k3s::{K3sHost, MemberState, NodeInfo};
+use k3s::K3sHost;
 use k3s_safety::removal::{self, Liveness};
 use kube::Client;
+use kubernetes::{MemberState, NodeInfo};
 use system::Result;
 
 /// The Nodes and the etcd members of the cluster.
@@ -30,7 +31,7 @@ impl Target {
 impl Inventory {
     /// Queries the API and etcd. Fails unless both lists are available.
     pub(super) async fn query(k3s: &K3sHost, client: &Client) -> Result<Self> {
-        let nodes = k3s::retry_request(|| k3s::list_nodes(client)).await?;
+        let nodes = k3s::retry_request(|| kubernetes::list_nodes(client)).await?;
         if k3s.uses_sqlite()? {
             return Ok(Self {
                 nodes,

@@ -8,8 +8,9 @@ use std::time::Duration;
 use config::{ApiHost, Role};
 use firewall::NodeFilter;
 use futures::StreamExt as _;
-use k3s::{EtcdClient, K3sHost, Quorum};
+use k3s::K3sHost;
 use k3s_safety::restore::{OtherMembers, Peer, running_servers_error};
+use kubernetes::Quorum;
 use system::{Error, Host, HostFacts, Result, RetryPolicy};
 
 use crate::membership::Membership;
@@ -39,12 +40,12 @@ pub(super) async fn observe(
     if listed.is_err() {
         let mut nodes = NodeFilter::saved_nodes(k3s)?;
         nodes.retain(|ip| !is_own(*ip));
-        let with_etcd = find_listening(k3s, nodes, k3s::ETCD_CLIENT_PORT).await;
+        let with_etcd = find_listening(k3s, nodes, kubernetes::ETCD_CLIENT_PORT).await;
 
         if !with_etcd.is_empty() {
             let list = async {
-                let etcd = EtcdClient::connect_local(k3s)?
-                    .with_fallback_servers(with_etcd.iter().copied());
+                let etcd =
+                    k3s::local_etcd_client(k3s)?.with_fallback_servers(with_etcd.iter().copied());
                 etcd.members_health().await
             };
             match list.await {

@@ -8,10 +8,11 @@ use std::time::Duration;
 use config::{BackupTarget, BackupUrl, JoinToken, Role, SnapshotSchedule};
 use jiff::{SignedDuration, Timestamp};
 use k3s::restore::RestoreMarker;
-use k3s::{EtcdSnapshot, K3sHost, NodeInfo};
+use k3s::{EtcdSnapshot, K3sHost};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
+use kubernetes::NodeInfo;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use system::{
@@ -169,7 +170,7 @@ async fn runs_scheduled_backups(
         return Ok(membership.holds_vip(facts));
     }
     let name = k3s.node_name()?;
-    match k3s::list_nodes(&admin_client(k3s, None).await?).await {
+    match kubernetes::list_nodes(&admin_client(k3s, None).await?).await {
         Ok(nodes) => Ok(backup_server(&nodes) == Some(name.as_str())),
         Err(e) if e.is(ErrorReason::ApiUnavailable) => {
             tracing::warn!("skipping the scheduled backup: {}", e.chain());
@@ -235,7 +236,7 @@ async fn config_maps(k3s: &K3sHost) -> Result<Api<ConfigMap>> {
 }
 
 fn lineage_error(verb: &str, error: &kube::Error) -> Error {
-    let message = k3s::describe_api_error(error);
+    let message = kubernetes::describe_api_error(error);
     Error::failed(format!(
         "cannot {verb} ConfigMap kube-system/{LINEAGE}: {message}"
     ))
@@ -294,7 +295,7 @@ async fn delete_lineage(api: &Api<ConfigMap>) -> Result<()> {
     let params = DeleteParams::default();
     let deleted = RetryPolicy::every(LINEAGE_RETRY_INTERVAL)
         .with_timeout(LINEAGE_TIMEOUT)
-        .run(|| api.delete(LINEAGE, &params), k3s::is_transient)
+        .run(|| api.delete(LINEAGE, &params), kubernetes::is_transient)
         .await;
     match deleted {
         Ok(_) => Ok(()),

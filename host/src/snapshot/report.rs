@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use config::{NodeName, Role};
 use k3s::restore::RestoreMarker;
-use k3s::{EtcdSnapshot, KeptSetting, Quorum};
+use k3s::{EtcdSnapshot, KeptSetting};
 use k3s_safety::restore::OtherMembers;
+use kubernetes::Quorum;
 use remote::protocol::{JoinTokens, WireFailure};
 use serde::{Deserialize, Serialize};
 use system::{Error, Result};

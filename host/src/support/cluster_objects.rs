@@ -71,7 +71,7 @@ async fn read_list(client: &Client, path: &str) -> Result<String> {
     let mut list = client
         .request::<Value>(request)
         .await
-        .map_err(|e| Error::failed(k3s::describe_api_error(&e)))?;
+        .map_err(|e| Error::failed(kubernetes::describe_api_error(&e)))?;
     list.get_mut("items")
         .and_then(Value::as_array_mut)
         .into_iter()

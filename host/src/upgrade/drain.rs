@@ -7,8 +7,9 @@ use std::cell::Cell;
 
 use async_trait::async_trait;
 use config::{Role, shorten_list};
-use k3s::{DrainOptions, DrainRules, K3sHost};
+use k3s::K3sHost;
 use kube::Client;
+use kubernetes::{DrainOptions, DrainRules};
 use system::{Error, Host, Result, Step, StepState};
 use tokio::time::Instant;
 
@@ -76,7 +77,7 @@ impl UpgradeDrain {
     }
 
     async fn uncordon(&self) -> Result<()> {
-        k3s::uncordon_for(&self.client().await?, &self.node, None, CORDON_REASON).await?;
+        kubernetes::uncordon_for(&self.client().await?, &self.node, None, CORDON_REASON).await?;
         Ok(())
     }
 
@@ -87,7 +88,7 @@ impl UpgradeDrain {
         if self.role == Role::Agent {
             return Ok(true);
         }
-        let nodes = k3s::list_nodes(client).await?;
+        let nodes = kubernetes::list_nodes(client).await?;
         Ok(nodes
             .iter()
             .any(|n| n.name != self.node && n.is_ready() && !n.cordoned))
@@ -119,12 +120,12 @@ impl Step for DrainStep {
             return Ok(StepState::InSync);
         }
 
-        let found = k3s::find_obstacles(&client, node, &DrainRules::default())
+        let found = kubernetes::find_obstacles(&client, node, &DrainRules::default())
             .await
             .map_err(|e| {
                 Error::failed(format!(
                     "cannot check the pods on {node}: {}",
-                    k3s::describe_api_error(&e)
+                    kubernetes::describe_api_error(&e)
                 ))
             })?;
 
@@ -161,7 +162,7 @@ impl Step for DrainStep {
 
         let client = self.drain.client().await?;
         let name = self.name();
-        k3s::drain_node(&client, &self.drain.node, &options, |message| {
+        kubernetes::drain_node(&client, &self.drain.node, &options, |message| {
             host.report_waiting(&name, message);
         })
         .await?;
@@ -185,7 +186,8 @@ impl Step for UncordonStep {
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
         let client = self.drain.client().await?;
-        let cordoned = k3s::is_cordoned_for(&client, &self.drain.node, CORDON_REASON).await?;
+        let cordoned =
+            kubernetes::is_cordoned_for(&client, &self.drain.node, CORDON_REASON).await?;
         Ok(if cordoned {
             StepState::drifted("uncordon the node")
         } else {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::{Method, Request, Response, Uri};
-use k3s::{ApiUsage, Connector, Destination, EtcdCredentials, EtcdEndpoint, ProbeClient};
-use k3s_fake_api::ApiRequest;
 use kube::client::Body;
+use kubernetes::{ApiUsage, Connector, Destination, EtcdCredentials, EtcdEndpoint, ProbeClient};
+use kubernetes_fake_api::ApiRequest;
 use serde_json::Value;
 use tower::BoxError;
 
@@ -94,7 +94,7 @@ impl Connector for Network {
             let serving = rcgen::generate_simple_self_signed(settings.values("tls-san"))?;
             response
                 .extensions_mut()
-                .insert(k3s::PeerCertificate(serving.cert.der().to_vec()));
+                .insert(kubernetes::PeerCertificate(serving.cert.der().to_vec()));
         }
         Ok(response.into())
     }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use k3s::etcd_proto::{KeyValue, Range, Values};
-use k3s::{EtcdChange, EtcdEndpoint, EtcdError, EtcdStatus, MemberHealth, MemberId};
+use kubernetes::etcd_proto::{KeyValue, Range, Values};
+use kubernetes::{EtcdChange, EtcdEndpoint, EtcdError, EtcdStatus, MemberHealth, MemberId};
 
 use crate::{HostId, Layer, Member, NAMES, State, World};
 
@@ -153,7 +153,7 @@ impl Endpoint {
 
 #[async_trait]
 impl EtcdEndpoint for Endpoint {
-    async fn list_members(&self) -> Result<Vec<k3s::Member>, EtcdError> {
+    async fn list_members(&self) -> Result<Vec<kubernetes::Member>, EtcdError> {
         let (cluster, _) = self.deliver("list", false).await?;
 
         let state = self.world.state();
@@ -164,7 +164,7 @@ impl EtcdEndpoint for Endpoint {
                     SocketAddr::new(state.hosts[member.host].address, port)
                 )]
             };
-            k3s::Member {
+            kubernetes::Member {
                 id: MemberId(member.id),
                 name: member.name.clone(),
                 peer_urls: urls(2380),

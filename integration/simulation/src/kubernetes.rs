@@ -1,6 +1,6 @@
 //! The Kubernetes API: the object store of `k3s_fake_api`, evictions, and the user's workloads.
 
-use k3s_fake_api::{ApiRequest, status};
+use kubernetes_fake_api::{ApiRequest, status};
 use serde_json::{Value, json};
 
 use crate::{HostId, NAMES, NODES, State};

@@ -131,7 +131,7 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// The state of etcd apart from its members.
     pub etcd: etcd::EtcdState,
-    pub objects: k3s_fake_api::Objects,
+    pub objects: kubernetes_fake_api::Objects,
     /// The certificate of the server CA, in PEM format.
     pub ca: String,
     /// The private key of the server CA, in PEM format.

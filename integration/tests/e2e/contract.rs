@@ -16,7 +16,7 @@ fn a_lab_server_meets_the_contract() -> Result<()> {
     // The checks act on the local host, so the test runs a copy of itself on a server.
     let binary = std::env::current_exe()?;
     if binary.as_os_str() == COPY {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let checks = async { checks::check_server(&K3sHost::local().await?).await };
         return Ok(tokio::runtime::Runtime::new()?.block_on(Box::pin(checks))?);
     }

@@ -180,7 +180,7 @@ impl Site {
 async fn drain_all(
     host: &Host,
     client: &Client,
-) -> Result<Vec<(system::Result<k3s::DrainResult>, BTreeSet<String>)>> {
+) -> Result<Vec<(system::Result<kubernetes::DrainResult>, BTreeSet<String>)>> {
     let sites = |tool: &str| -> Vec<_> {
         let site = |index| Site {
             client: client.clone(),
@@ -205,15 +205,15 @@ async fn drain_all(
         ))?;
     }
 
-    let options = k3s::DrainOptions {
+    let options = kubernetes::DrainOptions {
         timeout: DRAIN_TIMEOUT,
-        rules: k3s::DrainRules::default(),
+        rules: kubernetes::DrainRules::default(),
         reason: "test".into(),
         stop: CancellationToken::new(),
     };
     let drains = ours
         .iter()
-        .map(|site| k3s::drain_node(client, &site.name, &options, |_| ()));
+        .map(|site| kubernetes::drain_node(client, &site.name, &options, |_| ()));
     let control = async {
         let mut sites: Vec<_> = ours
             .iter()

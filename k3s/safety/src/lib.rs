@@ -1,7 +1,5 @@
-//! The quorum, identity and removal checks, as pure functions.
-pub mod removal;
+//! The identity, removal and restore checks, as pure functions.
 
 pub mod identity;
-pub mod member;
-pub mod quorum;
+pub mod removal;
 pub mod restore;

@@ -3,11 +3,12 @@
 use std::net::IpAddr;
 
 use config::{ApiHost, TcpPort};
+use kubernetes::PeerCertificate;
+use kubernetes::http_client::{Destination, HttpRequest, ServerTrust};
 use system::{Context as _, Error, Result};
 use x509_parser::extensions::GeneralName;
 
-use crate::transport::http_client::{Destination, HttpRequest, ServerTrust};
-use crate::{K3sHost, PeerCertificate};
+use crate::K3sHost;
 
 /// True if the server on this host presents a certificate that is valid for `host`.
 ///

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use config::{ApiAddress, K3sVersion, Role, TcpPort};
 use kube::Client;
+use kubernetes::{ApiUsage, describe_api_error};
 use system::{Context as _, Error, Result};
 
-use crate::kubernetes::api_error::describe_api_error;
-use crate::{ApiUsage, K3sHost, paths};
+use crate::{K3sHost, paths};
 
 /// The address at which all nodes reach the Kubernetes API.
 #[derive(Debug, Clone)]

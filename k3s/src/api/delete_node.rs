@@ -3,11 +3,9 @@
 use k8s_openapi::api::core::v1::{Node, Secret};
 use kube::api::{Api, DeleteParams};
 use kube::{Client, ResourceExt as _};
+use kubernetes::{describe_api_error, patch_node};
 use serde_json::json;
 use system::{Error, Host, ProbeResult, Result};
-
-use crate::kubernetes::api_error::describe_api_error;
-use crate::kubernetes::node_patch::patch_node;
 
 /// The annotation that names the etcd member which k3s removes when the Node is deleted (`onRemove`
 /// in k3s's `pkg/etcd/member_controller.go`).
@@ -119,7 +117,7 @@ fn deletion_error(description: &str, e: &kube::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
 
     use super::*;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use config::K3sVersion;
+use kubernetes::describe_api_error;
 use system::{Error, Result};
 
-use crate::kubernetes::api_error::describe_api_error;
-use crate::kubernetes::client::api_client;
+use crate::api::client::api_client;
 use crate::{K3sHost, paths};
 
 /// The metric in which the API server records requests to deprecated APIs

@@ -16,13 +16,13 @@ use kube::api::{ListParams, PostParams};
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt as _, reflector};
 use kube::{Api, Client};
+use kubernetes::{api_failure, is_transient};
 use serde_json::Value;
 use system::{Result, RetryPolicy};
 
 use crate::K3sHost;
-use crate::kubernetes::api_error::{api_failure, is_transient};
-use crate::kubernetes::client::watch_client;
-use crate::kubernetes::node_addresses::{WATCH_TIMEOUT_SECONDS, node_addresses};
+use crate::api::client::watch_client;
+use crate::api::node_addresses::{WATCH_TIMEOUT_SECONDS, node_addresses};
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "smartup-joining-servers";
@@ -153,7 +153,7 @@ fn watch_admissions(client: Client) -> impl Stream<Item = Admissions> {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;
@@ -207,7 +207,7 @@ mod tests {
             if request.method != "POST" {
                 return None;
             }
-            Some(k3s_fake_api::status(codes.next()?, "try again"))
+            Some(kubernetes_fake_api::status(codes.next()?, "try again"))
         });
         admit_servers(&fake.client(), &[address(2)], Timestamp::now())
             .await

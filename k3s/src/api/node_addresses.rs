@@ -13,7 +13,7 @@ use kube::runtime::{WatchStreamExt as _, reflector};
 use system::{Context as _, Result};
 
 use crate::K3sHost;
-use crate::kubernetes::client::watch_client;
+use crate::api::client::watch_client;
 
 /// The number of seconds after which a Kubernetes watch restarts. A watch on a dead API server
 /// receives neither events nor an error.

@@ -2,10 +2,10 @@
 
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
+use kubernetes::api_failure;
 use system::Result;
 
 use crate::config::{EffectiveSettings, NODE_ARGS, NODE_ENV};
-use crate::kubernetes::api_error::api_failure;
 
 /// Returns the settings with which k3s last started on a node, from the annotations of the Node.
 /// Returns `None` if the Node or its `k3s.io/node-args` annotation is missing.

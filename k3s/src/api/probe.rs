@@ -7,12 +7,11 @@ use std::time::Duration;
 use http::header::CONTENT_TYPE;
 use http::{Request, StatusCode};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use kubernetes::{ProbeClient, displayed_time};
 use serde_json::json;
 use system::{Context as _, Result};
 
-use super::lease::displayed_time;
 use crate::K3sHost;
-use crate::transport::connector::ProbeClient;
 
 /// The maximum number of idle connections that a persistent API probe keeps open: one for each
 /// concurrent health check.
@@ -142,8 +141,7 @@ mod tests {
         config.root_cert = Some(Vec::new());
         let timeout = Duration::from_secs(30);
         let client = Arc::new(
-            crate::transport::http_client::for_api_probe(&config, timeout, idle_connections)
-                .unwrap(),
+            kubernetes::http_client::for_api_probe(&config, timeout, idle_connections).unwrap(),
         );
         let probe = ApiProbe { client, base };
         for (path, expected) in [("/livez", true), ("/readyz", false), ("/livez", true)] {

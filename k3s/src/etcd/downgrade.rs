@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use config::Role;
+use kubernetes::{EtcdError, EtcdStatus, MemberState};
 use system::{Context as _, Error, Host, Machine, Result, Step, StepState, backup_path};
 
-use crate::etcd::client::{EtcdClient, EtcdError, MemberState};
+use crate::etcd::client::local_etcd_client;
 use crate::etcd::local_member::has_etcd_data;
-use crate::transport::etcd_endpoint::EtcdStatus;
 use crate::{K3sHost, paths};
 
 /// The timeout for an etcd downgrade. The leader checks the versions of the members every 4 s, and
@@ -60,7 +60,7 @@ async fn local_status(k3s: &K3sHost) -> Result<Option<EtcdStatus>> {
     }
 
     let unit = paths::unit(k3s, Role::Server);
-    let status = async { EtcdClient::connect_local(k3s)?.local_status().await };
+    let status = async { local_etcd_client(k3s)?.local_status().await };
     match status.await {
         Ok(status) => Ok(Some(status)),
         Err(_) if !k3s.systemd.is_active(&unit).await? => Ok(None),
@@ -94,7 +94,7 @@ pub(crate) async fn lower_cluster_version(k3s: &K3sHost, host: &Host) -> Result<
         return Ok(());
     };
 
-    let etcd = EtcdClient::connect_local(k3s)?;
+    let etcd = local_etcd_client(k3s)?;
     let members = etcd.members_health().await.map_err(|error| {
         Error::failed("cannot check whether the previous etcd version can use the data")
             .because(Error::from(error))
@@ -175,16 +175,15 @@ impl Step for CancelDowngradeStep {
     }
 
     async fn apply(&self, _host: &Host) -> Result<()> {
-        Ok(EtcdClient::connect_local(&self.k3s)?
-            .cancel_downgrade()
-            .await?)
+        Ok(local_etcd_client(&self.k3s)?.cancel_downgrade().await?)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kubernetes::{Member, MemberHealth, MemberId};
+
     use super::*;
-    use crate::etcd::client::{Member, MemberHealth, MemberId};
 
     fn member(version: Option<&str>, learner: bool) -> MemberState {
         let member = Member {

@@ -1,15 +1,16 @@
 //! Checks whether etcd keeps quorum if the member on this host stops or leaves the cluster.
 //!
-//! This module collects the evidence, and [`k3s_safety::quorum`] decides.
+//! This module collects the evidence, and [`kubernetes::quorum`] decides.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use config::Role;
-use k3s_safety::quorum::{EtcdView, Quorum, StopPurpose, StopRefusal, may_erase_stopped, may_stop};
+use kubernetes::quorum::{EtcdView, StopPurpose, StopRefusal, may_erase_stopped, may_stop};
+use kubernetes::{MemberState, Quorum};
 use system::{ActiveState, Error, Host, Result, RetryPolicy};
 
-use crate::etcd::client::{EtcdClient, MemberState, etcd_members};
+use crate::etcd::client::{etcd_members, local_etcd_client};
 use crate::etcd::quota::quota_error;
 use crate::etcd::stored_members::count_stored_members;
 use crate::{K3sHost, paths};
@@ -121,7 +122,7 @@ pub async fn may_depart(
 /// for the quorum of at least three members. Returns `None` after any failure, because the caller is
 /// about to repair the host with a reboot. Needs neither systemd nor the Kubernetes API.
 pub async fn quorum_needing_local_member(k3s: &K3sHost) -> Option<Quorum> {
-    let client = EtcdClient::connect_local(k3s).ok()?;
+    let client = local_etcd_client(k3s).ok()?;
     let local = Some(client.local_status().await.ok()?.health.id);
     let members = &client.members_health().await.ok()?;
 
@@ -137,7 +138,7 @@ pub async fn may_restart_local_member(k3s: &K3sHost) -> bool {
     if matches!(has_etcd_data(k3s), Ok(false)) {
         return true;
     }
-    let Ok(client) = EtcdClient::connect_local(k3s) else {
+    let Ok(client) = local_etcd_client(k3s) else {
         return false;
     };
     let (Ok(status), Ok(members)) = (client.local_status().await, client.members_health().await)

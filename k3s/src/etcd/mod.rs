@@ -1,4 +1,4 @@
-//! The etcd client, and operations on members, quorum and snapshots.
+//! The etcd that k3s embeds: the local member, its quorum checks and its snapshots.
 
 pub(crate) mod client;
 pub(crate) mod downgrade;

@@ -1,8 +1,8 @@
 //! The error and the repair procedure for an etcd database that has reached its quota.
 
 use config::Role;
-use k3s_safety::member::MemberState;
-use k3s_safety::quorum::has_no_space_alarm;
+use kubernetes::MemberState;
+use kubernetes::quorum::has_no_space_alarm;
 use system::{Error, HostOption};
 
 use crate::{K3sHost, paths};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use config::{K3sSource, K3sVersion, ReleaseReference};
+use kubernetes::http_client::{Destination, HttpError, HttpProxy, HttpRequest};
 use reqwest::{Certificate, Response, Url};
 use sha2::{Digest as _, Sha256};
 use system::{
@@ -15,7 +16,6 @@ use system::{
     StepState, install_file,
 };
 
-use crate::transport::http_client::{Destination, HttpError, HttpProxy, HttpRequest};
 use crate::{K3sHost, host_binary, paths};
 
 const OFFICIAL_RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
@@ -476,7 +476,7 @@ mod tests {
     const FOUND: &str = "200 OK";
 
     fn test_ca() -> (Certificate, TlsAcceptor) {
-        crate::install_tls_provider();
+        kubernetes::install_tls_provider();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let ca_key = KeyPair::generate().unwrap();
@@ -486,7 +486,7 @@ mod tests {
             .unwrap()
             .signed_by(&key, &Issuer::new(params, ca_key))
             .unwrap();
-        let config = rustls::ServerConfig::builder_with_provider(crate::tls_provider())
+        let config = rustls::ServerConfig::builder_with_provider(kubernetes::tls_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

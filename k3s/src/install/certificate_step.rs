@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use config::{ApiAddress, Role, TcpPort};
 use system::{Host, ProbeResult, Result, Step, StepState, mark_changed};
 
-use crate::kubernetes::api_certificate::serves_address;
+use crate::api::api_certificate::serves_address;
 use crate::service::start::StartStep;
 use crate::service::startup_watch::StartupWatch;
 use crate::{K3sHost, paths};

@@ -7,9 +7,10 @@ use config::JoinToken;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams};
+use kubernetes::describe_api_error;
 use system::{Error, Result};
 
-use crate::{K3sHost, describe_api_error, host_binary};
+use crate::{K3sHost, host_binary};
 
 /// Description that identifies the bootstrap tokens that smartup creates.
 const DESCRIPTION: &str = "smartup token create";
@@ -89,8 +90,8 @@ fn is_created_by_smartup(secret: &Secret) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
     use k8s_openapi::ByteString;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

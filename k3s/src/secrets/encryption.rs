@@ -1,12 +1,13 @@
 //! Determines whether a server encrypts Secrets at rest, and counts the unencrypted Secrets in etcd.
 
 use config::Role;
+use kubernetes::etcd_proto as proto;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use system::{Error, Result};
 
-use crate::transport::proto;
-use crate::{EtcdClient, K3sHost, effective_settings, paths};
+use crate::etcd::client::local_etcd_client;
+use crate::{K3sHost, effective_settings, paths};
 
 /// The URL of the k3s procedure that enables the encryption of Secrets in an existing cluster.
 pub const ENCRYPTION_PROCEDURE: &str =
@@ -88,7 +89,7 @@ impl StoredSecrets {
     /// # Errors
     /// Fails if etcd does not respond.
     pub async fn read(k3s: &K3sHost) -> Result<Self> {
-        let etcd = EtcdClient::connect_local(k3s)?;
+        let etcd = local_etcd_client(k3s)?;
         let mut found = Self::default();
         let mut key = PREFIX.as_bytes().to_vec();
 

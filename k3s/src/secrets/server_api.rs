@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use config::{JoinToken, TcpPort};
+use kubernetes::http_client::{Destination, HttpRequest};
 use reqwest::{Certificate, StatusCode};
 use serde_json::Value;
 use system::{Context as _, Error, Result};
 
-use crate::transport::http_client::{Destination, HttpRequest};
 use crate::{K3sHost, paths};
 
 /// A client for k3s on this server. k3s accepts the server token as an administrator credential.

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use config::Role;
+use kubernetes::EtcdError;
 use system::{Error, ErrorKind, Host, ProbeResult, Result, Step, StepState, last_lines};
 use tokio::time::Instant;
 
 use crate::JoinTarget;
-use crate::etcd::client::{EtcdClient, EtcdError};
+use crate::etcd::client::local_etcd_client;
 use crate::etcd::local_member::has_etcd_data;
 use crate::service::startup_watch::StartupWatch;
 use crate::{K3sHost, paths};
@@ -57,7 +58,7 @@ pub(crate) async fn wait_for_other_learners(
 }
 
 /// The step that promotes the etcd member of a joining server to a voting member. The request goes
-/// to the existing members ([`EtcdClient::promote_local`]).
+/// to the existing members ([`kubernetes::EtcdClient::promote_local`]).
 pub struct EtcdVoteStep {
     pub(crate) k3s: K3sHost,
 }
@@ -69,7 +70,7 @@ impl Step for EtcdVoteStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let votes = async { EtcdClient::connect_local(&self.k3s)?.is_local_voter().await };
+        let votes = async { local_etcd_client(&self.k3s)?.is_local_voter().await };
         Ok(match votes.await {
             Ok(true) => StepState::InSync,
             Ok(false) => StepState::drifted("promote this server to a voting member of etcd"),
@@ -79,7 +80,7 @@ impl Step for EtcdVoteStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         let watch = StartupWatch::new(&self.k3s, host, Role::Server);
-        let promote = async || EtcdClient::connect_local(&self.k3s)?.promote_local().await;
+        let promote = async || local_etcd_client(&self.k3s)?.promote_local().await;
         let mut refusal = JoinRefusal::default();
 
         watch

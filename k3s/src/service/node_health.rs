@@ -10,10 +10,10 @@ use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
+use kubernetes::api_failure;
 use system::{Result, UnitUptime};
 use tokio::time::Instant;
 
-use crate::kubernetes::api_error::api_failure;
 use crate::{K3sHost, effective_settings, paths};
 
 /// The time for which a restarted k3s must stay active. k3s reports readiness before it has started

@@ -8,12 +8,11 @@ use async_trait::async_trait;
 use config::{HEALTH_PORT, K3sVersion, Role};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
+use kubernetes::{NodeInfo, describe_api_error};
 use system::{Host, ProbeResult, Result, RetryPolicy, Step, StepState};
 use tokio::time::Instant;
 
-use crate::kubernetes::api_error::describe_api_error;
-use crate::kubernetes::client::{ClusterApi, api_client, get_ok};
-use crate::kubernetes::node_info::NodeInfo;
+use crate::api::client::{ClusterApi, api_client, get_ok};
 use crate::service::node_health::missing_evidence;
 use crate::service::startup_watch::StartupWatch;
 use crate::settings::cni::has_run_flannel;

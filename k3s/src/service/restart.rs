@@ -7,8 +7,8 @@ use config::{K3sVersion, Role};
 use system::{Host, OnChange, ProbeResult, Result, Step, StepPlan, StepState, UnitStep};
 use tokio::time::Instant;
 
+use crate::api::client::ClusterApi;
 use crate::etcd::client as etcd;
-use crate::kubernetes::client::ClusterApi;
 use crate::service::ready::{ApiStep, NodeStep};
 use crate::service::start::StartStep;
 use crate::service::startup_watch::StartupWatch;

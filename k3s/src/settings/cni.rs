@@ -88,7 +88,7 @@ mod tests {
             let condition =
                 serde_json::json!({"type": "Ready", "status": status, "message": message});
             let node = serde_json::json!({"status": {"conditions": [condition]}});
-            crate::NodeInfo::from_node(&serde_json::from_value(node).unwrap()).awaits_cni()
+            kubernetes::NodeInfo::from_node(&serde_json::from_value(node).unwrap()).awaits_cni()
         };
 
         assert!(awaits_cni("False", Some(containerd)));

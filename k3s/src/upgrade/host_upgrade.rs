@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use config::{K3sSource, K3sVersion, PreflightCheck, Role, shorten_list};
+use kubernetes::list_nodes;
 use system::{
     Context as _, Error, Host, HostOption, Machine, OptionSyntax, PreflightFinding, Result,
     RetryPolicy, Step, StepPlan, StepState, backup_path, install_file, last_lines,
 };
 
+use crate::api::client::{ClusterApi, api_client, server_version};
+use crate::api::deprecated_apis::removed_apis_in_use;
 use crate::config_plan::role_flags::unknown_flags;
 use crate::etcd::client as etcd;
 use crate::etcd::downgrade::{
@@ -25,9 +28,6 @@ use crate::install::binary::{
     BinaryStep, download_source, remove_download, source_binary, version_of,
 };
 use crate::install::cgroups::check_kubelet_cgroups;
-use crate::kubernetes::client::{ClusterApi, api_client, server_version};
-use crate::kubernetes::deprecated_apis::removed_apis_in_use;
-use crate::kubernetes::node_info::list_nodes;
 use crate::service::restart::ready_plan;
 use crate::service::start::StartStep;
 use crate::upgrade::removed_arguments::removed_arguments;

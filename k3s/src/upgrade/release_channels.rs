@@ -4,12 +4,11 @@
 use std::time::Duration;
 
 use config::{K3sVersion, ReleaseReference};
+use kubernetes::http_client::{self, Destination, HttpError, HttpRequest};
 use serde::Deserialize;
 use system::{Context as _, Error, Result};
 
 use crate::K3sHost;
-use crate::transport::http_client;
-use crate::transport::http_client::{Destination, HttpError, HttpRequest};
 
 /// The timeout for a host's query of the release channels. The timeout is short, because it delays
 /// each report behind a firewall that drops the request.

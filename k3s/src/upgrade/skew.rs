@@ -8,10 +8,8 @@
 //! agent nodes, without skipping a minor version.
 
 use config::{K3sVersion, Role};
+use kubernetes::{MemberState, NodeInfo};
 use system::{Error, HostOption, OptionSyntax, Result};
-
-use crate::NodeInfo;
-use crate::etcd::client::MemberState;
 
 /// The number of minor versions by which a kubelet may be older than an API server.
 const MAX_KUBELET_SKEW: u64 = 3;

@@ -1,4 +1,4 @@
-//! The oldest Kubernetes versions that smartup supports.
+//! The oldest k3s version that smartup sets up.
 
 use config::{K3sSource, PreflightCheck};
 use system::{Error, PreflightFinding, Result};
@@ -8,30 +8,8 @@ use crate::{K3sHost, source_version};
 /// The oldest minor version of k3s that smartup installs or adopts.
 const OLDEST_FOR_SETUP: (u64, u64) = (1, 34);
 
-/// The oldest minor version of Kubernetes on which the operator runs. Earlier versions lack the
-/// stable API for admission policies, and the node name in the tokens of pods. The operator needs
-/// both to restrict an update agent to its own node.
-pub const OLDEST_FOR_OPERATOR: (u64, u64) = (1, 30);
-
-/// Checks that the operator supports the version of an API server, such as `v1.30.3+k3s1` or
-/// `v1.30.3`.
-///
-/// # Errors
-/// Returns `Refused` for a version before [`OLDEST_FOR_OPERATOR`]. Fails if the version is invalid.
-pub fn require_operator_support(version: &str) -> Result<()> {
-    if is_at_least(version, OLDEST_FOR_OPERATOR)? {
-        return Ok(());
-    }
-
-    let (major, minor) = OLDEST_FOR_OPERATOR;
-    Err(Error::refused(format!(
-        "Kubernetes {version} is not supported: the operator requires {major}.{minor} or later"
-    ))
-    .hint("upgrade the cluster before you enable updates"))
-}
-
 fn require_setup_support(version: &str) -> Result<()> {
-    if is_at_least(version, OLDEST_FOR_SETUP)? {
+    if kubernetes::is_version_at_least(version, OLDEST_FOR_SETUP)? {
         return Ok(());
     }
 
@@ -40,20 +18,6 @@ fn require_setup_support(version: &str) -> Result<()> {
         "k3s {version} is not supported: the setup of a host requires {major}.{minor} or later"
     ))
     .hint("choose a newer k3s release. Upgrade an existing cluster before you adopt it"))
-}
-
-fn is_at_least(version: &str, oldest: (u64, u64)) -> Result<bool> {
-    match parse_minor(version) {
-        Some(found) => Ok(found >= oldest),
-        None => Err(Error::failed(format!(
-            "invalid Kubernetes version '{version}'"
-        ))),
-    }
-}
-
-fn parse_minor(version: &str) -> Option<(u64, u64)> {
-    let mut numbers = version.strip_prefix('v')?.split('.');
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
 /// Returns a failed preflight check if `source` provides an unsupported version of k3s. Returns
@@ -83,18 +47,5 @@ mod tests {
             let error = require_setup_support(version).unwrap_err();
             assert_eq!(error.kind, ErrorKind::Refused, "{version}");
         }
-    }
-
-    #[test]
-    fn the_operator_requires_1_30() {
-        for version in ["v1.30.0+k3s1", "v1.30.3", "v1.33.9+k3s1", "v2.0.0"] {
-            require_operator_support(version).unwrap();
-        }
-
-        for version in ["v1.29.15+k3s1", "v1.9.0"] {
-            let error = require_operator_support(version).unwrap_err();
-            assert_eq!(error.kind, ErrorKind::Refused, "{version}");
-        }
-        assert!(require_operator_support("").is_err());
     }
 }

@@ -17,8 +17,8 @@ use tokio::sync::Semaphore;
 
 use super::pod_filter::{PodName, controller_of, node_of};
 use super::quota::is_freed_by_eviction;
-use crate::kubernetes::api_error::describe_api_error;
-use crate::kubernetes::pods::{bypasses_scheduler, summarize_pods};
+use crate::api_error::describe_api_error;
+use crate::pods::{bypasses_scheduler, summarize_pods};
 
 /// The maximum number of concurrent dry runs. An admission webhook may take seconds per request.
 const MAX_CONCURRENT_DRY_RUNS: usize = 8;

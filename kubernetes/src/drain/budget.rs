@@ -12,7 +12,7 @@ use kube::core::{Selector, SelectorExt as _};
 use kube::{Client, ResourceExt as _};
 
 use super::pod_filter::{PodName, has_custom_owner, may_serve_other_pods, pod_reports_ready};
-use crate::kubernetes::listing::visit_objects;
+use crate::listing::visit_objects;
 
 /// A `PodDisruptionBudget` (PDB) with its current status.
 #[derive(Debug, Clone)]
@@ -244,7 +244,7 @@ async fn list_in_namespace(
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 

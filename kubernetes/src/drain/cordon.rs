@@ -7,7 +7,7 @@ use serde_json::json;
 use system::{Error, Result};
 
 use super::surge::restore_pods;
-use crate::kubernetes::node_patch::patch_node;
+use crate::node_patch::patch_node;
 
 /// The annotation on a node that smartup has cordoned. The value is the reason for the cordon.
 pub const CORDON: &str = "smartup/cordoned";
@@ -158,7 +158,7 @@ async fn uncordon_if(
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::Value;
 
     use super::*;
@@ -321,7 +321,7 @@ mod tests {
         let mut failures_left = 3;
         api.on(move |_, _| {
             failures_left -= 1;
-            (failures_left >= 0).then(|| k3s_fake_api::status(503, "etcd has no leader"))
+            (failures_left >= 0).then(|| kubernetes_fake_api::status(503, "etcd has no leader"))
         });
         assert_eq!(
             cordon_node(&api.client(), "h1", None, "leave")

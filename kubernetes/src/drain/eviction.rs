@@ -11,7 +11,7 @@ use serde_json::json;
 use system::{Result, exponential_delay};
 
 use super::pod_filter::{DrainRules, PodName};
-use crate::kubernetes::api_error::{describe_api_error, is_transient};
+use crate::api_error::{describe_api_error, is_transient};
 
 /// The maximum number of concurrent eviction requests. An admission webhook may take seconds per
 /// request.

@@ -18,7 +18,7 @@ use super::pod_filter::{
 };
 use super::session::{DrainSession, PodSource};
 use super::surge::{PodOwner, Surge};
-use crate::kubernetes::pods::list_pods;
+use crate::pods::list_pods;
 
 const MAX_CONCURRENT_NODES: usize = 8;
 
@@ -225,7 +225,7 @@ async fn interruption(client: &Client, ready: &[&Pod]) -> kube::Result<Option<St
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::{FakeApi, status};
+    use kubernetes_fake_api::{FakeApi, status};
     use serde_json::{Value, json};
 
     use super::super::tests::{path, pod};

@@ -20,17 +20,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use config::shorten_list;
+use cordon::{is_cordoned, uncordon_node};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
+use progress::MAX_LISTED_PODS;
+use session::PodSource;
+use surge::Surge;
 use system::{Error, Result};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::kubernetes::api_error::api_failure;
-use cordon::{is_cordoned, uncordon_node};
-use progress::MAX_LISTED_PODS;
-use session::PodSource;
-use surge::Surge;
+use crate::api_error::api_failure;
 
 pub use admission::{Admission, check_replacements, denied_replacements};
 pub use budget::{Relief, has_budget};

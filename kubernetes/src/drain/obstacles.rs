@@ -20,7 +20,7 @@ use super::progress::{
 use super::session::{DrainSession, PodSource};
 use super::surge::{Surge, deployment_of};
 use super::{budget, placement};
-use crate::kubernetes::api_error::describe_api_error;
+use crate::api_error::describe_api_error;
 
 /// Finds everything that would prevent or delay a drain of the node, without changing anything.
 /// Real drains and previews share this check.

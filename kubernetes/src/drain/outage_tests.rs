@@ -1,6 +1,6 @@
 //! Pods that cannot move, and pods that cannot come back.
 
-use k3s_fake_api::{FakeApi, status};
+use kubernetes_fake_api::{FakeApi, status};
 use serde_json::Value;
 use serde_json::json;
 use system::ErrorKind;
@@ -70,7 +70,7 @@ async fn a_pinned_pod_keeps_running_if_another_pod_does_not_terminate() {
             true,
         ),
     ] {
-        let api = with_pinned_pod(|pod| k3s_fake_api::apply_merge_patch(pod, &pin));
+        let api = with_pinned_pod(|pod| kubernetes_fake_api::apply_merge_patch(pod, &pin));
         api.put(
             "/api/v1/namespaces/default/persistentvolumeclaims/c",
             json!({ "spec": { "volumeName": "local" } }),

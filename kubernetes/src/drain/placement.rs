@@ -9,8 +9,8 @@ use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 
 use super::pod_filter::{PodName, tolerates};
-use crate::kubernetes::pods::bypasses_scheduler;
-use crate::kubernetes::volumes::{is_selected, required_nodes};
+use crate::pods::bypasses_scheduler;
+use crate::volumes::{is_selected, required_nodes};
 
 /// The number of Nodes per response. The first page usually has a node for every replacement.
 const NODE_PAGE_SIZE: u32 = 50;

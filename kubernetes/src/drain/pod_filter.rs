@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::ResourceExt as _;
 use system::Clock;
 
-use crate::kubernetes::pods::{MIRROR_ANNOTATION, bypasses_scheduler};
+use crate::pods::{MIRROR_ANNOTATION, bypasses_scheduler};
 
 /// The annotation on a pod that a drain has released from its `ReplicaSet`, so that the replacement
 /// starts first. The value is the name of the `ReplicaSet`.

@@ -20,8 +20,8 @@ use super::pod_filter::{
 use super::progress::{DrainProgress, describe_blocking_budgets, describe_jobs, refuse_blocked};
 use super::surge::{SurgeStep, Surges};
 use super::{budget, placement, pod_filter};
-use crate::kubernetes::api_error::{describe_api_error, is_transient};
-use crate::kubernetes::pods::list_pods;
+use crate::api_error::{describe_api_error, is_transient};
+use crate::pods::list_pods;
 
 /// The interval between two checks of the pods on a node during a drain.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -18,7 +18,7 @@ pub use self::release::{
 use self::release::{ENDPOINT_DELAY, desired_pods, withdraw};
 pub(super) use self::rules::{Surge, deployment_of};
 use super::pod_filter::{PodName, node_of, pod_reports_ready, released_from};
-use crate::kubernetes::api_error::{describe_api_error, is_transient};
+use crate::api_error::{describe_api_error, is_transient};
 
 /// The time for a replacement to be created and scheduled. A longer wait rarely helps, because the
 /// usual causes are a quota or the lack of another node.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k3s_fake_api::{ApiRequest, FakeApi, apply_merge_patch, status};
+use kubernetes_fake_api::{ApiRequest, FakeApi, apply_merge_patch, status};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 

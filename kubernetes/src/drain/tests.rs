@@ -1,6 +1,6 @@
 use std::sync::{Arc, Mutex};
 
-use k3s_fake_api::{FakeApi, status};
+use kubernetes_fake_api::{FakeApi, status};
 use serde_json::Value;
 use serde_json::json;
 use system::ErrorKind;

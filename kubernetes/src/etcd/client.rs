@@ -1,30 +1,23 @@
-//! A client for the gRPC API of etcd. The client runs on a server and uses the client certificate
-//! of k3s.
+//! A client for the gRPC API of etcd. The client runs on a server.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::Role;
-use k3s_safety::member::host_of;
-pub use k3s_safety::member::{Member, MemberHealth, MemberId, MemberState};
-use system::{Machine, RetryPolicy};
+use system::RetryPolicy;
 
 use crate::transport::connector::Connector;
-pub use crate::transport::etcd_endpoint::EtcdError;
-use crate::transport::etcd_endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
+use crate::transport::etcd_endpoint::{
+    EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdError, EtcdStatus,
+};
+use crate::transport::etcd_member::{Member, MemberHealth, MemberId, MemberState};
 use crate::transport::proto;
-use crate::{K3sHost, NodeInfo, paths};
 
 /// The default timeout for an etcd request. A healthy member responds within milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a status request before a member is declared failed. On a busy host, a healthy
 /// member has exceeded a timeout of 1 s.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
-/// The timeout for the status of each member in a report that is only displayed. The timeout is
-/// short, so that a failed member does not delay the report.
-const DISPLAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after which a request is also sent to another member if the local member has not
 /// responded.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
@@ -64,28 +57,21 @@ pub struct EtcdClient {
 }
 
 impl EtcdClient {
-    /// Creates a client for the local etcd member. The client uses the certificate that k3s
-    /// maintains for the API server.
-    ///
-    /// # Errors
-    /// Returns [`EtcdError::NoCertificate`] until k3s has written the certificate.
-    pub fn connect_local(k3s: &K3sHost) -> Result<Self, EtcdError> {
-        let tls = paths::data(k3s).join("server/tls/etcd");
-        let credentials = EtcdCredentials {
-            ca: read_certificate(k3s, &tls.join("server-ca.crt"))?,
-            certificate: read_certificate(k3s, &tls.join("client.crt"))?,
-            key: read_certificate(k3s, &tls.join("client.key"))?,
-        };
-
-        let config = paths::etcd(k3s).join("config");
-        let InitialCluster { name, others } = InitialCluster::read(k3s, &config)?;
-        Ok(Self {
-            connector: Arc::clone(k3s.connector()),
+    /// Creates a client for the etcd member `name` on this server. `others` contains the client URLs
+    /// of the other members.
+    pub fn new(
+        connector: Arc<dyn Connector>,
+        credentials: EtcdCredentials,
+        name: Option<String>,
+        others: Vec<String>,
+    ) -> Self {
+        Self {
+            connector,
             credentials,
             local: format!("https://127.0.0.1:{CLIENT_PORT}"),
             name,
             others,
-        })
+        }
     }
 
     /// Adds servers that the client queries if the local member does not respond.
@@ -136,7 +122,8 @@ impl EtcdClient {
         self.members_health_within(HEALTH_TIMEOUT).await
     }
 
-    async fn members_health_within(
+    /// Like [`Self::members_health`], with another timeout for the status of each member.
+    pub async fn members_health_within(
         &self,
         timeout: Duration,
     ) -> Result<Vec<MemberState>, EtcdError> {
@@ -188,13 +175,13 @@ impl EtcdClient {
 
     /// Returns the etcd version, the storage version and the downgrade state of the etcd member on
     /// this server.
-    pub(crate) async fn local_status(&self) -> Result<EtcdStatus, EtcdError> {
+    pub async fn local_status(&self) -> Result<EtcdStatus, EtcdError> {
         self.endpoint(&self.local, HEALTH_TIMEOUT).status().await
     }
 
     /// Enables an etcd downgrade, which lowers the etcd cluster version to `minor`, for example
     /// `3.6`, so that members with that version can start.
-    pub(crate) async fn enable_downgrade(&self, minor: &str) -> Result<(), EtcdError> {
+    pub async fn enable_downgrade(&self, minor: &str) -> Result<(), EtcdError> {
         let change = EtcdChange::EnableDowngrade(minor.to_owned());
         self.endpoint(&self.local, CHANGE_TIMEOUT)
             .change(change)
@@ -203,7 +190,7 @@ impl EtcdClient {
 
     /// Cancels a downgrade, so that etcd can raise the cluster version when all members run a newer
     /// version.
-    pub(crate) async fn cancel_downgrade(&self) -> Result<(), EtcdError> {
+    pub async fn cancel_downgrade(&self) -> Result<(), EtcdError> {
         self.endpoint(&self.local, CHANGE_TIMEOUT)
             .change(EtcdChange::CancelDowngrade)
             .await
@@ -350,7 +337,7 @@ impl EtcdClient {
     }
 
     /// Reads a range of keys and their values from the etcd member on this server, sorted by key.
-    pub(crate) async fn read_range(&self, range: proto::Range) -> Result<proto::Values, EtcdError> {
+    pub async fn read_range(&self, range: proto::Range) -> Result<proto::Values, EtcdError> {
         self.endpoint(&self.local, CHANGE_TIMEOUT)
             .read_range(range)
             .await
@@ -358,132 +345,6 @@ impl EtcdClient {
 
     fn endpoint(&self, url: &str, timeout: Duration) -> Box<dyn EtcdEndpoint> {
         self.connector.etcd(url, &self.credentials, timeout)
-    }
-}
-
-/// Returns the health of each member of this server's etcd cluster. A member that does not respond
-/// within 4 s is unhealthy. If the local member can be down, use [`etcd_members_via`].
-///
-/// # Errors
-/// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
-pub async fn etcd_members(k3s: &K3sHost) -> system::Result<Vec<MemberState>> {
-    Ok(EtcdClient::connect_local(k3s)?.members_health().await?)
-}
-
-/// Like [`etcd_members`], but queries the servers among `nodes` if the local member does not
-/// respond.
-///
-/// # Errors
-/// Fails if this host has not joined a cluster as a server, or if no server returns the member list.
-pub async fn etcd_members_via(
-    k3s: &K3sHost,
-    nodes: &[NodeInfo],
-) -> system::Result<Vec<MemberState>> {
-    let servers = nodes.iter().filter(|node| node.role == Role::Server);
-    let client = EtcdClient::connect_local(k3s)?
-        .with_fallback_servers(servers.filter_map(|node| node.address.parse().ok()));
-    Ok(client.members_health().await?)
-}
-
-/// Returns the health of each etcd member, with a timeout of 1 s instead of the 4 s of
-/// [`etcd_members`]. Do not base a decision on the result, because a busy member can appear
-/// unhealthy.
-///
-/// # Errors
-/// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
-pub async fn etcd_members_for_display(k3s: &K3sHost) -> system::Result<Vec<MemberState>> {
-    let client = EtcdClient::connect_local(k3s)?;
-    Ok(client.members_health_within(DISPLAY_TIMEOUT).await?)
-}
-
-fn read_certificate(machine: &Machine, path: &Path) -> Result<String, EtcdError> {
-    machine.fs.read_to_string(path).map_err(|e| match e.kind() {
-        std::io::ErrorKind::NotFound => EtcdError::NoCertificate {
-            path: path.to_owned(),
-        },
-        _ => EtcdError::Unusable {
-            path: path.to_owned(),
-            reason: e.to_string(),
-        },
-    })
-}
-
-/// The member name and the other members in the etcd config file that k3s writes on this server.
-/// The file is the only way for a learner to find the other members, because a learner rejects
-/// member list requests. k3s lists the other members only until its first restart (`ETCD.Start` in
-/// k3s's `pkg/etcd/etcd.go`).
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct InitialCluster {
-    name: Option<String>,
-    /// The client URLs of the other members.
-    others: Vec<String>,
-}
-
-impl InitialCluster {
-    /// Reads the etcd config file. Returns no name and no members if the file does not exist yet.
-    fn read(machine: &Machine, config: &Path) -> Result<Self, EtcdError> {
-        match machine.fs.read_to_string(config) {
-            Ok(text) => Self::parse(&text).map_err(|reason| EtcdError::Unusable {
-                path: config.to_owned(),
-                reason,
-            }),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
-            Err(e) => Err(EtcdError::Unusable {
-                path: config.to_owned(),
-                reason: e.to_string(),
-            }),
-        }
-    }
-
-    pub(crate) fn parse(config: &str) -> Result<Self, String> {
-        #[derive(serde::Deserialize)]
-        struct EtcdConfig {
-            #[serde(default, rename = "initial-cluster")]
-            cluster: String,
-            name: Option<String>,
-        }
-
-        let EtcdConfig { cluster, name } =
-            serde_saphyr::from_str(config).map_err(|e| e.to_string())?;
-        let others = cluster
-            .split(',')
-            .filter_map(|member| member.split_once('='))
-            .filter(|(member_name, _)| Some(*member_name) != name.as_deref())
-            .map(|(_, url)| format!("https://{}:{CLIENT_PORT}", host_of(url)))
-            .collect();
-        Ok(Self { name, others })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_the_other_members_from_the_etcd_config() {
-        let yaml = "advertise-client-urls: https://10.0.0.12:2379\nheartbeat-interval: 500\n\
-                    initial-cluster: h1-1a2b3c4d=https://10.0.0.11:2380,h2-5e6f7a8b=https://10.0.0.12:2380\n\
-                    initial-cluster-state: existing\nname: h2-5e6f7a8b\npeer-transport-security:\n  client-cert-auth: true\n";
-        let initial = InitialCluster::parse(yaml).unwrap();
-        assert_eq!(
-            (initial.name.as_deref(), initial.others),
-            (
-                Some("h2-5e6f7a8b"),
-                vec!["https://10.0.0.11:2379".to_owned()]
-            )
-        );
-        let json = r#"{"name": "a", "initial-cluster": "a=https://[fd00::1]:2380,b=https://[fd00::2]:2380"}"#;
-        assert_eq!(
-            InitialCluster::parse(json).unwrap().others,
-            ["https://[fd00::2]:2379"]
-        );
-        assert!(
-            InitialCluster::parse("name: h1-1a2b3c4d\n")
-                .unwrap()
-                .others
-                .is_empty()
-        );
-        assert!(InitialCluster::parse("name: [").is_err());
     }
 }
 

@@ -6,14 +6,14 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use system::{Error, Result};
 
-use crate::member::{MemberId, MemberState};
+use crate::transport::etcd_member::{MemberId, MemberState};
 
 /// The numbers of all voting members and of healthy voting members of etcd. Learners are not
 /// counted.
 ///
 /// # Examples
 /// ```
-/// use k3s_safety::quorum::Quorum;
+/// use kubernetes::quorum::Quorum;
 ///
 /// let quorum = Quorum { voters: 3, healthy: 2 };
 /// assert_eq!(quorum.needed(), 2);
@@ -269,7 +269,7 @@ mod tests {
 
     use super::StopPurpose::{Repair, Routine};
     use super::*;
-    use crate::member::{Member, MemberHealth};
+    use crate::transport::etcd_member::{Member, MemberHealth};
 
     /// Returns a member for each letter: `h` is healthy, `?` does not respond, `n` has no leader,
     /// `f` is full, `c` is corrupt, and `l` is a healthy learner.

@@ -1,6 +1,6 @@
 use std::cell::RefCell;
 
-use k3s_fake_api::{FakeApi, status};
+use kubernetes_fake_api::{FakeApi, status};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use system::ErrorKind;

@@ -66,7 +66,7 @@ pub trait Connector: Debug + Send + Sync {
     ) -> Result<Response, BoxError>;
 }
 
-/// The connections of an [`ApiProbe`](crate::ApiProbe).
+/// The connections that check whether the Kubernetes API is available.
 #[async_trait]
 pub trait ProbeClient: Debug + Send + Sync {
     /// Sends a request to an absolute URL, and returns the status of the response.

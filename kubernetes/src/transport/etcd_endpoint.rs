@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use k3s_safety::member::{Member, MemberHealth, MemberId};
 
+use crate::transport::etcd_member::{Member, MemberHealth, MemberId};
 use crate::transport::proto;
 
 /// The client URL of a single etcd member. Each method sends one request, without a retry.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use k3s_safety::member::{Member, MemberHealth, MemberId};
 use tokio::time::Instant;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
@@ -13,6 +12,7 @@ use tonic_prost::ProstCodec;
 use crate::transport::etcd_endpoint::{
     EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdError, EtcdStatus,
 };
+use crate::transport::etcd_member::{Member, MemberHealth, MemberId};
 use crate::transport::proto;
 
 /// The maximum size of an etcd response in bytes. A response can contain a page of Secrets of up to

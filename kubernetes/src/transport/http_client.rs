@@ -220,7 +220,7 @@ impl HttpRequest {
 
 /// Returns an HTTP/1.1 client for health checks, with the CA and the client certificate in
 /// `config`. The client bypasses proxies and keeps up to `idle_connections` connections open.
-pub(crate) fn for_api_probe(
+pub fn for_api_probe(
     config: &Config,
     timeout: Duration,
     idle_connections: usize,
@@ -233,7 +233,7 @@ pub(crate) fn for_api_probe(
 }
 
 /// Returns a client for the list of k3s release channels, with a timeout of 20 s.
-pub(crate) fn for_release_channels() -> reqwest::Result<Client> {
+pub fn for_release_channels() -> reqwest::Result<Client> {
     Client::builder().timeout(CHANNELS_TIMEOUT).build()
 }
 

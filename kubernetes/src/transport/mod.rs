@@ -1,8 +1,8 @@
-//! The connections to the Kubernetes API, etcd and HTTP servers. This layer does not depend on the
-//! installation of k3s.
+//! The connections to the Kubernetes API, etcd and HTTP servers.
 
 pub(crate) mod connector;
 pub(crate) mod etcd_endpoint;
+pub(crate) mod etcd_member;
 pub(crate) mod grpc;
 pub mod http_client;
 pub(crate) mod kube_client;

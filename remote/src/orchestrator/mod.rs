@@ -26,6 +26,7 @@ mod cluster_view;
 mod outcome;
 mod placement;
 mod progress;
+mod prune_limit;
 mod refusals;
 mod sequence;
 

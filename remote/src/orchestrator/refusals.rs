@@ -8,6 +8,7 @@ use system::{Error, ErrorReason};
 
 use super::outcome::{HostId, HostOutcome};
 use super::progress::HostProgress;
+use super::prune_limit::check_prune_limit;
 use super::{HostOrder, Operation, Orchestrator, PlacementStage};
 use crate::protocol::ToNode;
 
@@ -39,7 +40,7 @@ impl Orchestrator {
         let nodes = self.cluster_nodes();
         let all: Vec<_> = nodes.into_iter().flatten().map(|node| node.role).collect();
         let unlisted: Vec<_> = unlisted.iter().map(|node| node.role).collect();
-        k3s_safety::removal::check_prune_limit(&all, &unlisted).err()
+        check_prune_limit(&all, &unlisted).err()
     }
 
     /// Returns the name of a host whose failure shows that cluster.yaml must be corrected.

@@ -298,7 +298,7 @@ async fn updates_disabled<E>(
             Err(kube::Error::Api(status)) if is_disabled(status.code, deleted) => return true,
             Err(e) => tracing::warn!(
                 "cannot check whether smart updates are disabled: {}",
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             ),
         }
 

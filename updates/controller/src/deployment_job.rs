@@ -110,7 +110,7 @@ pub async fn run_job(version: &str, stop: &CancellationToken) -> Result<()> {
             }
             Err(e) => Some(format!(
                 "cannot query the Kubernetes API: {}",
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             )),
         };
 

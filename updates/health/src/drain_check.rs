@@ -2,17 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::compare::is_pod_ready;
-use crate::moves::{Arrivals, as_deployment, starting_deployments};
-use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
-use crate::shutdown::{check_remaining_pods, pods_on};
-use crate::siblings::{SiblingGate, SiblingWaits};
-use crate::{longhorn, queries};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName, Relief};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
+use kubernetes::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName, Relief};
 use system::Clock;
 use tokio::time::Instant;
 use updates_api::Arrival;
@@ -20,13 +14,20 @@ use updates_api::api::{DrainMode, PeriodResult};
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
 use updates_api::{DrainObservation, PodBlocker, WindowDuration, names};
 
+use crate::compare::is_pod_ready;
+use crate::moves::{Arrivals, as_deployment, starting_deployments};
+use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
+use crate::shutdown::{check_remaining_pods, pods_on};
+use crate::siblings::{SiblingGate, SiblingWaits};
+use crate::{longhorn, queries};
+
 /// The maximum number of pods that [`describe_kept_pods`] names.
 const MAX_LISTED_PODS: usize = 5;
 /// The interval between two observations of the evicted pods.
 const ARRIVAL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
-/// `k3s` crate.
+/// `kubernetes` crate.
 pub fn drain_rules(drain: &DrainSettings, clock: &Clock) -> DrainRules {
     DrainRules {
         clock: clock.clone(),
@@ -53,7 +54,7 @@ pub async fn describe_kept_pods(
     drain: &DrainSettings,
     clock: &Clock,
 ) -> kube::Result<Option<String>> {
-    let pods = k3s::find_kept_pods(client, &drain_rules(drain, clock)).await?;
+    let pods = kubernetes::find_kept_pods(client, &drain_rules(drain, clock)).await?;
     if pods.is_empty() {
         return Ok(None);
     }
@@ -120,7 +121,8 @@ pub async fn session_rules(
     }
 
     let params = ListParams::default().labels(CONTROLLER_SELECTOR);
-    let pods = k3s::list_pods(Api::namespaced(client.clone(), names::NAMESPACE), params).await?;
+    let pods =
+        kubernetes::list_pods(Api::namespaced(client.clone(), names::NAMESPACE), params).await?;
     let has_standby = pods
         .iter()
         .any(|pod| !is_on_node(pod, node) && is_pod_ready(pod));
@@ -265,7 +267,7 @@ impl NodeDrain {
         let mut pods = match protected.await {
             Ok(pods) => pods,
             Err(error) => {
-                let error = k3s::describe_api_error(&error);
+                let error = kubernetes::describe_api_error(&error);
                 return Ok(DrainProgress {
                     awaited: vec![format!("cannot list the pods on the node: {error}")],
                     ..DrainProgress::default()
@@ -293,9 +295,9 @@ impl NodeDrain {
 async fn denied_pods(check: RecoveryCheck<'_>) -> kube::Result<BTreeMap<PodName, String>> {
     let excluded = excluded_pods(check.client, check.node, check.spec, check.now).await?;
     let mut pods = pods_on(check.client, check.node).await?;
-    pods.retain(|pod| !k3s::is_pod_finished(pod));
+    pods.retain(|pod| !kubernetes::is_pod_finished(pod));
 
-    let mut denied = k3s::denied_replacements(check.client, &pods).await;
+    let mut denied = kubernetes::denied_replacements(check.client, &pods).await;
     denied.retain(|pod, _| !excluded.contains(pod));
     Ok(denied)
 }
@@ -346,10 +348,10 @@ pub async fn observe_pods(
         let on_node = ListParams::default()
             .fields(&format!("spec.nodeName={node}"))
             .labels(selector.as_str());
-        let pods = k3s::list_pods(Api::all(client.clone()), on_node).await?;
+        let pods = kubernetes::list_pods(Api::all(client.clone()), on_node).await?;
         let running = pods
             .iter()
-            .find(|pod| !k3s::is_pod_finished(pod) && !k3s::is_probe_pod(pod));
+            .find(|pod| !kubernetes::is_pod_finished(pod) && !kubernetes::is_probe_pod(pod));
         blockers.extend(running.map(|pod| {
             PodBlocker::Pod(format!(
                 "pod {}/{} matches the rollout.blockingPods selector {selector}",
@@ -367,12 +369,12 @@ pub async fn observe_pods(
                 recent_failure: earlier.recent_failure(node, at),
                 ..drain_rules(drain, clock)
             };
-            k3s::find_obstacles(client, node, &rules).await?
+            kubernetes::find_obstacles(client, node, &rules).await?
         }
-        None => k3s::DrainObstacles::default(),
+        None => kubernetes::DrainObstacles::default(),
     };
     if found.is_admission_unchecked {
-        tracing::warn!(node, "{}", k3s::ADMISSION_UNCHECKED);
+        tracing::warn!(node, "{}", kubernetes::ADMISSION_UNCHECKED);
     }
 
     // smartup's own reboot keeps such pods instead.
@@ -476,7 +478,7 @@ pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) ->
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -233,7 +233,7 @@ impl HealthGate {
         let query = Box::pin(self.query(spec, baseline));
         let error = match tokio::time::timeout(SNAPSHOT_TIMEOUT, query).await {
             Ok(Ok(snapshot)) => return Ok(snapshot),
-            Ok(Err(error)) => k3s::describe_api_error(&error),
+            Ok(Err(error)) => kubernetes::describe_api_error(&error),
             Err(timeout) => timeout.to_string(),
         };
         Err(format!("cannot query the node and its workloads: {error}"))
@@ -334,7 +334,7 @@ impl HealthGate {
                 .inspect_err(|error| {
                     tracing::warn!(
                         "cannot list the NetworkPolicies: {}",
-                        k3s::describe_api_error(error)
+                        kubernetes::describe_api_error(error)
                     );
                 })
                 .ok();

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use k3s::Rejection;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::{Api, Client, ResourceExt as _};
+use kubernetes::Rejection;
 use updates_api::PodBlocker;
 
 use crate::pages::{describe_list_error, object_check, visit_objects};
@@ -37,7 +37,7 @@ pub(crate) struct Replicas {
 pub(crate) async fn volumes(client: &Client) -> Result<Vec<(String, Option<Replicas>)>, String> {
     let crds = Api::<CustomResourceDefinition>::all(client.clone());
     let crd = crds.get_metadata_opt(CRD).await.map_err(|error| {
-        let error = k3s::describe_api_error(&error);
+        let error = kubernetes::describe_api_error(&error);
         format!("cannot determine whether Longhorn is installed: {error}")
     })?;
     if crd.is_none() {

@@ -44,7 +44,7 @@ pub(crate) fn describe_list_error(resource: &str, error: &kube::Error) -> String
         kube::Error::Api(status) if status.code == 404 => {
             "not found; compare apiVersion and resource with `kubectl api-resources`".into()
         }
-        error => k3s::describe_api_error(error),
+        error => kubernetes::describe_api_error(error),
     };
     format!("cannot list {resource}: {cause}")
 }

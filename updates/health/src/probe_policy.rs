@@ -69,7 +69,7 @@ fn isolates_agents(policy: &NetworkPolicy) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::Value;
 
     use super::*;

@@ -47,7 +47,7 @@ pub(crate) async fn delete(api: &Api<Service>, name: &str) {
     if let Err(error) = api.delete(name, &DeleteParams::default()).await {
         tracing::warn!(
             "cannot delete the probe Service {name}: {}",
-            k3s::describe_api_error(&error)
+            kubernetes::describe_api_error(&error)
         );
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn local_agent(client: &Client, node: &str) -> kube::Result<Opt
         .labels(names::AGENT_SELECTOR)
         .fields(&format!("spec.nodeName={node}"));
 
-    let agents = k3s::summarize_pods(api, on_node, AgentPod::of).await?;
+    let agents = kubernetes::summarize_pods(api, on_node, AgentPod::of).await?;
     Ok(agents
         .into_iter()
         .max_by_key(|agent| (agent.address, agent.pod_ip)))
@@ -89,7 +89,7 @@ pub(super) struct DnsPods {
 
 pub(super) async fn dns_pods(client: &Client, node: &str) -> kube::Result<DnsPods> {
     let api = Api::<Pod>::namespaced(client.clone(), "kube-system");
-    let pods = k3s::list_pods(api, ListParams::default().labels("k8s-app=kube-dns")).await?;
+    let pods = kubernetes::list_pods(api, ListParams::default().labels("k8s-app=kube-dns")).await?;
 
     let is_local = |pod: &Pod| {
         pod.metadata.deletion_timestamp.is_none()

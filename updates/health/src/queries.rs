@@ -90,9 +90,9 @@ pub(super) async fn workloads(
                 name,
                 message: format!(
                     "cannot query the workload: {}",
-                    k3s::describe_api_error(&error)
+                    kubernetes::describe_api_error(&error)
                 ),
-                is_transient: k3s::is_transient(&error),
+                is_transient: kubernetes::is_transient(&error),
             }),
         }
     }
@@ -179,7 +179,7 @@ async fn workload(
 /// Returns true if a workload has any pod on `node`, including a failed or terminating pod.
 async fn has_local_pod(api: &Api<Pod>, name: &WorkloadName, node: &str) -> kube::Result<bool> {
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    let owners = k3s::summarize_pods(api.clone(), on_node, workload_of).await?;
+    let owners = kubernetes::summarize_pods(api.clone(), on_node, workload_of).await?;
     Ok(owners.contains(name))
 }
 
@@ -198,7 +198,7 @@ async fn list_pods(
     params: ListParams,
     state: impl Fn(&Pod) -> Option<PodState>,
 ) -> kube::Result<Vec<(WorkloadName, PodState)>> {
-    k3s::summarize_pods(api.clone(), params, |pod| workload_of(pod).zip(state(pod))).await
+    kubernetes::summarize_pods(api.clone(), params, |pod| workload_of(pod).zip(state(pod))).await
 }
 
 /// Returns a digest of the `NetworkPolicies` in the namespaces of the probe pods and their targets.

@@ -9,9 +9,9 @@ mod tests;
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use k3s::PodName;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
+use kubernetes::PodName;
 use system::{Error, Result};
 use updates_api::api::{
     DrainMode, NodeUpdateSpec, UpdateManagerSpec, UpdateTransaction, WorkloadBaseline, WorkloadName,
@@ -111,12 +111,16 @@ impl<'a> EarlierDrains<'a> {
     }
 
     /// Returns the cause of the last drain of `node`, if that drain must not be repeated yet.
-    pub(crate) fn recent_failure(&self, node: &str, now: Timestamp) -> Option<k3s::DrainFailure> {
+    pub(crate) fn recent_failure(
+        &self,
+        node: &str,
+        now: Timestamp,
+    ) -> Option<kubernetes::DrainFailure> {
         let failed = self
             .failed
             .iter()
             .find(|failed| failed.node == node && failed.is_recent(now))?;
-        Some(k3s::DrainFailure {
+        Some(kubernetes::DrainFailure {
             rejected: failed.rejected.clone(),
             terminating: failed.terminating.clone(),
         })
@@ -184,7 +188,7 @@ impl RecoveryCheck<'_> {
         let local = self
             .local_pods()
             .await
-            .map_err(|e| k3s::api_failure(&context, &e))?;
+            .map_err(|e| kubernetes::api_failure(&context, &e))?;
 
         // An installation before the drain can have broken a pod already.
         let baseline = |owner: &WorkloadName| {

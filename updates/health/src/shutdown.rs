@@ -1,14 +1,14 @@
 //! Handles the pods that remain on a drained node, which a graceful shutdown ends.
 
 use jiff::Timestamp;
-use k3s::{Admission, is_pod_finished};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, EvictParams, ListParams};
 use kube::{Client, ResourceExt as _};
+use kubernetes::{Admission, is_pod_finished};
 
 pub(crate) async fn pods_on(client: &Client, node: &str) -> kube::Result<Vec<Pod>> {
     let params = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    k3s::list_pods(Api::all(client.clone()), params).await
+    kubernetes::list_pods(Api::all(client.clone()), params).await
 }
 
 /// Checks whether the API would admit the replacements of the running pods on a node, which include
@@ -19,7 +19,7 @@ pub(crate) async fn pods_on(client: &Client, node: &str) -> kube::Result<Vec<Pod
 pub async fn check_remaining_pods(client: &Client, node: &str) -> kube::Result<Admission> {
     let pods = pods_on(client, node).await?;
     let running: Vec<_> = pods.iter().filter(|pod| !is_pod_finished(pod)).collect();
-    k3s::check_replacements(client, &running).await
+    kubernetes::check_replacements(client, &running).await
 }
 
 /// Removes the pods that a shutdown of `node` has ended or rejected since `since`. The eviction of
@@ -42,7 +42,8 @@ pub async fn remove_leftovers(client: &Client, node: &str, since: Timestamp) -> 
 /// Returns true for a pod that must run forever, but has finished without a fault of its own. A
 /// `StatefulSet` removes such a pod itself, and reuses the name.
 fn is_leftover(pod: &Pod, since: Timestamp) -> bool {
-    let is_replaced = k3s::controller_of(pod).is_some_and(|owner| owner.kind != "StatefulSet");
+    let is_replaced =
+        kubernetes::controller_of(pod).is_some_and(|owner| owner.kind != "StatefulSet");
     let policy = pod.spec.as_ref().and_then(|s| s.restart_policy.as_deref());
     let Some(status) = &pod.status else {
         return false;
@@ -66,7 +67,7 @@ fn is_leftover(pod: &Pod, since: Timestamp) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

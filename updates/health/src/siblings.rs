@@ -9,9 +9,9 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
-use k3s::{EvictionGate, PodName};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt as _};
+use kubernetes::{EvictionGate, PodName};
 use updates_api::api::WorkloadName;
 use updates_api::{NodeCordon, names};
 
@@ -69,7 +69,7 @@ impl EvictionGate for SiblingGate<'_> {
         for pod in batch {
             if let Some(owner) = workload_of(pod)
                 && owner.namespace != names::NAMESPACE
-                && k3s::pod_reports_ready(pod)
+                && kubernetes::pod_reports_ready(pod)
             {
                 ready.entry(owner).or_default().push(pod);
             }
@@ -87,7 +87,7 @@ impl EvictionGate for SiblingGate<'_> {
                     Some(workload) => self
                         .cause_to_wait(pod, workload, &leaving)
                         .await
-                        .unwrap_or_else(|error| Some(k3s::describe_api_error(&error))),
+                        .unwrap_or_else(|error| Some(kubernetes::describe_api_error(&error))),
                     None => failure.map(|query| query.message.clone()),
                 };
 
@@ -133,11 +133,11 @@ impl SiblingGate<'_> {
         // until the last pod has left.
         let kind = workload.name.kind.as_str();
         if matches!(kind, "Deployment" | "ReplicaSet")
-            && k3s::exclusive_claim(client, pod).await?.is_some()
+            && kubernetes::exclusive_claim(client, pod).await?.is_some()
         {
             return Ok(None);
         }
-        let needs_all = kind == "StatefulSet" && !k3s::has_budget(client, pod).await?;
+        let needs_all = kind == "StatefulSet" && !kubernetes::has_budget(client, pod).await?;
 
         let siblings: Vec<_> = serving_pods(workload)
             .filter(|sibling| sibling.name != name && !leaving.contains(&sibling.name))
@@ -183,7 +183,8 @@ impl SiblingGate<'_> {
         let nodes = Api::<Node>::all(self.check.client.clone());
         Ok(nodes.get_opt(node).await?.is_some_and(|node| {
             let is_cordoned = node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true);
-            NodeCordon::of(is_cordoned, node.annotations().get(k3s::CORDON)) == NodeCordon::Ours
+            NodeCordon::of(is_cordoned, node.annotations().get(kubernetes::CORDON))
+                == NodeCordon::Ours
         }))
     }
 

@@ -1,6 +1,6 @@
 //! Tests of the health gate against the fake API.
 
-use k3s_fake_api::FakeApi;
+use kubernetes_fake_api::FakeApi;
 use serde_json::{Value, json};
 use updates_api::Fault;
 

@@ -63,7 +63,7 @@ pub fn render_manifest(image: &ImageReference, options: &ManifestOptions) -> Res
 /// Fails only because of a bug in smartup.
 pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)>> {
     let (repository, tag) = image.repository_and_tag();
-    let (major, minor) = k3s::OLDEST_FOR_OPERATOR;
+    let (major, minor) = crate::supported::OLDEST_FOR_OPERATOR;
     let chart = templates::operator::ChartTemplate {
         oldest_kubernetes: &format!("{major}.{minor}"),
         version: crate::VERSION,

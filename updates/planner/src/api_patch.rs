@@ -14,7 +14,7 @@ pub fn spec_patch(before: &NodeUpdateSpec, after: &NodeUpdateSpec) -> Option<Val
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::apply_merge_patch;
+    use kubernetes_fake_api::apply_merge_patch;
     use updates_api::{NodePolicy, UpdateStage};
 
     use super::*;

@@ -43,12 +43,12 @@ impl ClusterClients {
         let connect = |config: Config| -> Result<Client> {
             let url = &config.cluster_url;
             let message = format!("cannot create a client for the API server at {url}");
-            Ok(k3s::client_builder(config).context(message)?.build())
+            Ok(kubernetes::client_builder(config).context(message)?.build())
         };
 
         Ok(Self {
             request_client: connect(request_config.clone())?,
-            watch_client: k3s::keepalive_client_builder(config)
+            watch_client: kubernetes::keepalive_client_builder(config)
                 .context(message)?
                 .build(),
             clock: Clock::default(),

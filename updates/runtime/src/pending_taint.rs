@@ -23,7 +23,7 @@ pub async fn set_pending_taint(
     } else {
         "remove a taint from"
     };
-    k3s::patch_node(client, node, Some(uid), action, |node: &Node| {
+    kubernetes::patch_node(client, node, Some(uid), action, |node: &Node| {
         taints_patch(node, pending)
     })
     .await?;

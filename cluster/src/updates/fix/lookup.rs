@@ -73,7 +73,10 @@ async fn wait_for_lookups(
         let mut lookups = BTreeMap::new();
         let mut waiting = Vec::new();
         for node in nodes.iter().filter(|n| rollout.selects(&n.name_any())) {
-            let (name, is_ready) = (node.name_any(), k3s::NodeInfo::from_node(node).is_ready());
+            let (name, is_ready) = (
+                node.name_any(),
+                kubernetes::NodeInfo::from_node(node).is_ready(),
+            );
             let lookup = lookup_of(updates.remove(&name), is_ready, &rollout.request);
             if lookup.is_none() {
                 waiting.push(name.clone());

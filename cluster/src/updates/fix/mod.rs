@@ -218,7 +218,7 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
         let progress = NodeProgress {
             request,
             update: updates.get(&name).copied(),
-            is_ready: k3s::NodeInfo::from_node(node).is_ready(),
+            is_ready: kubernetes::NodeInfo::from_node(node).is_ready(),
             wait: status
                 .node(&name)
                 .and_then(|n| n.rpm_packages.reason.clone()),

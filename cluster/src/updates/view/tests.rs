@@ -1,5 +1,5 @@
 use jiff::Zoned;
-use k3s_fake_api::apply_merge_patch;
+use kubernetes_fake_api::apply_merge_patch;
 use serde_json::{Value, json};
 
 use super::super::stored::Report;

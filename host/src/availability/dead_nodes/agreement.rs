@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use config::Role;
-use k3s::NodeInfo;
+use kubernetes::NodeInfo;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -85,7 +85,7 @@ impl Reports {
 
 #[cfg(test)]
 mod tests {
-    use k3s::Readiness;
+    use kubernetes::Readiness;
 
     use super::*;
 

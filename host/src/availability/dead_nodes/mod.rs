@@ -16,10 +16,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use config::Role;
-use k3s::{K3sHost, NodeInfo, api_failure};
+use k3s::K3sHost;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt as _};
+use kubernetes::{NodeInfo, api_failure};
 use serde_json::json;
 use system::{Context as _, Result};
 use tokio::sync::watch;

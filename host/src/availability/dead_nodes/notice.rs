@@ -10,10 +10,10 @@
 
 use std::time::Duration;
 
-use k3s::api_failure;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
+use kubernetes::api_failure;
 use serde_json::json;
 use system::{Context as _, Result};
 use tokio::time::{Instant, timeout};
@@ -77,7 +77,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use jiff::Timestamp;
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
 
     use super::*;
 

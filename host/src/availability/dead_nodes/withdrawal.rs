@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::{join_all, try_join_all};
 use jiff::Timestamp;
-use k3s::api_failure;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
+use kubernetes::api_failure;
 use serde_json::json;
 use system::Result;
 
@@ -124,7 +124,7 @@ async fn mark_not_ready(api: &Api<Pod>, pod: &Pod, now: Timestamp) -> Result<()>
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::{FakeApi, status};
+    use kubernetes_fake_api::{FakeApi, status};
 
     use super::super::selection::tests::slice;
     use super::*;

@@ -74,7 +74,7 @@ pub(crate) fn eligible_nodes(deployment: &Deployment, nodes: &[Arc<Node>]) -> us
     let pod = pod_spec(deployment);
     nodes
         .iter()
-        .filter(|node| pod.is_some_and(|pod| k3s::fits_node(pod, node, is_temporary)))
+        .filter(|node| pod.is_some_and(|pod| kubernetes::fits_node(pod, node, is_temporary)))
         .count()
 }
 
@@ -129,10 +129,10 @@ impl ClusterDns<'_> {
     fn schedulable_nodes(&self) -> i32 {
         let pod = pod_spec(&self.deployment);
         let schedulable = self.nodes.iter().filter(|node| {
-            let info = k3s::NodeInfo::from_node(node);
+            let info = kubernetes::NodeInfo::from_node(node);
             info.is_ready()
                 && !info.cordoned
-                && pod.is_some_and(|pod| k3s::fits_node(pod, node, |_| false))
+                && pod.is_some_and(|pod| kubernetes::fits_node(pod, node, |_| false))
         });
         to_i32(schedulable.count())
     }

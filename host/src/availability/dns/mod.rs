@@ -10,18 +10,17 @@ mod tests;
 
 use std::sync::Arc;
 
-use k3s::api_failure;
+use desired::{BUDGET, BudgetChange, ClusterDns};
+pub(crate) use desired::{eligible_nodes, is_scalable};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::autoscaling::v1::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::Client;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
+use kubernetes::api_failure;
 use serde_json::json;
 use system::Result;
-
-use desired::{BUDGET, BudgetChange, ClusterDns};
-pub(crate) use desired::{eligible_nodes, is_scalable};
 
 const NAMESPACE: &str = "kube-system";
 /// The name of the Deployment in the manifest of k3s.

@@ -1,6 +1,6 @@
 //! Tests of the reconciliation of the cluster DNS.
 
-use k3s_fake_api::FakeApi;
+use kubernetes_fake_api::FakeApi;
 use serde_json::Value;
 
 use super::*;

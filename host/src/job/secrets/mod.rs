@@ -39,7 +39,7 @@ impl Job for CreateJoinToken {
                 .dry_run
                 .skips("create a bootstrap token for agent nodes, valid for 24h")
         {
-            k3s::list_nodes(&admin_client(k3s, None).await?).await?;
+            kubernetes::list_nodes(&admin_client(k3s, None).await?).await?;
             None
         } else {
             Some(WireSecret(

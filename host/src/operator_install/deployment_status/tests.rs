@@ -1,5 +1,5 @@
 use config::Role;
-use k3s::MemberId;
+use kubernetes::MemberId;
 use serde_json::json;
 
 use super::*;

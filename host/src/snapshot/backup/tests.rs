@@ -1,6 +1,6 @@
 use std::fs;
 
-use k3s_fake_api::FakeApi;
+use kubernetes_fake_api::FakeApi;
 use serde_json::json;
 use system::ErrorKind;
 
@@ -97,7 +97,7 @@ async fn a_lineage_persists_until_a_restore() {
     fake.on(move |_, _| {
         failures
             .next()
-            .map(|_| k3s_fake_api::status(503, "starting"))
+            .map(|_| kubernetes_fake_api::status(503, "starting"))
     });
     for _ in 0..2 {
         delete_lineage(&api).await.unwrap();
@@ -241,7 +241,7 @@ async fn an_unverified_snapshot_replaces_only_unverified_snapshots() {
 
 #[tokio::test]
 async fn a_request_to_s3_uses_the_proxy_of_k3s() {
-    k3s::install_tls_provider();
+    kubernetes::install_tls_provider();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, requests) = std::sync::mpsc::channel();
@@ -255,7 +255,7 @@ async fn a_request_to_s3_uses_the_proxy_of_k3s() {
     let directory = root.path().join(DIRECTORY.trim_start_matches('/'));
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::write(directory.join("key"), "id:secret").unwrap();
-    let proxy = k3s::http_client::HttpProxy::from_variables(|name| {
+    let proxy = kubernetes::http_client::HttpProxy::from_variables(|name| {
         (name == "HTTPS_PROXY").then_some(url.as_str())
     });
     let k3s = K3sHost::at(root.path()).with_planned_proxy(proxy);

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use config::{BackupTarget, BackupUrl};
-use k3s::http_client::HttpProxy;
+use kubernetes::http_client::HttpProxy;
 
 use super::{OpenStore, StoredName};
 
@@ -41,7 +41,7 @@ impl FakeS3 {
     }
 
     pub(crate) fn open(&self) -> OpenStore {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("key"), "id:secret").unwrap();
         let store = BackupTarget {

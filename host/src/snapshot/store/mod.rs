@@ -9,8 +9,10 @@ mod stored_name;
 use std::path::Path;
 
 use config::{BackupTarget, BackupUrl};
-use k3s::http_client::HttpProxy;
+use kubernetes::http_client::HttpProxy;
+use s3_store::S3Store;
 use sha2::{Digest as _, Sha256};
+use ssh_store::SshStore;
 use system::{Context as _, Error, Machine, Result};
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWrite;
@@ -18,8 +20,6 @@ use tokio_util::io::InspectWriter;
 
 use super::sealed_archive::{OpenedSnapshot, open_snapshot};
 use crate::age::AgeIdentity;
-use s3_store::S3Store;
-use ssh_store::SshStore;
 pub use stored_name::StoredName;
 
 /// An encrypted archive of a snapshot and its server token in a backup target.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use config::{BackupTarget, BackupUrl};
-use k3s::http_client::{HttpProxy, for_object_storage};
+use kubernetes::http_client::{HttpProxy, for_object_storage};
 use reqwest::{Method, Response, Url};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};

@@ -2,7 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use jiff::Timestamp;
-use k3s_fake_api::apply_merge_patch;
+use kubernetes_fake_api::apply_merge_patch;
 use serde_json::{Value, json};
 
 use super::K3sProcess;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use k3s_fake_api::{ApiRequest, apply_merge_patch};
+use kubernetes_fake_api::{ApiRequest, apply_merge_patch};
 use serde_json::{Value, json};
 use updates_api::api::{DiagnosisStatus, Overview};
 use updates_api::edit::{ManagerEdit, apply_edits};

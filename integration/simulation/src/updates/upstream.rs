@@ -9,8 +9,8 @@ use std::io;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::{Request, Response};
 use jiff::Timestamp;
-use k3s_fake_api::Objects;
 use kube::client::Body;
+use kubernetes_fake_api::Objects;
 use serde_json::json;
 use updates_api::names::{NAMESPACE, ROLLOUT_CONFIG_MAP, UPSTREAM_CLUSTERS};
 

@@ -341,7 +341,7 @@ fn a_lost_quorum_is_restored_without_the_lost_servers() {
     let world = damaged_cluster(S1);
     stop(&world, &[S2, S3]);
     assert_contains(&doctor(&world, S1, "etcd-members"), "--without HOST");
-    let quorum = k3s::Quorum {
+    let quorum = kubernetes::Quorum {
         voters: 3,
         healthy: 1,
     };

@@ -8,7 +8,7 @@ use cluster::updates::enable;
 use config::SecretText;
 use host::operator_install::{EnableRequest, enable_updates, preview_updates};
 use integration_simulation::{A1, NAMES, World};
-use k3s_fake_api::{FakeApi, apply_merge_patch, status};
+use kubernetes_fake_api::{FakeApi, apply_merge_patch, status};
 use serde_json::json;
 use system::{EventReporter, Machine, Waiter};
 use tokio::time::Instant;

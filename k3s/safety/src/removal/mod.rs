@@ -249,49 +249,5 @@ pub fn check_server_origins(servers: &[(&str, ServerOrigin)]) -> Result<()> {
     ))
 }
 
-/// Checks that pruning the `unlisted` nodes is safe, so that a truncated cluster.yaml cannot empty
-/// the cluster. Both arguments contain the role of each node.
-///
-/// # Errors
-/// Fails with `Refused` if pruning would remove half or more of the servers, half or more of all
-/// nodes, or every agent node of a cluster with several agent nodes. The error contains the node
-/// counts.
-pub fn check_prune_limit(nodes: &[Role], unlisted: &[Role]) -> Result<()> {
-    let is_server = |role: &&Role| **role == Role::Server;
-    let servers = unlisted.iter().filter(is_server).count();
-    let all_servers = nodes.iter().filter(is_server).count();
-    let agents = unlisted.len() - servers;
-    let all_agents = nodes.len() - all_servers;
-
-    let counts = [
-        ("servers", servers, all_servers, servers * 2 >= all_servers),
-        (
-            "nodes",
-            unlisted.len(),
-            nodes.len(),
-            unlisted.len() * 2 >= nodes.len(),
-        ),
-        (
-            "agent nodes",
-            agents,
-            all_agents,
-            agents > 1 && agents == all_agents,
-        ),
-    ];
-    for (group, pruned, total, too_many) in counts {
-        if pruned > 0 && too_many {
-            return Err(Error::refused(format!(
-                "cannot prune {pruned} of {total} {group}: --prune refuses to remove half or more of \
-                 the servers, half or more of all nodes, or all agent nodes"
-            ))
-            .hint(
-                "check that cluster.yaml is complete. To remove the nodes anyway, run `smartup \
-                 remove -f FILE NODE` for each node",
-            ));
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests;

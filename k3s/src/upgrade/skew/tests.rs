@@ -1,7 +1,7 @@
+use kubernetes::{MemberHealth, MemberId};
 use proptest::prelude::*;
 
 use super::*;
-use crate::etcd::client::{MemberHealth, MemberId};
 
 fn v(text: &str) -> K3sVersion {
     text.parse().unwrap()

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-pub(in crate::kubernetes::drain) fn pod(value: Value) -> Pod {
+pub(in crate::drain) fn pod(value: Value) -> Pod {
     serde_json::from_value(value).unwrap()
 }
 

@@ -20,12 +20,12 @@ use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 use system::{Result, RetryPolicy};
 
-use crate::kubernetes::api_error::{api_failure, is_transient};
-use crate::kubernetes::drain::eviction::request_eviction;
-use crate::kubernetes::drain::pod_filter::{
+use crate::api_error::{api_failure, is_transient};
+use crate::drain::eviction::request_eviction;
+use crate::drain::pod_filter::{
     PodName, RELEASED_FROM, controller_of, pod_ready_condition, pod_reports_ready, released_from,
 };
-use crate::kubernetes::pods::{select_pods, summarize_pods};
+use crate::pods::{select_pods, summarize_pods};
 
 /// The label by which the `ReplicaSet` of a Deployment selects its pods.
 pub(super) const TEMPLATE_HASH: &str = "pod-template-hash";

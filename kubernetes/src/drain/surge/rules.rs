@@ -9,12 +9,12 @@ use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 
 use super::release::{PodOwner, REPLACEMENT_FAILED, TEMPLATE_HASH};
-use crate::kubernetes::drain::budget::{blocking_budgets, is_zero, list_budgets};
-use crate::kubernetes::drain::placement::{exclusive_claim, pinned_pods};
-use crate::kubernetes::drain::pod_filter::{
+use crate::drain::budget::{blocking_budgets, is_zero, list_budgets};
+use crate::drain::placement::{exclusive_claim, pinned_pods};
+use crate::drain::pod_filter::{
     PodName, node_of, pod_reports_ready, released_from, tolerates_cordon,
 };
-use crate::kubernetes::listing::visit_objects;
+use crate::listing::visit_objects;
 
 /// The annotation with which a Deployment opts in (`true`) or out (`false`).
 const SURGE: &str = "smartup/surge";
@@ -22,7 +22,7 @@ const RECREATE: &str = "the Deployment has the strategy Recreate";
 
 /// Whether a drain starts the replacement of a pod first.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::kubernetes::drain) enum Surge {
+pub(in crate::drain) enum Surge {
     On,
     /// The pod serves no requests, or a schedulable node has a ready pod of the Deployment.
     Needless,
@@ -34,10 +34,7 @@ pub(in crate::kubernetes::drain) enum Surge {
 
 impl Surge {
     /// Decides from the objects that concern `pod`, and changes nothing.
-    pub(in crate::kubernetes::drain) async fn of_pod(
-        client: &Client,
-        pod: &Pod,
-    ) -> kube::Result<Self> {
+    pub(in crate::drain) async fn of_pod(client: &Client, pod: &Pod) -> kube::Result<Self> {
         let off = |reason: &str| Ok(Self::Off(reason.to_owned()));
         let Some(owner) = PodOwner::of(pod) else {
             return off("only a Deployment can run an extra pod");
@@ -74,7 +71,7 @@ impl Surge {
 }
 
 /// Returns `None` if the pod has no Deployment, or if the client is a kubelet, which must not read one.
-pub(in crate::kubernetes::drain) async fn deployment_of(
+pub(in crate::drain) async fn deployment_of(
     client: &Client,
     pod: &Pod,
 ) -> kube::Result<Option<Deployment>> {

@@ -132,7 +132,7 @@ impl NodeAgent {
         let lease = leases.get(names::CONTROLLER_LEASE).await.inspect_err(|e| {
             tracing::warn!(
                 "cannot read the controller's leader Lease: {}",
-                k3s::describe_api_error(e)
+                kubernetes::describe_api_error(e)
             );
         });
         Some(lease.ok()?.spec?.renew_time?.0)
@@ -328,7 +328,7 @@ impl NodeAgent {
                 tracing::warn!(
                     "postponing the next update step, because the Kubernetes API is unavailable: \
                      {}",
-                    k3s::describe_api_error(&e)
+                    kubernetes::describe_api_error(&e)
                 );
                 false
             }

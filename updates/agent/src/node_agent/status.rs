@@ -154,7 +154,7 @@ impl NodeAgent {
             Err(e) => {
                 tracing::warn!(
                     "cannot write the NodeUpdate status: {}",
-                    k3s::describe_api_error(&e)
+                    kubernetes::describe_api_error(&e)
                 );
                 metrics.failures.inc();
                 Ok(None)

@@ -42,7 +42,7 @@ impl NodeAgent {
                 Some(FailureCause::EmergencyStop),
             ),
             Err(e) => {
-                let error = k3s::describe_api_error(&e);
+                let error = kubernetes::describe_api_error(&e);
                 (format!("cannot check for an emergency stop: {error}"), None)
             }
         };

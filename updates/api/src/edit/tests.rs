@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use k3s_fake_api::apply_merge_patch;
+use kubernetes_fake_api::apply_merge_patch;
 use proptest::prelude::*;
 
 use super::*;

@@ -346,7 +346,7 @@ mod tests {
 
     #[tokio::test]
     async fn recovers_after_an_unusable_ca_bundle_is_removed() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let (url, _) = serve_responses(vec![(200, r#"{"silenceID":"1"}"#.to_owned())]).await;
         let settings = serde_json::json!({ "alertmanagerUrl": url, "nodeLabels": ["node"] });
         let pem = "-----BEGIN CERTIFICATE-----\nMA==\n-----END CERTIFICATE-----\n";
@@ -403,7 +403,7 @@ mod external {
 
     impl Alertmanager {
         async fn start() -> Self {
-            k3s::install_tls_provider();
+            kubernetes::install_tls_provider();
             let files = tempfile::tempdir().unwrap();
             let config = files.path().join("alertmanager.yml");
             let text = "route: {receiver: discard}\nreceivers: [{name: discard}]\n";

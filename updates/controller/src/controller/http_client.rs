@@ -20,7 +20,7 @@ pub(super) fn http_client(ca_bundle: Option<&CaBundle>) -> Result<Client> {
     if let Some(pem) = ca_bundle {
         roots.extend(Certificate::from_pem_bundle(pem.as_str().as_bytes()).context(error_context)?);
     }
-    k3s::http_client::for_external_service(roots).context(error_context)
+    kubernetes::http_client::for_external_service(roots).context(error_context)
 }
 
 /// Formats an error with all underlying causes, which reqwest's message omits. Removes the URL,
@@ -103,13 +103,13 @@ pub(super) mod tests {
     fn loads_all_root_certificates() {
         let all = webpki_root_certs::TLS_SERVER_ROOT_CERTS;
         assert!(all.len() > 50 && all.iter().all(|der| Certificate::from_der(der).is_ok()));
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         http_client(None).unwrap();
     }
 
     #[tokio::test]
     async fn trusts_a_private_ca_only_if_configured() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
@@ -120,7 +120,7 @@ pub(super) mod tests {
             .unwrap()
             .signed_by(&server_key, &Issuer::new(params, key))
             .unwrap();
-        let config = rustls::ServerConfig::builder_with_provider(k3s::tls_provider())
+        let config = rustls::ServerConfig::builder_with_provider(kubernetes::tls_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

@@ -129,7 +129,7 @@ pub(super) async fn write_conditions(
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         Err(e) => Err(Error::failed(format!(
             "cannot update the conditions of node {name}: {}",
-            k3s::describe_api_error(&e)
+            kubernetes::describe_api_error(&e)
         ))),
     }
 }

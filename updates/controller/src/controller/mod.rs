@@ -30,7 +30,8 @@ mod upstream_clusters;
 
 use std::sync::Arc;
 
-use k3s::{ClusterLease, ReleaseChannels};
+use k3s::ReleaseChannels;
+use kubernetes::ClusterLease;
 use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
 use updates_api::names::CONTROLLER_LEASE;

@@ -146,7 +146,7 @@ impl NodeView {
             etcd,
             runs_api: Role::runs_api(labels),
             address: status.and_then(PartialStatus::internal_address),
-            cordon: NodeCordon::of(node.spec.unschedulable, annotations.get(k3s::CORDON)),
+            cordon: NodeCordon::of(node.spec.unschedulable, annotations.get(kubernetes::CORDON)),
             awaits_drain: node
                 .spec
                 .taints
@@ -503,14 +503,13 @@ mod tests {
         assert!(!of(node.clone()).awaits_drain);
         node["spec"]["taints"] = json!([{ "key": "a", "effect": "NoExecute" }, { "key": names::PENDING_TAINT, "effect": "PreferNoSchedule" }]);
         assert!(of(node.clone()).awaits_drain);
-        node["metadata"]["annotations"] = json!({ k3s::CORDON: "h1 leaves the cluster", names::RUN_ANNOTATION: "2026-11-21T12:00:00Z" });
+        node["metadata"]["annotations"] = json!({ kubernetes::CORDON: "h1 leaves the cluster", names::RUN_ANNOTATION: "2026-11-21T12:00:00Z" });
         let view = of(node.clone());
         assert_eq!(
             (view.cordon, view.run_requested),
             (NodeCordon::Theirs, "2026-11-21T12:00:00Z".parse().ok())
         );
-        node["metadata"]["annotations"] =
-            json!({ k3s::CORDON: names::UPDATE_CORDON_REASON, names::RUN_ANNOTATION: "now" });
+        node["metadata"]["annotations"] = json!({ kubernetes::CORDON: names::UPDATE_CORDON_REASON, names::RUN_ANNOTATION: "now" });
         node["status"]["conditions"][1]["status"] = json!("Unknown");
         node["metadata"]["labels"] = json!({});
         let view = of(node);

@@ -170,7 +170,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::{Value, from_value, json};
     use updates_api::api::{NodeUpdate, NodeUpdateSpec};
     use updates_api::{NodePolicy, UpdateStage};

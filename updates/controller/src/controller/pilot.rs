@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k3s::Kured;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt as _};
+use kubernetes::Kured;
 use serde_json::json;
 use tokio::time::Instant;
 use updates_api::api::{Phase, Reason};
@@ -104,7 +104,7 @@ impl KuredBlocker {
             Err(e) => {
                 tracing::warn!(
                     "cannot update the pod labels that block kured: {}",
-                    k3s::describe_api_error(&e)
+                    kubernetes::describe_api_error(&e)
                 );
                 self.is_incomplete = !blocked.is_empty();
                 None
@@ -144,7 +144,7 @@ impl KuredBlocker {
 
 async fn label_agents(client: &Client, blocked: &BTreeSet<String>) -> kube::Result<()> {
     let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
-    let agents = k3s::list_pods(
+    let agents = kubernetes::list_pods(
         api.clone(),
         ListParams::default().labels(names::AGENT_SELECTOR),
     )
@@ -171,7 +171,7 @@ async fn label_agents(client: &Client, blocked: &BTreeSet<String>) -> kube::Resu
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
 
     use super::*;
 

@@ -221,7 +221,7 @@ mod tests {
 
     #[tokio::test]
     async fn retries_a_failed_first_query_before_the_poll_interval() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let (url, _) = serve_responses(vec![(503, String::new()), (302, String::new())]).await;
         let mut cache = ChannelCache {
             known: Arc::default(),
@@ -241,7 +241,7 @@ mod tests {
 
     #[tokio::test]
     async fn resolves_a_channel_url_to_a_version() {
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         // Every response has the header `Location: /elsewhere`.
         let (url, _) = serve_responses(vec![
             (302, String::new()),

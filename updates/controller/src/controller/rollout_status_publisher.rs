@@ -56,5 +56,5 @@ async fn write_status(client: &Client, status: &PublishedRolloutStatus) -> Resul
     maps.patch(names::ROLLOUT_CONFIG_MAP, &params, &patch)
         .await
         .map(drop)
-        .map_err(|e| k3s::describe_api_error(&e))
+        .map_err(|e| kubernetes::describe_api_error(&e))
 }

@@ -101,7 +101,7 @@ async fn read_kubeconfigs(client: &Client) -> Result<BTreeMap<String, Vec<u8>>, 
         .get_opt(names::UPSTREAM_CLUSTERS)
         .await
         .map_err(|e| {
-            let reason = k3s::describe_api_error(&e);
+            let reason = kubernetes::describe_api_error(&e);
             format!("cannot read Secret {}: {reason}", names::UPSTREAM_CLUSTERS)
         })?;
     let data = secret.and_then(|secret| secret.data).unwrap_or_default();
@@ -125,7 +125,7 @@ async fn fetch_status(clients: &ClusterClients, kubeconfig: &[u8]) -> Result<Gro
         Error::failed(format!(
             "cannot read ConfigMap {} in the upstream cluster: {}",
             names::ROLLOUT_CONFIG_MAP,
-            k3s::describe_api_error(&e)
+            kubernetes::describe_api_error(&e)
         ))
     })?;
     parse_status(&map, clients.clock.now())
@@ -225,7 +225,7 @@ mod tests {
         use crate::controller::http_client::http_client;
         use crate::controller::http_client::tests::serve_responses;
 
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         if std::env::var_os("SMARTUP_TEST_CHILD").is_none() {
             let (proxy, _requests) = serve_responses(vec![(200, String::new())]).await;
             // Under `make arm64`, the child needs the emulator too.

@@ -137,12 +137,12 @@ pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
 
 /// Returns true if a pod is ready and not terminating.
 pub fn is_pod_ready(pod: &Pod) -> bool {
-    pod.metadata.deletion_timestamp.is_none() && k3s::pod_reports_ready(pod)
+    pod.metadata.deletion_timestamp.is_none() && kubernetes::pod_reports_ready(pod)
 }
 
 /// Returns the state of a pod relative to `node`, or `None` if the pod is finished or terminating.
 pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
-    if k3s::is_pod_finished(pod) {
+    if kubernetes::is_pod_finished(pod) {
         return None;
     }
     state_of(pod, node, now)
@@ -191,7 +191,8 @@ fn state_of(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
     let detection_seconds = containers.filter_map(detection_seconds).max().unwrap_or(0);
 
     // The API has no history of readiness. A late transition is a flap or a slow start.
-    let changed_at = k3s::pod_ready_condition(pod).and_then(|c| c.last_transition_time.as_ref());
+    let changed_at =
+        kubernetes::pod_ready_condition(pod).and_then(|c| c.last_transition_time.as_ref());
     let startup = SignedDuration::from_secs(detection_seconds.into()).max(MIN_RUN);
     let has_flapped = changed_at
         .zip(statuses().filter_map(started_at).max())

@@ -52,7 +52,7 @@ impl Startup {
             .chain(status.container_statuses.iter().flatten())
             .collect();
 
-        let ready_at = k3s::pod_ready_condition(pod)
+        let ready_at = kubernetes::pod_ready_condition(pod)
             .and_then(|condition| condition.last_transition_time.as_ref());
         let durations = statuses.iter().filter_map(|container| {
             let state = container.state.as_ref()?;
@@ -153,7 +153,8 @@ fn failing_since(
     stage: StartStage,
     containers: &[&ContainerStatus],
 ) -> Option<Timestamp> {
-    let condition = k3s::pod_ready_condition(pod).filter(|condition| condition.status != "True")?;
+    let condition =
+        kubernetes::pod_ready_condition(pod).filter(|condition| condition.status != "True")?;
     let since = condition.last_transition_time.as_ref()?.0;
 
     let is_failing = match stage {

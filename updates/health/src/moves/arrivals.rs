@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
-use k3s::{DeploymentName, ReleasedPods};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::{Api, Client, ResourceExt as _};
+use kubernetes::{DeploymentName, ReleasedPods};
 use updates_api::api::{PodMove, WorkloadBaseline, WorkloadName};
 use updates_api::{Arrival, ArrivalState};
 
@@ -127,7 +127,9 @@ impl Arrivals {
         };
 
         let is_exclusive = match find_pod(client, &workload.name, node, &pod.uid).await? {
-            Some(object) => k3s::exclusive_claim(client, &object).await?.is_some(),
+            Some(object) => kubernetes::exclusive_claim(client, &object)
+                .await?
+                .is_some(),
             None => false,
         };
         self.exclusive.insert(pod.uid.clone(), is_exclusive);
@@ -224,7 +226,7 @@ async fn preparation(
         return Ok(Preparation::Slow);
     };
 
-    if let Some(claim) = k3s::exclusive_claim(client, &object).await? {
+    if let Some(claim) = kubernetes::exclusive_claim(client, &object).await? {
         let is_detaching = node.name_any() != home
             && is_attached(client, &workload.name.namespace, claim, home).await?;
         return Ok(if is_detaching {

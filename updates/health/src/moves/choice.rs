@@ -59,7 +59,7 @@ async fn spare_replicas(check: RecoveryCheck<'_>, from: &str) -> kube::Result<Ve
         .get(check.node)
         .await?;
     let mut pods = pods_on(check, check.node, None).await?;
-    pods.retain(|pod| !k3s::is_pod_finished(pod));
+    pods.retain(|pod| !kubernetes::is_pod_finished(pod));
 
     let mut moves = Vec::new();
     for workload in workloads_on(check, from).await? {
@@ -186,9 +186,9 @@ async fn prepare(
     let node = Api::<Node>::all(check.client.clone())
         .get(check.node)
         .await?;
-    if k3s::loses_data(&object) && !drain.delete_empty_dir_data
-        || !k3s::may_move_to(check.client, &object, &node).await?
-        || !k3s::check_replacements(check.client, &[&object])
+    if kubernetes::loses_data(&object) && !drain.delete_empty_dir_data
+        || !kubernetes::may_move_to(check.client, &object, &node).await?
+        || !kubernetes::check_replacements(check.client, &[&object])
             .await?
             .rejected
             .is_empty()
@@ -201,7 +201,9 @@ async fn prepare(
         uid: pod.uid.clone(),
         from: from.clone(),
         to: check.node.to_owned(),
-        has_exclusive_volume: k3s::exclusive_claim(check.client, &object).await?.is_some(),
+        has_exclusive_volume: kubernetes::exclusive_claim(check.client, &object)
+            .await?
+            .is_some(),
         failure: None,
         is_extra: false,
     };
@@ -210,7 +212,7 @@ async fn prepare(
 
 /// Returns true if `node` can allocate the requests of `new` in addition to those of its `pods`.
 fn has_room(node: &Node, pods: &[Pod], new: &Pod) -> bool {
-    let amount = |quantity: &Quantity| k3s::parse_quantity(&quantity.0);
+    let amount = |quantity: &Quantity| kubernetes::parse_quantity(&quantity.0);
     let mut requested = BTreeMap::<&str, f64>::new();
     for spec in pods.iter().chain([new]).filter_map(|pod| pod.spec.as_ref()) {
         for (resource, quantity) in spec
@@ -237,7 +239,7 @@ async fn pods_on(
 ) -> kube::Result<Vec<Pod>> {
     let mut params = ListParams::default().fields(&format!("spec.nodeName={node}"));
     params.label_selector = selector.map(ToString::to_string);
-    k3s::list_pods(Api::all(check.client.clone()), params).await
+    kubernetes::list_pods(Api::all(check.client.clone()), params).await
 }
 
 async fn workloads_on(check: RecoveryCheck<'_>, node: &str) -> kube::Result<Vec<Workload>> {

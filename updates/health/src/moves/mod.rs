@@ -6,10 +6,10 @@ mod choice;
 mod patience;
 
 use jiff::{SignedDuration, Timestamp};
-use k3s::{ReleasedPods, SurgeStep, Surges};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::{Api, ListParams};
+use kubernetes::{ReleasedPods, SurgeStep, Surges};
 use system::Clock;
 use updates_api::api::{PodMove, WorkloadName};
 use updates_api::{Arrival, ArrivalState};
@@ -133,7 +133,7 @@ impl MoveSession {
         } else if pod_move.has_exclusive_volume && has_other_failure(check, pod_move).await {
             Err("another member is not ready".to_owned())
         } else {
-            k3s::request_eviction(check.client, &pod).await
+            kubernetes::request_eviction(check.client, &pod).await
         };
         let (detail, timeout) = match result {
             Ok(()) => (
@@ -225,7 +225,7 @@ async fn find_pod(
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
     let api = Api::namespaced(client.clone(), &owner.namespace);
     let is_same = |pod: &Pod| pod.metadata.uid.as_deref() == Some(uid);
-    Ok(k3s::select_pods(api, on_node, is_same).await?.pop())
+    Ok(kubernetes::select_pods(api, on_node, is_same).await?.pop())
 }
 
 async fn query(

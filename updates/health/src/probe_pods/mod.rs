@@ -217,7 +217,7 @@ impl Prober {
         if agent.is_some()
             && let Err(error) = probe_policy::allow_probes(&self.client).await
         {
-            let error = k3s::describe_api_error(&error);
+            let error = kubernetes::describe_api_error(&error);
             tracing::warn!("cannot update the NetworkPolicy for the probes: {error}");
         }
 

@@ -67,7 +67,7 @@ impl Round {
                 Err(error) => {
                     let message = format!(
                         "cannot create a Service: {}",
-                        k3s::describe_api_error(&error)
+                        kubernetes::describe_api_error(&error)
                     );
                     self.results_of(role)
                         .insert(Probe::NewService, ProbeResult::Unknown(message));
@@ -128,7 +128,7 @@ impl Round {
             }
             Ok(Err(error)) => {
                 let is_rejected = matches!(&error, kube::Error::Api(status) if !matches!(status.code, 401 | 429 | 502 | 503));
-                (k3s::describe_api_error(&error), !is_rejected)
+                (kubernetes::describe_api_error(&error), !is_rejected)
             }
             Err(_) => ("timed out; check the admission webhooks".into(), false),
         };
@@ -225,7 +225,7 @@ pub(super) async fn delete_pod(api: &Api<Pod>, name: &str) {
         Ok(_) => {}
         Err(kube::Error::Api(status)) if status.code == 404 => {}
         Err(error) => {
-            let error = k3s::describe_api_error(&error);
+            let error = kubernetes::describe_api_error(&error);
             tracing::warn!("cannot delete the probe pod {name}: {error}");
         }
     }

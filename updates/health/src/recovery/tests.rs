@@ -1,8 +1,8 @@
 //! Tests of the recovery from drains against the fake API.
 
 use jiff::SignedDuration;
-use k3s::DrainRules;
-use k3s_fake_api::FakeApi;
+use kubernetes::DrainRules;
+use kubernetes_fake_api::FakeApi;
 use serde_json::{Value, json};
 use system::Clock;
 use updates_api::api::Baseline;

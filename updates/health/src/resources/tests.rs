@@ -1,4 +1,4 @@
-use k3s_fake_api::{FakeApi, apply_merge_patch};
+use kubernetes_fake_api::{FakeApi, apply_merge_patch};
 use serde_json::{Value, json};
 
 use super::*;

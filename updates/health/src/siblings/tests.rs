@@ -1,7 +1,7 @@
 //! Tests of the evictions of siblings against the fake API.
 
-use k3s::DrainRules;
-use k3s_fake_api::FakeApi;
+use kubernetes::DrainRules;
+use kubernetes_fake_api::FakeApi;
 use serde_json::{Value, json};
 use updates_api::api::UpdateManagerSpec;
 
@@ -170,7 +170,7 @@ async fn an_unordered_drain_does_not_wait() {
 async fn a_concurrent_drain_takes_precedence_for_a_limited_time() {
     for (other, at_once) in [("h1", 0), ("h3", 1)] {
         let mut cluster = Cluster::new("ReplicaSet", &["h2", other]);
-        k3s::cordon_node(
+        kubernetes::cordon_node(
             &cluster.api.client(),
             other,
             None,

@@ -392,7 +392,7 @@ fn node_credentials_cannot_change_smartup_labels_or_annotations() {
             json!({ names::RUN_ANNOTATION: "2026-11-21T12:00:00Z" }),
         ),
         node(json!({}), json!({ names::REQUEST_ANNOTATION: "{}" })),
-        node(json!({}), json!({ k3s::CORDON: "update" })),
+        node(json!({}), json!({ kubernetes::CORDON: "update" })),
     ];
     let unrelated = node(
         json!({ "disk": "ssd" }),
@@ -469,7 +469,7 @@ fn the_credential_that_all_nodes_share_can_change_only_flannels_condition() {
     });
     let is_admitted = |user: &str, patch: &Value| {
         let mut after = before.clone();
-        k3s_fake_api::apply_merge_patch(&mut after, patch);
+        kubernetes_fake_api::apply_merge_patch(&mut after, patch);
         let request = json!({ "name": "n1", "userInfo": { "username": user } });
         policy.admits(&request, [&before, &after]).unwrap()
     };
@@ -571,7 +571,7 @@ fn the_controller_can_only_release_and_withdraw_a_pod() {
     });
     let is_admitted = |patch: &Value| {
         let mut after = before.clone();
-        k3s_fake_api::apply_merge_patch(&mut after, patch);
+        kubernetes_fake_api::apply_merge_patch(&mut after, patch);
         policy.admits(&request, [&before, &after]).unwrap()
     };
 

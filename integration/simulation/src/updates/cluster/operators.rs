@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use k3s_fake_api::Objects;
+use kubernetes_fake_api::Objects;
 use serde_json::{Value, json};
 
 use super::app::{LONGHORN_NAMESPACE, ROOK_NAMESPACE};

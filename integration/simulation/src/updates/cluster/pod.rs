@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k3s_fake_api::{Objects, apply_merge_patch};
+use kubernetes_fake_api::{Objects, apply_merge_patch};
 use serde_json::{Value, json};
 use updates_health::ProbeRequest;
 

@@ -10,8 +10,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use config::{JoinToken, Role};
-use k3s::{EtcdClient, K3sFlags, K3sHost, MemberId, MemberRemoval, MemberState, paths};
+use k3s::{K3sFlags, K3sHost, paths};
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams};
+use kubernetes::{MemberId, MemberRemoval, MemberState};
 use serde_json::json;
 use system::{ActiveState, Context, Result};
 
@@ -127,7 +128,7 @@ async fn check_etcd(k3s: &K3sHost) -> Result<()> {
     assert!(members.iter().any(|member| member.name == name));
     assert!(k3s.fs.is_dir(paths::etcd(k3s).join("member/wal"))?);
 
-    let etcd = EtcdClient::connect_local(k3s)?;
+    let etcd = k3s::local_etcd_client(k3s)?;
     assert!(etcd.is_local_voter().await?);
     assert_eq!(
         etcd.remove_member(MemberId(u64::MAX)).await?,
@@ -166,21 +167,21 @@ async fn check_api(k3s: &K3sHost) -> Result<()> {
 async fn check_restart(k3s: &K3sHost) -> Result<()> {
     let unit = paths::unit(k3s, Role::Server);
     let client = admin_client(k3s, None).await?;
-    let nodes = k3s::list_nodes(&client).await?;
+    let nodes = kubernetes::list_nodes(&client).await?;
     let has_healthy = async |count| {
         let members = k3s::etcd_members_via(k3s, &nodes).await.unwrap_or_default();
         members.len() == 3 && members.iter().filter(|member| member.is_healthy()).count() == count
     };
 
     k3s.systemd.stop_unit(&unit).await?;
-    assert!(k3s::list_nodes(&client).await.is_err());
-    assert!(!EtcdClient::connect_local(k3s)?.is_local_responsive().await);
+    assert!(kubernetes::list_nodes(&client).await.is_err());
+    assert!(!k3s::local_etcd_client(k3s)?.is_local_responsive().await);
     eventually("two members are healthy", async || has_healthy(2).await).await;
 
     k3s.systemd.start_unit(&unit).await?;
     eventually("all members are healthy", async || has_healthy(3).await).await;
     eventually("the API responds", async || {
-        k3s::list_nodes(&client).await.is_ok()
+        kubernetes::list_nodes(&client).await.is_ok()
     })
     .await;
 
@@ -195,7 +196,7 @@ async fn check_restart(k3s: &K3sHost) -> Result<()> {
 /// k3s removes the etcd member of a deleted Node.
 async fn check_node_deletion(k3s: &K3sHost) -> Result<()> {
     let name = k3s.node_name()?;
-    let nodes = k3s::list_nodes(&admin_client(k3s, None).await?).await?;
+    let nodes = kubernetes::list_nodes(&admin_client(k3s, None).await?).await?;
     let other = nodes
         .iter()
         .find(|node| node.role == Role::Server && node.name != name.as_str());

@@ -145,7 +145,7 @@ mod tests {
             (200, " ".repeat(MAX_RESPONSE_BYTES + 1)),
         ])
         .await;
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let rules = rules(&format!("{url}/prom/t0ken/"));
         let query = async || firing_alerts(None, &rules).await;
         assert_eq!(

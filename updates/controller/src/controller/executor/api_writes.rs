@@ -38,7 +38,7 @@ fn write_error(error_context: impl Into<String>, e: &kube::Error) -> Error {
     Error::failed(format!(
         "{}: {}",
         error_context.into(),
-        k3s::describe_api_error(e)
+        kubernetes::describe_api_error(e)
     ))
 }
 

@@ -133,7 +133,7 @@ async fn find_blockers(
     );
     match within_pod_check_timeout(Box::pin(pods)).await {
         Ok(observation) => Ok(observation.blockers),
-        Err(error) => Err(k3s::describe_api_error(&error)),
+        Err(error) => Err(kubernetes::describe_api_error(&error)),
     }
 }
 

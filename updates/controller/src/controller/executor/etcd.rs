@@ -36,7 +36,7 @@ pub(in super::super) async fn etcd_state<'n>(
         Err(e) => {
             tracing::warn!(
                 "cannot discover the API server endpoints: {}",
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             );
             return EtcdState::Unknown;
         }
@@ -70,7 +70,7 @@ async fn state_without_labels(client: &kube::Client) -> EtcdState {
         Err(e) => {
             tracing::warn!(
                 "cannot check the etcd quorum: cannot read the Lease kube-system/{ETCD_LEASE}: {}",
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             );
             EtcdState::Unknown
         }
@@ -130,12 +130,12 @@ async fn is_ready(clients: &ClusterClients, address: &str, port: u16) -> Result<
         .request_text(request)
         .await
         .map(drop)
-        .map_err(|e| k3s::describe_api_error(&e))
+        .map_err(|e| kubernetes::describe_api_error(&e))
 }
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -197,7 +197,7 @@ fn pod_start_failure(
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -30,8 +30,8 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
-use k3s::OperationWatch;
 use k8s_openapi::api::coordination::v1::Lease;
+use kubernetes::OperationWatch;
 use system::{Error, Result};
 use tokio::time::Instant;
 use updates_api::api::{Phase, Step, UpdateManagerSpec, UpdateTransaction};
@@ -368,12 +368,13 @@ impl Executor {
     /// Removes the extra pods that a killed command or another controller has left, if that is due. Errors
     /// are only logged.
     pub(super) async fn restore_abandoned_pods(&mut self, now: Timestamp) {
-        if self.restored_at.elapsed() < k3s::ABANDONED_POD_INTERVAL {
+        if self.restored_at.elapsed() < kubernetes::ABANDONED_POD_INTERVAL {
             return;
         }
 
         self.restored_at = Instant::now();
-        if let Err(e) = k3s::restore_abandoned_pods(&self.clients.request_client, now).await {
+        if let Err(e) = kubernetes::restore_abandoned_pods(&self.clients.request_client, now).await
+        {
             tracing::warn!("{}", e.chain());
         }
     }

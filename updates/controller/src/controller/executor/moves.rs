@@ -61,7 +61,7 @@ impl Moves {
                 .map(MoveObservation::Arrivals),
         };
         known.observation = Some(result.map_err(|error| {
-            k3s::api_failure(&format!("cannot move pods for node {}", check.node), &error)
+            kubernetes::api_failure(&format!("cannot move pods for node {}", check.node), &error)
         })?);
         Ok(())
     }

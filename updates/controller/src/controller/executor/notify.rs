@@ -184,7 +184,7 @@ async fn notify_address(client: &Client) -> Result<Option<String>, DeliveryFailu
         .map_err(|e| {
             DeliveryFailure::Transient(format!(
                 "cannot read Secret {NOTIFY_SECRET}: {}",
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             ))
         })?;
 
@@ -340,7 +340,7 @@ impl Webhook {
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
 
     use super::*;
     use crate::controller::http_client::tests::serve_responses;
@@ -455,7 +455,7 @@ mod tests {
             (404, String::new()),
         ])
         .await;
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let api = FakeApi::default();
         let secret = format!(
             "/api/v1/namespaces/{}/secrets/{NOTIFY_SECRET}",
@@ -513,7 +513,7 @@ mod tests {
             (200, r#"{"ok": false, "error": "channel_not_found"}"#.into()),
         ])
         .await;
-        k3s::install_tls_provider();
+        kubernetes::install_tls_provider();
         let api = FakeApi::default();
         let secret = format!(
             "/api/v1/namespaces/{}/secrets/{NOTIFY_SECRET}",

@@ -21,7 +21,7 @@ pub(super) async fn enter(client: &Client, node: &str, transaction: &mut UpdateT
 /// Removes the pods that the reboots of a transaction have ended. A failure only causes a warning.
 pub(super) async fn remove_leftovers(client: &Client, node: &str, transaction: &UpdateTransaction) {
     if let Err(error) = shutdown::remove_leftovers(client, node, transaction.started_at.0).await {
-        let error = k3s::describe_api_error(&error);
+        let error = kubernetes::describe_api_error(&error);
         tracing::warn!(
             node,
             "cannot remove the pods that the shutdown has ended: {error}"
@@ -33,10 +33,10 @@ pub(super) async fn remove_leftovers(client: &Client, node: &str, transaction: &
 /// may have evicted the only pod of an admission webhook.
 async fn admits_replacements(client: &Client, node: &str) -> bool {
     let cause = match shutdown::check_remaining_pods(client, node).await {
-        Ok(admission) if admission.is_unchecked => k3s::ADMISSION_UNCHECKED.to_owned(),
+        Ok(admission) if admission.is_unchecked => kubernetes::ADMISSION_UNCHECKED.to_owned(),
         Ok(admission) if admission.rejected.is_empty() => return true,
         Ok(admission) => admission.rejected.join("; "),
-        Err(error) => k3s::describe_api_error(&error),
+        Err(error) => kubernetes::describe_api_error(&error),
     };
     tracing::warn!(node, "skipping the graceful shutdown: {cause}");
     false
@@ -45,7 +45,7 @@ async fn admits_replacements(client: &Client, node: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -239,7 +239,7 @@ impl Executor {
             Ok(None) => OperationState::Idle,
             Ok(Some(holder)) => OperationState::InProgress(holder),
             Err(error) => {
-                let error = k3s::describe_api_error(&error);
+                let error = kubernetes::describe_api_error(&error);
                 tracing::warn!("cannot check whether a smartup operation is in progress: {error}");
                 OperationState::Unknown(error)
             }

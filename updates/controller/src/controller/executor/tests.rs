@@ -1,8 +1,8 @@
 use std::cell::Cell;
 
 use jiff::SignedDuration;
-use k3s_fake_api::{FakeApi, status};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kubernetes_fake_api::{FakeApi, status};
 use serde_json::{Value, json};
 use updates_api::api::{
     Change, Period, Reason, RolloutStatuses, Step, UpdateBackoff, UpdateFailure,
@@ -139,7 +139,7 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
 }
 
 fn new_executor(api: &FakeApi) -> Executor {
-    k3s::install_tls_provider();
+    kubernetes::install_tls_provider();
     Executor::new(
         &ClusterClients::for_test(api.client()),
         Arc::new(HttpSender),

@@ -141,7 +141,7 @@ async fn continue_sample(
             Err(error) => tracing::warn!(
                 node,
                 "cannot list the workloads: {}",
-                k3s::describe_api_error(&error)
+                kubernetes::describe_api_error(&error)
             ),
         }
     }

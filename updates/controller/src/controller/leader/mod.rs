@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k3s::ClusterLease;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, ApiResource, DynamicObject};
 use kube::runtime::{WatchStreamExt as _, watcher};
+use kubernetes::ClusterLease;
 use system::{Clock, Error, Result};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -365,7 +365,7 @@ impl LeadingController {
         written.map_err(|e| {
             Error::failed(format!(
                 "cannot write all changes to the Kubernetes API: {}",
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             ))
         })?;
         executed.failed.map_or(Ok(()), Err)?;

@@ -4,8 +4,8 @@
 //! leaves that part unchanged for the version that can read it.
 
 use jiff::Timestamp;
-use k3s::ClusterLease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kubernetes::ClusterLease;
 use system::Result;
 use updates_api::api::{
     Finding, NodeSummary, Overview, Reason, UPDATES_ALLOWED, UpdateManagerStatus, make_condition,
@@ -147,7 +147,7 @@ impl LeadingController {
             self.write_status(cluster, &write, throttle)
                 .await
                 .map_err(|e| {
-                    k3s::api_failure("cannot write the status of the UpdateManager", &e)
+                    kubernetes::api_failure("cannot write the status of the UpdateManager", &e)
                 })?;
         }
         Ok(Pace::AFTER_FAILURE)
@@ -196,7 +196,7 @@ mod tests {
 
         let (before, after) = pass(&object);
         let patch = json!(StatusPatch::new(&before, &after).unwrap());
-        k3s_fake_api::apply_merge_patch(&mut object, &patch);
+        kubernetes_fake_api::apply_merge_patch(&mut object, &patch);
         assert_eq!(object["status"]["diagnosis"]["bans"], json!([ban]));
         assert_eq!(object["status"]["exposures"], json!([exposure]));
         assert_eq!(object["status"]["summary"]["upToDate"], 0);

@@ -89,7 +89,7 @@ impl LeadingController {
         let results = futures::stream::iter(writes.map(|write| self.write_one(cluster, write)))
             .buffer_unordered(MAX_CONCURRENT_WRITES);
         let others = results.map(|result| match result {
-            Err(e) if k3s::is_transient(&e) => Err(e),
+            Err(e) if kubernetes::is_transient(&e) => Err(e),
             result => Ok(result),
         });
         let others = others
@@ -215,7 +215,10 @@ impl LeadingController {
         let namespace = event.metadata.namespace.clone().unwrap_or_default();
         let api = Api::namespaced(self.client.clone(), &namespace);
         if let Err(e) = api.create(&PostParams::default(), &event).await {
-            tracing::warn!("cannot create an Event: {}", k3s::describe_api_error(&e));
+            tracing::warn!(
+                "cannot create an Event: {}",
+                kubernetes::describe_api_error(&e)
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use config::shorten_list;
 use jiff::{SignedDuration, Timestamp};
-use k3s::Quorum;
+use kubernetes::Quorum;
 use templates::status_page::{HealthCard, PageVerdict, Severity};
 use updates_api::api::{BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, Phase};
 use updates_api::time_format::{in_utc, time_ago};

@@ -1,6 +1,6 @@
 //! Puts a test node in the middle of a transaction.
 
-use k3s_fake_api::apply_merge_patch;
+use kubernetes_fake_api::apply_merge_patch;
 use updates_api::api::DrainMode;
 use updates_api::api::{Phase, Reboots, Step};
 

@@ -1,4 +1,4 @@
-use k3s_fake_api::FakeApi;
+use kubernetes_fake_api::FakeApi;
 use serde_json::Value;
 use updates_api::api::NodeMetadata;
 use updates_api::{NodePolicy, UpdateStage};

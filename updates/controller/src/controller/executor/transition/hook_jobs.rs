@@ -49,7 +49,7 @@ pub(super) async fn run_job(
             "CronJob {template} not found in namespace {}",
             names::NAMESPACE
         )),
-        Err(e) if k3s::is_transient(&e) => return Err(e),
+        Err(e) if kubernetes::is_transient(&e) => return Err(e),
         Err(kube::Error::Api(status)) if status.code == 403 => JobState::Failed(format!(
             "the controller is not allowed to create a Job from CronJob {template}: {} (run \
              `smartup enable-updates` again to grant the permission)",
@@ -57,7 +57,7 @@ pub(super) async fn run_job(
         )),
         Err(e) => JobState::Failed(format!(
             "cannot create a Job from CronJob {template}: {}",
-            k3s::describe_api_error(&e)
+            kubernetes::describe_api_error(&e)
         )),
     };
     Ok(JobObservation { at, state })

@@ -5,8 +5,8 @@ mod phases;
 mod plan_jobs;
 
 use jiff::Timestamp;
-use k3s::DrainFailure;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kubernetes::DrainFailure;
 use system::{Clock, Error, Result};
 use updates_api::api::{
     DownloadRequest, DrainMode, DrainSettings, NodeUpdateSpec, Period, UpdateBackoff,
@@ -107,7 +107,7 @@ impl NodeTransition<'_> {
                 "cannot check the Job of upgrade Plan {} for node {}: {}",
                 run.name,
                 node,
-                k3s::describe_api_error(&e)
+                kubernetes::describe_api_error(&e)
             ))
         })
     }
@@ -206,7 +206,7 @@ impl NodeTransition<'_> {
         within_pod_check_timeout(Box::pin(check))
             .await
             .map_err(|e| {
-                let cause = k3s::describe_api_error(&e);
+                let cause = kubernetes::describe_api_error(&e);
                 Error::failed(format!("cannot check the pods on node {node}: {cause}"))
             })
     }
@@ -253,7 +253,7 @@ impl NodeTransition<'_> {
         let disrupted = self.with_measurement(client).await?;
         if self.store_disrupted(client, disrupted).await? {
             let (node, uid) = (self.node.node, Some(self.node.uid));
-            k3s::cordon_node(client, node, uid, UPDATE_CORDON_REASON).await?;
+            kubernetes::cordon_node(client, node, uid, UPDATE_CORDON_REASON).await?;
         }
         Ok(())
     }
@@ -264,9 +264,9 @@ impl NodeTransition<'_> {
         let moves = transaction.and_then(|t| t.moves.as_deref());
 
         if moves.is_some_and(|moves| moves.iter().any(|m| m.is_extra)) {
-            k3s::uncordon_during_surge(client, node, uid, UPDATE_CORDON_REASON).await?;
+            kubernetes::uncordon_during_surge(client, node, uid, UPDATE_CORDON_REASON).await?;
         } else {
-            k3s::uncordon_for(client, node, uid, UPDATE_CORDON_REASON).await?;
+            kubernetes::uncordon_for(client, node, uid, UPDATE_CORDON_REASON).await?;
         }
         Ok(())
     }
@@ -310,7 +310,7 @@ impl NodeTransition<'_> {
                     }
                     Err(e) => Err(Error::failed(format!(
                         "cannot check the Job from CronJob {template} for node {node}: {}",
-                        k3s::describe_api_error(&e)
+                        kubernetes::describe_api_error(&e)
                     ))),
                 }
             }
@@ -406,7 +406,7 @@ impl NodeTransition<'_> {
             .map_err(|e| {
                 Error::failed(format!(
                     "cannot list the controller's pods: {}",
-                    k3s::describe_api_error(&e)
+                    kubernetes::describe_api_error(&e)
                 ))
             })?;
             NodeDrain::new(client, self.node.node, &rules)
@@ -437,7 +437,7 @@ impl NodeTransition<'_> {
             Err(error) => {
                 let message = format!(
                     "cannot check the evicted pods: {}",
-                    k3s::describe_api_error(&error)
+                    kubernetes::describe_api_error(&error)
                 );
                 observation.blockers.push(PodBlocker::Transient(message));
                 observation.left += 1;

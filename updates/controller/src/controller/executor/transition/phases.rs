@@ -91,7 +91,7 @@ impl NodeTransition<'_> {
                 .map_err(|e| {
                     Error::failed(format!(
                         "cannot read node {node}: {}",
-                        k3s::describe_api_error(&e)
+                        kubernetes::describe_api_error(&e)
                     ))
                 })?;
         }
@@ -153,7 +153,7 @@ impl NodeTransition<'_> {
         watch: Option<Box<Watch>>,
     ) -> Result<Option<UpdateEvent>> {
         // A user may have uncordoned the node without removing the cordon annotation.
-        k3s::uncordon_for(
+        kubernetes::uncordon_for(
             client,
             self.node.node,
             Some(self.node.uid),
@@ -245,7 +245,7 @@ async fn restore_moved_pods(client: &kube::Client, transaction: &UpdateTransacti
     let moves = transaction.moves.iter().flatten();
     let nodes: BTreeSet<_> = moves.flat_map(|m| [&m.from, &m.to]).collect();
     for node in nodes {
-        k3s::restore_pods(client, node).await?;
+        kubernetes::restore_pods(client, node).await?;
     }
     Ok(())
 }

@@ -43,10 +43,10 @@ pub(super) async fn run_plan_job(
             run.name,
             stage.name()
         )),
-        Err(e) if k3s::is_transient(&e) => return Err(e),
+        Err(e) if kubernetes::is_transient(&e) => return Err(e),
         Err(e) => JobState::Failed(format!(
             "cannot create Job {name}: {}",
-            k3s::describe_api_error(&e)
+            kubernetes::describe_api_error(&e)
         )),
     };
     Ok(JobObservation { at, state: outcome })
@@ -71,7 +71,7 @@ fn job_name(
 
 #[cfg(test)]
 mod tests {
-    use k3s_fake_api::FakeApi;
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -1,0 +1,57 @@
+//! The clients for Kubernetes and etcd, and the operations that work on any cluster: drains, Leases
+//! and changes of Nodes. This crate knows no installation of Kubernetes on a host.
+
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+mod api_error;
+mod drain;
+mod etcd;
+mod kured;
+mod lease;
+mod listing;
+mod node_attributes;
+mod node_info;
+mod node_patch;
+mod object_client;
+mod pods;
+mod transport;
+mod version;
+mod volumes;
+
+pub use api_error::{api_failure, describe_api_error, is_transient};
+pub use drain::{
+    ABANDONED_POD_INTERVAL, ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DeploymentName,
+    DrainFailure, DrainForecast, DrainObstacles, DrainOptions, DrainProgress, DrainResult,
+    DrainRules, DrainSession, EvictionGate, Outage, OutageEnd, PodName, Rejection, ReleasedPods,
+    Relief, SkipReason, SurgeStep, Surges, check_replacements, controller_of, cordon_node,
+    denied_replacements, drain_node, exclusive_claim, find_kept_pods, find_obstacles, fits_node,
+    forecast_drains, forecast_outages, has_budget, is_cordoned_for, is_pod_finished, is_probe_pod,
+    loses_data, may_move_to, may_run_on, parse_quantity, pod_ready_condition, pod_reports_ready,
+    preview_drain, request_eviction, restore_abandoned_pods, restore_pods, uncordon_during_surge,
+    uncordon_for,
+};
+pub use etcd::client::{CLIENT_PORT as ETCD_CLIENT_PORT, EtcdClient, MemberRemoval};
+pub use etcd::quorum::{self, Quorum};
+pub use kured::{Kured, find_kured};
+pub use lease::{ClusterLease, LeaseHolder, OperationWatch, displayed_time};
+pub use node_attributes::{changes_of_a_new_node, set_attributes};
+pub use node_info::{NodeInfo, Readiness, list_nodes};
+pub use node_patch::patch_node;
+pub use object_client::{ObjectClient, delete_if_present};
+pub use pods::{list_pods, select_pods, summarize_pods};
+pub use tower::BoxError;
+pub use transport::connector::{
+    ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,
+};
+pub use transport::etcd_endpoint::{
+    EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdError, EtcdStatus,
+};
+pub use transport::etcd_member::{Member, MemberHealth, MemberId, MemberState, host_of};
+pub use transport::http_client;
+pub use transport::kube_client::{
+    ApiService, client_builder, client_with_connector, keepalive_client_builder,
+};
+pub use transport::proto as etcd_proto;
+pub use transport::tls::{install_tls_provider, tls_provider};
+pub use version::is_version_at_least;
+pub use volumes::volumes_on;
