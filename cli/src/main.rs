@@ -20,7 +20,7 @@ use crate::commands::parse_command_line;
 const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), "-", env!("SMARTUP_BUILD_ID"));
 
 fn main() -> ExitCode {
-    host::version::set_build(BUILD);
+    system::version::set_build(BUILD);
     // The process memory can contain cluster secrets.
     let _ = system::platform::protect_memory();
 

@@ -6,8 +6,7 @@ use std::time::Duration;
 use futures::future::LocalBoxFuture;
 use remote::apply::HostActivity;
 use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
-use system::{Error, EventReporter, Result, RunEvent, RunMode, StateChange, StepOutcome};
-use tokio_util::sync::CancellationToken;
+use system::{BasicConsole, EventReporter, Result, RunEvent, RunMode, StateChange, StepOutcome};
 
 /// Whether `smartup apply` makes its changes, and whether the user must confirm the changes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,16 +32,7 @@ impl ApplyMode {
 
 /// The interface through which an operation shows messages and progress to the user, and prompts
 /// for confirmation. The CLI implements this trait with the terminal.
-pub trait Console: Send + Sync {
-    /// Shows a line of text that is not part of the result of the operation.
-    fn notice(&self, line: &str);
-
-    /// Shows a warning about a problem that does not stop the operation.
-    fn warn(&self, message: &str);
-
-    /// Shows an error, with its causes and its hint, after which the operation continues.
-    fn error(&self, error: &Error);
-
+pub trait Console: BasicConsole {
     /// Starts a progress display for the named hosts. A [`HostId`] is an index into `names`.
     fn host_progress(&self, names: Vec<String>, options: ProgressOptions) -> Box<dyn HostProgress>;
 
@@ -73,13 +63,6 @@ pub trait Console: Send + Sync {
     /// # Errors
     /// Fails if the user declines, or if the session is not interactive.
     fn require_confirmation(&self, target: &str, question: &str) -> Result<()>;
-
-    /// Returns the token that is canceled when the user interrupts the operation. After the first
-    /// call, an interrupt no longer terminates the process immediately.
-    ///
-    /// # Errors
-    /// Fails if interrupts cannot be intercepted.
-    fn stop_token(&self) -> Result<CancellationToken>;
 }
 
 /// The pending changes of a host, as pairs of a step name and the changes of the step.
@@ -171,9 +154,4 @@ pub fn outcome_name(outcome: &HostOutcome) -> &'static str {
         HostOutcome::Failed { unknown: true, .. } => "unknown",
         HostOutcome::NotStarted(_) => "not_started",
     }
-}
-
-/// Joins host names with commas, and truncates a long list.
-pub fn shorten_names(names: &[&str]) -> String {
-    config::shorten_list(names, 6, ", ")
 }

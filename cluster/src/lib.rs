@@ -4,6 +4,7 @@
 //! [`console::Console`], which [`hosts::remote::RemoteHosts`] carries.
 
 pub mod adopt;
+pub mod api_route;
 pub mod apply;
 pub mod config;
 pub mod console;

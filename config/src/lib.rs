@@ -60,7 +60,10 @@ pub use snapshot_schedule::{BackupTarget, BackupUrl, SnapshotSchedule};
 pub use ssh::{HostKeyFingerprint, SshDestination, SshHost, SshUser};
 pub use text::nearest::nearest_word;
 pub use text::plural::pluralize;
-pub use text::shorten_list::{shorten_list, shorten_partial_list};
+pub use text::shorten_list::{
+    MAX_NODES_IN_HINT, shorten_list, shorten_names, shorten_partial_list,
+};
+pub use text::table::{compact_table, format_table, table_with_notes};
 pub use timeout::Timeout;
 
 /// The error for an input value that fails parsing or validation.

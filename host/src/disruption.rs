@@ -8,8 +8,8 @@ use std::time::Duration;
 use config::Role;
 use k3s::K3sHost;
 use kube::Client;
-use kubernetes::{ClusterLease, LeaseHolder, Quorum};
-use system::{Context as _, Error, ErrorReason, Host, HostFacts, Result, Waiter};
+use kubernetes::{OperationLease, Quorum};
+use system::{Context as _, Error, ErrorReason, Host, HostFacts, Result};
 
 use crate::health;
 use crate::membership::Membership;
@@ -36,29 +36,6 @@ pub async fn admin_client(k3s: &K3sHost, url: Option<&str>) -> Result<Client> {
     k3s::api_client(k3s, path, url).await
 }
 
-/// The cluster Lease of an operation. A dry run holds no Lease.
-pub struct OperationLease(Option<ClusterLease>);
-
-impl OperationLease {
-    /// Renews the Lease.
-    ///
-    /// # Errors
-    /// Fails if the operation may have lost the Lease.
-    pub async fn ensure_held(&self) -> Result<()> {
-        match &self.0 {
-            Some(lease) => lease.ensure_held().await,
-            None => Ok(()),
-        }
-    }
-
-    /// Releases the Lease, so that other operations can start.
-    pub async fn release(self) {
-        if let Some(lease) = self.0 {
-            lease.release().await;
-        }
-    }
-}
-
 /// Acquires the Lease that prevents concurrent operations on the cluster.
 ///
 /// # Errors
@@ -69,34 +46,8 @@ pub async fn acquire_cluster_lease(
     client: &Client,
     operation: &str,
 ) -> Result<OperationLease> {
-    acquire_lease_from(Some(k3s), &host.waiter(), client, operation).await
-}
-
-/// Acquires the Lease like [`acquire_cluster_lease`]. `server` is `None` on a workstation.
-pub(crate) async fn acquire_lease_from(
-    server: Option<&K3sHost>,
-    host: &Waiter,
-    client: &Client,
-    operation: &str,
-) -> Result<OperationLease> {
-    if host.dry_run.is_active() {
-        return Ok(OperationLease(None));
-    }
-
-    let holder = LeaseHolder {
-        host: match server {
-            Some(k3s) => k3s.node_name()?.to_string(),
-            None => host.hostname(),
-        },
-        pid: host.process_id(),
-        operation: operation.to_owned(),
-    };
-    let lease = ClusterLease::acquire(client, &holder, |message| {
-        host.report_waiting("lease", message);
-    })
-    .await?;
-    system::audit_changes(host);
-    Ok(OperationLease(Some(lease)))
+    let name = || Ok(k3s.node_name()?.to_string());
+    OperationLease::acquire(&host.waiter(), client, name, operation).await
 }
 
 /// Stops keepalived or the node daemon, and waits until the API responds through the VIP or the

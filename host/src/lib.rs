@@ -18,7 +18,6 @@ mod lock;
 pub mod manifests;
 mod membership;
 pub mod operator_image;
-pub mod operator_install;
 pub mod payload;
 pub mod removal;
 pub mod restart;
@@ -28,9 +27,8 @@ pub mod setup;
 pub mod snapshot;
 pub mod status;
 pub mod support;
-mod table;
 mod upgrade;
-pub mod version;
+mod version;
 
 use std::sync::Arc;
 
@@ -38,7 +36,6 @@ use k8s_openapi::api::core::v1::Node;
 
 pub use lock::lock_host;
 pub use membership::Membership;
-pub use table::{compact_table, format_table, table_with_notes};
 pub use upgrade::drain::CORDON_REASON as UPGRADE_CORDON_REASON;
 pub use upgrade::k3s_update::run_update_task;
 

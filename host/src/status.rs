@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use config::Role;
+use config::{Role, format_table};
 use firewall::RuleState;
 use k3s::K3sHost;
 use kubernetes::NodeInfo;
@@ -14,12 +14,11 @@ use system::{
 };
 use tokio_util::sync::CancellationToken;
 use updates_api::api::Overview;
+use updates_installer::life_cycle::overview::read_overview;
 
 use crate::apply_status::read_apply_status;
 use crate::doctor::on_link_vip;
 use crate::membership::Membership;
-use crate::operator_install::overview::read_overview;
-use crate::table::format_table;
 
 /// The complete status of the host and its cluster, in the format of `-o json`.
 #[derive(Debug, Serialize, Deserialize)]

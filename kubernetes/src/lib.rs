@@ -13,7 +13,9 @@ mod node_attributes;
 mod node_info;
 mod node_patch;
 mod object_client;
+mod operation_lease;
 mod pods;
+pub mod route;
 mod transport;
 mod version;
 mod volumes;
@@ -38,6 +40,7 @@ pub use node_attributes::{changes_of_a_new_node, set_attributes};
 pub use node_info::{NodeInfo, Readiness, list_nodes};
 pub use node_patch::patch_node;
 pub use object_client::{ObjectClient, delete_if_present};
+pub use operation_lease::OperationLease;
 pub use pods::{list_pods, select_pods, summarize_pods};
 pub use tower::BoxError;
 pub use transport::connector::{

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use system::{RunEvent, RunMode};
+use system::{LocalFile, RunEvent, RunMode};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -13,7 +13,6 @@ use crate::orchestrator::{HostId, HostOrder, HostOutcome, ListedHost, Orchestrat
 use crate::protocol::{FromNode, ToNode};
 use crate::ssh::SshTarget;
 use crate::transport::{JobTransport, Session, SessionInput};
-use crate::upload::LocalFile;
 
 /// The maximum time to wait for the sessions with the hosts to close after the run has finished. A
 /// session of `smartup plan` uses this time to remove its uploaded files.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde_json::Value;
-use system::{Context as _, Error, ErrorReason, Result, RunMode};
+use system::{BinarySet, Context as _, Error, ErrorReason, LocalFile, Result, RunMode};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -17,7 +17,7 @@ use crate::printable::printable;
 use crate::protocol::{FromNode, ToNode};
 use crate::ssh::{self, CommandExit, RemoteProcess, RemoteStdin, SshConnection, SshTarget, Stdout};
 use crate::transport::{JobTransport, Session, SessionInput};
-use crate::upload::{self, BinarySet, LocalFile};
+use crate::upload;
 
 /// The interval between keepalive messages. A node that receives no message for one minute assumes
 /// that the control side has disconnected.

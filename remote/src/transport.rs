@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
-use system::{Error, Result, RunMode};
+use system::{Error, LocalFile, Result, RunMode};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::job::JobRequest;
 use crate::protocol::{FromNode, ToNode};
 use crate::ssh::{SshOptions, SshTarget};
-use crate::upload::LocalFile;
 
 /// A way to run jobs on hosts: over SSH, or in this process.
 pub trait JobTransport: Send + Sync {

@@ -6,8 +6,10 @@
 //! Every change is first recorded in the [`Journal`], so that [`undo_all`] can revert exactly the
 //! recorded changes.
 
+mod binary;
 mod clock;
 mod command;
+mod console;
 mod drift;
 mod error;
 mod event;
@@ -33,6 +35,8 @@ mod systemd;
 mod undo;
 mod wait;
 
+pub use binary::local_files::{BinarySet, FileKind, LocalFile};
+pub use binary::version;
 pub use clock::Clock;
 pub use command::log::{log_command, redact_script};
 pub use command::output_tail::OutputTail;
@@ -40,6 +44,7 @@ pub use command::progress::{CommandProgress, ProgressMark};
 pub use command::{
     CommandOutput, Commands, MAX_OUTPUT, PACKAGE_ENVIRONMENT, SUDO_PASSWORD_VARIABLE, child_command,
 };
+pub use console::BasicConsole;
 pub use drift::{FileDrift, WrittenFile, written_files};
 pub use error::{Context, Error, ErrorKind, ErrorReason, Result, Snippet};
 pub use event::{ChangeKind, EventReporter, RunEvent, StateChange, StepOutcome};

@@ -5,20 +5,22 @@ use std::time::Duration;
 
 use clap::Args;
 use cluster::adopt::upstream_cluster::single_server;
+use cluster::api_route;
+use cluster::api_route::local_kubeconfig;
 use cluster::console::ProgressOptions;
 use cluster::hosts::cluster_nodes::resolve_node_names;
 use cluster::hosts::prompt_target;
 use cluster::hosts::remote::RemoteHosts;
 use cluster::hosts::set::HostSet;
 use cluster::target::{Scope, Target};
-use cluster::updates::audit::AuditSources;
-use cluster::updates::client::{
-    ApiRoute, REQUEST_TIMEOUT, UpdateObjects, describe_context, local_kubeconfig,
-};
 use config::{InvalidInput, SshDestination};
 use kube::Client;
+use kubernetes::route::{ApiRoute, REQUEST_TIMEOUT, describe_context};
 use system::{Error, ErrorReason, Result};
+use updates_client::audit::AuditSources;
+use updates_client::objects::UpdateObjects;
 
+use super::audited_hosts::AuditedHosts;
 use super::target::{TARGET_OPTIONS, TargetArgs};
 use crate::output::Terminal;
 
@@ -130,7 +132,7 @@ impl ApiTargetArgs {
         }
 
         let (route, _) = Box::pin(self.find_route(timeout)).await?;
-        let url = route.external_url(self.resolve()? == Target::Local)?;
+        let url = api_route::external_url(&route, self.resolve()? == Target::Local)?;
         Ok((
             Box::pin(UpdateObjects::find(route, self.dry_run)).await?,
             url,
@@ -161,7 +163,7 @@ impl ApiTargetArgs {
                 };
             }
         };
-        Ok(AuditSources::of_hosts(hosts, &Terminal).await)
+        Ok(AuditSources::of_hosts(Box::new(AuditedHosts(hosts)), &Terminal).await)
     }
 
     /// Loads the hosts of the cluster config, for a command that needs SSH.
@@ -245,7 +247,7 @@ impl ApiTargetArgs {
         let route = match self.resolve()? {
             Target::Config(file) => {
                 let remote = Box::new(self.target.connect().load_hosts(&file, false)?);
-                let route = ApiRoute::from_hosts(&remote).await?;
+                let route = api_route::from_hosts(&remote).await?;
                 hosts = Some(remote);
                 route
             }
@@ -255,7 +257,7 @@ impl ApiTargetArgs {
             Target::Server(server) => {
                 let connect = self.target.connect();
                 let remote = single_server(&server, &|file, keep| connect.load_hosts(file, keep))?;
-                Box::pin(ApiRoute::through_server(&remote)).await?
+                Box::pin(api_route::through_server(&remote)).await?
             }
             Target::Local => ApiRoute::from_kubeconfigs(&[local_kubeconfig()?], None).await?,
         };

@@ -10,8 +10,8 @@ use cluster::apply::setup::run_apply;
 use cluster::apply::watch::apply_changes;
 use cluster::console::ApplyMode;
 use cluster::hosts::deployment::{Deployment, Goal};
-use host::operator_image::operator_image;
 use system::Result;
+use updates_installer::image::operator_image;
 
 use super::args::{ConfirmArgs, parse_duration};
 use super::connect::ConnectArgs;

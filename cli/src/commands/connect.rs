@@ -10,8 +10,7 @@ use config::SshDestination;
 use remote::session::SshTransport;
 use remote::ssh::{self, PassphraseStore, SudoPasswords};
 use remote::transport::JobTransport;
-use remote::upload::BinarySet;
-use system::{Result, RunMode};
+use system::{BinarySet, Result, RunMode};
 
 use crate::output::{self, Terminal};
 

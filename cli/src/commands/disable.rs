@@ -7,10 +7,11 @@ use clap::Args;
 use cluster::config::input::read_file;
 use cluster::hosts::prompt_target;
 use cluster::target::Scope;
-use cluster::updates::api_installer::ApiInstaller;
-use cluster::updates::disable::{describe_result, disable};
-use host::job::operator::DisableUpdates;
+use cluster::updates::disable::disable;
 use system::{Machine, Result};
+use updates_installer::api_installer::ApiInstaller;
+use updates_installer::life_cycle::DisableUpdates;
+use updates_installer::outcome::describe_result;
 
 use super::api_target::ApiTargetArgs;
 use super::args::{ConfirmArgs, DryRunArgs};

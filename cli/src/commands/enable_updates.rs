@@ -6,25 +6,27 @@ use std::time::Duration;
 
 use clap::Args;
 use cluster::adopt::upstream_cluster::upstream_hosts;
+use cluster::api_route::local_kubeconfig;
 use cluster::apply::operator_setup::{describe_windows, install_operator, install_question};
 use cluster::config::input::{read_file, read_notify_url};
 use cluster::config::updates_config::manager_manifest;
-use cluster::console::Console as _;
 use cluster::hosts::prompt_target;
 use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
-use cluster::updates::api_installer::{ApiInstaller, prefer_registry, read_operator};
-use cluster::updates::client::{ApiRoute, REQUEST_TIMEOUT, local_kubeconfig};
-use cluster::updates::enable::{prepare, summary};
+use cluster::updates::enable::prepare;
 use config::SecretText;
 use host::Membership;
-use host::job::operator::EnableUpdates;
-use host::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
 use jiff::tz::TimeZone;
+use kubernetes::route::{ApiRoute, REQUEST_TIMEOUT};
 use serde_json::Value;
-use system::{Error, Machine, Result};
+use system::{BasicConsole as _, Error, Machine, Result};
 use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, upgrade_plan};
+use updates_installer::api_installer::{ApiInstaller, prefer_registry, read_operator};
 use updates_installer::image::ImageReference;
+use updates_installer::life_cycle::{
+    EnablePreview, EnableRequest, EnableResult, EnableUpdates, PlansRequest,
+};
+use updates_installer::outcome::summary;
 
 use super::api_target::ApiTargetArgs;
 use super::args::{ConfirmArgs, DryRunArgs, parse_duration};

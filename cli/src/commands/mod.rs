@@ -4,6 +4,7 @@ mod adopt;
 mod api_target;
 mod apply;
 mod args;
+mod audited_hosts;
 mod certificates;
 mod completion;
 mod config;

@@ -7,13 +7,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{Args, Subcommand, ValueEnum};
-use host::operator_image::operator_image;
-use host::version::Build;
+use system::version::Build;
 use system::{Context as _, Error, Machine, Result};
 use updates_api::PlanNamespace;
 use updates_controller::{Controller, HttpSender};
 use updates_installer::ManifestOptions;
-use updates_installer::image::ImageReference;
+use updates_installer::image::{ImageReference, operator_image};
 use updates_runtime::{ClusterClients, PodContext};
 
 use crate::output;

@@ -13,8 +13,7 @@ use cluster::restore::snapshots::{
     SnapshotList, SnapshotRow, list_snapshots, read_recipients, run_backup, save_snapshots,
 };
 use cluster::target::Scope;
-use config::{AgeRecipient, JoinCredentials, JoinToken};
-use host::format_table;
+use config::{AgeRecipient, JoinCredentials, JoinToken, format_table};
 use host::job::snapshot::{BackUp, RejoinCluster, SaveSnapshot, StopForRestore};
 use host::snapshot::{BackupReport, ListedSnapshot, TokenStorage};
 use k3s::SnapshotName;

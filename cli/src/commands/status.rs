@@ -4,14 +4,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::console::{Console as _, ProgressOptions};
+use cluster::console::ProgressOptions;
 use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
 use host::job::host::GetStatus;
 use host::status::{self, ApiReport, StatusReport};
 use kube::Client;
 use serde_json::{Value, json};
-use system::{Machine, Result};
+use system::{BasicConsole as _, Machine, Result};
 
 use super::api_target::ApiTargetArgs;
 use crate::exit;

@@ -4,8 +4,8 @@ use std::io::IsTerminal as _;
 use std::process::{ExitCode, Stdio};
 
 use clap::Args;
-use cluster::updates::status_page::{PageProxy, REQUEST_TIMEOUT, listen};
 use system::Result;
+use updates_client::status_page::{PageProxy, REQUEST_TIMEOUT, listen};
 
 use super::api_target::ApiTargetArgs;
 use crate::output;

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, FromArgMatches as _};
-use host::version::Build;
+use system::version::Build;
 
 use super::Cli;
 use super::help::command_with_grouped_help;

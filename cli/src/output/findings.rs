@@ -1,7 +1,7 @@
 //! Formats doctor findings as text.
 
-use cluster::console::shorten_names;
 use cluster::doctor::cross_host::HostFinding;
+use config::shorten_names;
 use host::doctor::{DoctorFinding, DoctorVerdict};
 
 /// Formats the findings of a single host, followed by a summary line. Passed checks are included only

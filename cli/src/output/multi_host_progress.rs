@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::console::{Changes, HostProgress, outcome_name, shorten_names};
+use cluster::console::{Changes, HostProgress, outcome_name};
+use config::shorten_names;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use remote::apply::HostActivity;
 use remote::orchestrator::{HostId, HostOutcome};

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use cluster::console::{Console, HostProgress, ProgressOptions};
 use futures::future::LocalBoxFuture;
-use system::{Error, EventReporter, Result, RunMode};
+use system::{BasicConsole, Error, EventReporter, Result, RunMode};
 use tokio_util::sync::CancellationToken;
 
 use super::{EventFormat, LogWriter, MultiHostProgress, ProgressDisplay};
@@ -13,7 +13,7 @@ use crate::{exit, signals};
 /// The console that writes to stderr, reads confirmations from stdin, and handles signals.
 pub struct Terminal;
 
-impl Console for Terminal {
+impl BasicConsole for Terminal {
     fn notice(&self, line: &str) {
         anstream::eprintln!("{line}");
     }
@@ -28,6 +28,12 @@ impl Console for Terminal {
         let _ = exit::report_error(error);
     }
 
+    fn stop_token(&self) -> Result<CancellationToken> {
+        signals::stop_twice()
+    }
+}
+
+impl Console for Terminal {
     fn host_progress(&self, names: Vec<String>, options: ProgressOptions) -> Box<dyn HostProgress> {
         let events = options.events.then_some(EventFormat::Json);
         Box::new(MultiHostProgress::new(names, events, options.verbose))
@@ -53,9 +59,5 @@ impl Console for Terminal {
 
     fn require_confirmation(&self, target: &str, question: &str) -> Result<()> {
         super::require_confirmation(target, question)
-    }
-
-    fn stop_token(&self) -> Result<CancellationToken> {
-        signals::stop_twice()
     }
 }

@@ -4,15 +4,16 @@
 use std::time::Duration;
 
 use config::HostSpec;
-use host::job::operator::{EnableUpdates, GetOperatorBuild, InstallImage, PreviewUpdates};
-use host::operator_install::{EnablePreview, EnableRequest, EnableResult};
-use host::version::Build;
+use host::job::operator::{GetOperatorBuild, InstallImage, PreviewUpdates};
 use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
+use system::version::Build;
 use system::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use tokio::time::Instant;
 use updates_api::StoredSpec;
+use updates_installer::life_cycle::{EnablePreview, EnableRequest, EnableResult, EnableUpdates};
+use updates_installer::schedule::{describe_schedule, schedule_warnings};
 
-use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
+use crate::config::updates_config::manager_manifest;
 use crate::console::{ApplyMode, HostProgress, relay_events};
 use crate::hosts::deployment::Deployment;
 use crate::hosts::prompt_target;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use config::Role;
+use config::{Role, shorten_names};
 use remote::orchestrator::{HostId, HostOutcome, ListedHost, RunResults};
 use system::{ChangeKind, Error, ErrorKind, ErrorReason, StateChange};
 
-use crate::console::{Changes, outcome_name, shorten_names};
+use crate::console::{Changes, outcome_name};
 
 /// The failure of one run of `smartup apply --watch`, which determines the apply status and whether
 /// the run is retried.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use host::format_table;
+use config::format_table;
 use remote::drill::DrillFault;
 use serde::Serialize;
 

@@ -18,7 +18,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval between two attempts to list the nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-pub(crate) const MAX_NODES_IN_HINT: usize = 10;
 
 /// Lists the nodes of the cluster.
 ///
@@ -109,7 +108,7 @@ pub async fn resolve_node_names(
         };
 
         let node = query_node_name(hosts, host).await.map_err(|e| {
-            let known = config::shorten_list(nodes, MAX_NODES_IN_HINT, ", ");
+            let known = config::shorten_list(nodes, config::MAX_NODES_IN_HINT, ", ");
             e.within(format!("cannot determine the node name of host {name}"))
                 .hint(format!("specify one of these nodes instead: {known}"))
         })?;

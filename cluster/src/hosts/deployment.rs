@@ -9,8 +9,7 @@ use config::{HostOptions, HostSpec, K3sSource, K3sVersion, Role, SetupMode};
 use remote::apply::HostWork;
 use remote::protocol::{ImageArchiveWire, SetupJob, WireSecret};
 use remote::snapshot::ScheduleWire;
-use remote::upload::{FileKind, LocalFile};
-use system::Result;
+use system::{FileKind, LocalFile, Result};
 
 use crate::config::input::{into_invalid, read_secret};
 use crate::config::named_files::{combine_errors, read_registries};
@@ -255,7 +254,7 @@ impl Deployment {
     fn setup_job(&self, host: &HostSpec, plan: bool) -> Result<SetupJob> {
         Ok(SetupJob {
             plan,
-            build: host::version::Build::own().id.to_owned(),
+            build: system::version::Build::own().id.to_owned(),
             options: self.host_options(host),
             auth_pass: match host.role {
                 Role::Server => self.auth_pass.clone(),

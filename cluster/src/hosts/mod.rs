@@ -1,6 +1,5 @@
 //! Connects to the hosts of a cluster config, and runs jobs on those hosts.
 
-pub mod api_tunnel;
 pub mod clock;
 pub mod cluster_nodes;
 pub mod deployment;

@@ -11,8 +11,7 @@ use kubernetes::http_client::HttpProxy;
 use remote::orchestrator::ListedHost;
 use remote::protocol::WireSecret;
 use remote::transport::JobTransport;
-use remote::upload::LocalFile;
-use system::{Error, Result, RunMode};
+use system::{Error, LocalFile, Result, RunMode};
 
 use crate::config::input::{load_cluster, read_notify_url, read_secret, resolve_path};
 use crate::console::Console;

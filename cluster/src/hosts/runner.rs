@@ -12,8 +12,7 @@ use remote::job::{ClusterIdentity, JobRequest, Payload};
 use remote::protocol::{FromNode, ToNode};
 use remote::ssh;
 use remote::transport::{JobTransport, Session, SessionInput};
-use remote::upload::LocalFile;
-use system::{Error, ErrorReason, EventReporter, Result, RunMode};
+use system::{Error, ErrorReason, EventReporter, LocalFile, Result, RunMode};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 

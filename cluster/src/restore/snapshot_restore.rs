@@ -13,8 +13,7 @@ use host::snapshot::store::StoredName;
 use jiff::Timestamp;
 use k3s_safety::restore::OtherMembers;
 use remote::protocol::WireSecret;
-use remote::upload::{FileKind, LocalFile};
-use system::{Context as _, Error, Result};
+use system::{Context as _, Error, FileKind, LocalFile, Result};
 
 use crate::apply::setup::set_up_hosts;
 use crate::config::input::read_secret;

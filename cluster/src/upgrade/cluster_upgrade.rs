@@ -12,8 +12,7 @@ use kubernetes::NodeInfo;
 use remote::orchestrator::{HostId, HostOutcome, ListedHost, Orchestrator, RunResults};
 use remote::protocol::ClusterNode;
 use remote::rolling::RollingHost as _;
-use remote::upload::{FileKind, LocalFile};
-use system::{Error, EventReporter, Result};
+use system::{Error, EventReporter, FileKind, LocalFile, Result};
 
 use crate::console::{HostProgress, ProgressOptions};
 use crate::hosts::deployment::Deployment;

@@ -27,9 +27,9 @@ use updates_health::HealthGate;
 use updates_health::compare::Scope;
 use updates_health::resources::Resources;
 
+use crate::api_route;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::RESUME_HINT;
-use crate::updates::client::ApiRoute;
 
 const BASELINE_NAMESPACE: &str = "kube-system";
 const BASELINE_LABEL: &str = "smartup/upgrade-baseline";
@@ -77,11 +77,11 @@ impl UpgradeGate {
     /// # Errors
     /// Fails if the API is unavailable, or if the `UpdateManager` is invalid.
     pub async fn connect(remote: &RemoteHosts, stop: &CancellationToken) -> Result<Self> {
-        let image = host::operator_image::operator_image(&remote.workstation)
+        let image = updates_installer::image::operator_image(&remote.workstation)
             .ok()
             .map(|image| image.reference().to_string());
         let open = async |always_tunnel| {
-            let client = ApiRoute::client(remote, always_tunnel).await?;
+            let client = api_route::client(remote, always_tunnel).await?;
             Self::load(client, image.clone(), stop.clone()).await
         };
 

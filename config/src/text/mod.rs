@@ -3,3 +3,4 @@
 pub(crate) mod nearest;
 pub(crate) mod plural;
 pub(crate) mod shorten_list;
+pub(crate) mod table;

@@ -1,5 +1,8 @@
 //! Formats lists of names for messages, and truncates long lists.
 
+/// The maximum number of node names that a hint lists.
+pub const MAX_NODES_IN_HINT: usize = 10;
+
 /// Joins the first `max_shown` names with `separator`, and appends the number of omitted names, for
 /// example `a, b and 2 more`.
 ///
@@ -32,6 +35,11 @@ pub fn shorten_partial_list<T: AsRef<str>>(
 fn join_names<T: AsRef<str>>(names: &[T], separator: &str) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     names.join(separator)
+}
+
+/// Joins host names with commas, and truncates a long list.
+pub fn shorten_names(names: &[&str]) -> String {
+    shorten_list(names, 6, ", ")
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 
 use kube::Client;
 use system::Result;
+use updates_installer::life_cycle::InstalledOperator;
+use updates_installer::life_cycle::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url};
 
 use super::finding::DoctorFinding;
-use crate::operator_install::InstalledOperator;
-use crate::operator_install::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url};
 
 const CHECK: &str = "notifications";
 

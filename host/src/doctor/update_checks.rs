@@ -9,11 +9,11 @@ use kube::{Client, ResourceExt as _};
 use system::Result;
 use updates_api::api::NodeUpdate;
 use updates_api::names;
+use updates_installer::life_cycle::overview::{read_manager, read_overview};
+use updates_installer::life_cycle::pilot::pilot_of;
 
 use super::finding::DoctorFinding;
 use super::update_notes::{CHECK, cluster_notes, host_notes};
-use crate::operator_install::overview::{read_manager, read_overview};
-use crate::operator_install::pilot::pilot_of;
 
 const PATCHING: &str = "patching";
 /// The number of `NodeUpdates` per response. Each object lists all available packages.

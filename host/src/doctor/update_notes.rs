@@ -4,9 +4,9 @@
 use serde_json::Value;
 use system::Result;
 use updates_api::api::{BUDGETS_RESPECTED, NodeUpdate, Tristate};
+use updates_installer::life_cycle::overview::own_status;
 
 use super::finding::DoctorFinding;
-use crate::operator_install::overview::own_status;
 
 pub(super) const CHECK: &str = "update-checks";
 

@@ -115,7 +115,7 @@ struct DrillParticipant {
     host: Host,
     member: Membership,
     report: ReplyFn,
-    lease: Option<crate::disruption::OperationLease>,
+    lease: Option<kubernetes::OperationLease>,
     api_probes: Option<JoinSet<()>>,
     service_probes: Option<JoinSet<()>>,
     /// True if a fault may have been injected and has not been reverted.
@@ -301,7 +301,7 @@ impl DrillParticipant {
         Ok(survey)
     }
 
-    async fn take_lease(&self, fault: DrillFault) -> Result<crate::disruption::OperationLease> {
+    async fn take_lease(&self, fault: DrillFault) -> Result<kubernetes::OperationLease> {
         // The local API server stays available during the fault.
         let client = k3s::api_client(
             &self.k3s,

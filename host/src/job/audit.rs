@@ -2,13 +2,12 @@
 
 use std::path::Path;
 
-use config::{K3sSource, K3sVersion};
+use config::K3sSource;
 use k3s::ReleaseChannels;
 use serde::{Deserialize, Serialize};
 use system::{Error, Host, Result, RunEvent};
-use updates_agent::StoredHistory;
-use updates_api::api::{FixBuilds, UpdateListing};
-use updates_api::{CveId, Distribution, PackageId};
+use updates_agent::{HostReleases, PackageCheck, StoredHistory};
+use updates_api::CveId;
 
 use super::{Job, JobContext};
 
@@ -43,20 +42,6 @@ impl Job for GetUpdateHistory {
 pub struct CheckPackages {
     /// The vulnerabilities to look up. If empty, the listing has the IDs of all fixes instead.
     pub cves: Vec<CveId>,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PackageCheck {
-    /// The updates that the host lacks.
-    pub listing: UpdateListing<PackageId>,
-    /// The builds that fix each requested vulnerability.
-    pub cves: Vec<FixBuilds>,
-    /// The command with which an administrator installs the fixes. `None` if the host runs the
-    /// update agent, or if the package manager does not know which updates are fixes.
-    pub install_command: Option<String>,
-    /// True if the host is known to require a reboot, so that an installed fix may not be running.
-    pub needs_reboot: bool,
 }
 
 impl Job for CheckPackages {
@@ -95,17 +80,6 @@ impl Job for CheckPackages {
 /// channels.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct GetReleases;
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct HostReleases {
-    /// The release of the distribution. `None` for a rolling release.
-    pub distribution: Option<Distribution>,
-    /// The version of the k3s binary. `None` if the host has no k3s binary that runs.
-    pub k3s: Option<K3sVersion>,
-    /// The latest k3s release of each minor version. Empty if the release server is unreachable.
-    pub latest_patches: Vec<K3sVersion>,
-}
 
 impl Job for GetReleases {
     type Output = HostReleases;

@@ -8,8 +8,7 @@ use remote::job::JobRequest;
 use remote::protocol::{FromNode, ToNode};
 use remote::ssh::{SshOptions, SshTarget};
 use remote::transport::{JobTransport, Session, SessionInput};
-use remote::upload::LocalFile;
-use system::{Error, Machine, Result};
+use system::{Error, LocalFile, Machine, Result};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 

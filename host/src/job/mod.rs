@@ -161,8 +161,8 @@ jobs! {
     "finish-restore" => snapshot::FinishRestore,
     "rejoin-cluster" => snapshot::RejoinCluster,
     "install-operator-image" => operator::InstallImage,
-    "enable-updates" => operator::EnableUpdates,
-    "disable-updates" => operator::DisableUpdates,
+    "enable-updates" => updates_installer::life_cycle::EnableUpdates,
+    "disable-updates" => updates_installer::life_cycle::DisableUpdates,
     "restore-auto-updates" => operator::ReleaseHost,
     "renew-certificates" => secrets::RenewCertificates,
 }

@@ -2,25 +2,26 @@
 
 use std::time::Duration;
 
-use config::ContainerRuntime;
+use async_trait::async_trait;
+use config::{ContainerRuntime, NodeName};
 use k3s::K3sHost;
-use kube::Client;
+use kubernetes::MemberState;
 use serde::{Deserialize, Serialize};
-use system::{Context as _, Error, Result, RunMode, StepPlan, StepRun, Waiter};
+use system::version::Build;
+use system::{Context as _, Error, Result, RunMode, StepPlan, StepRun};
 use updates_agent::auto_updates::{describe_takeover, held_services, release_services};
 use updates_api::api::HostRules;
-use updates_installer::image::ImageStep;
+use updates_installer::image::operator_image;
+use updates_installer::life_cycle::{
+    self, DISABLE_TIMEOUT, DisableResult, DisableUpdates, EnablePreview, EnableRequest,
+    EnableResult, EnableUpdates, InstalledOperator, Server,
+};
 
 use super::{Job, JobContext};
 use crate::disruption::admin_client;
 use crate::lock::lock_host;
 use crate::membership::Membership;
-use crate::operator_image::{IMPORT_TIMEOUT, check_build, operator_image};
-use crate::operator_install::{
-    self, DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult,
-    InstalledOperator,
-};
-use crate::version::Build;
+use crate::operator_image::{IMPORT_TIMEOUT, ImageStep, check_build};
 
 /// A job that installs the operator's container image on the host. The job returns true if the
 /// image was missing. The job refuses if the binary is dynamically linked, or if another smartup
@@ -71,45 +72,23 @@ impl Job for InstallImage {
     }
 }
 
-/// A job that runs on a server and installs the operator in the cluster.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct EnableUpdates {
-    /// The desired configuration of the operator installation.
-    pub request: EnableRequest,
-    /// The time limit for installing the operator.
-    pub timeout: Duration,
-    /// True if another server started the job and was lost. The cluster then gets time to recover.
-    pub resumed: bool,
-    /// True if nodes still wait for a CNI plugin. The job then applies the objects, but does not
-    /// wait for the operator's pods.
-    pub awaits_cni: bool,
-    /// True if the job also waits a limited time for the operator's verdict.
-    pub awaits_verdict: bool,
-}
+/// This host, as the server that installs or uninstalls the operator.
+struct K3sServer<'a>(&'a K3sHost);
 
-impl EnableUpdates {
-    /// Installs the operator through `client`. `server` is `None` on a workstation. See
-    /// [`operator_install::enable_updates`].
-    pub async fn install(
-        &self,
-        client: Client,
-        server: Option<&K3sHost>,
-        waiter: &Waiter,
-    ) -> Result<EnableResult> {
-        let mut enabled = Box::pin(operator_install::enable_updates(
-            client.clone(),
-            server,
-            waiter,
-            &self.request,
-            self.resumed,
-            self.awaits_cni,
-        ))
-        .await?;
+#[async_trait(?Send)]
+impl Server for K3sServer<'_> {
+    fn node_name(&self) -> Result<NodeName> {
+        self.0.node_name()
+    }
 
-        if self.awaits_verdict && !waiter.dry_run.is_active() {
-            enabled.verdict = Box::pin(operator_install::await_verdict(&client, waiter)).await;
+    async fn etcd_members(&self) -> Result<Vec<MemberState>> {
+        let k3s = self.0;
+        // A cluster that smartup did not create may use another datastore than embedded etcd.
+        if k3s.fs.exists(k3s::paths::etcd(k3s))? && !k3s.uses_sqlite()? {
+            k3s::etcd_members(k3s).await
+        } else {
+            Ok(Vec::new())
         }
-        Ok(enabled)
     }
 }
 
@@ -120,7 +99,7 @@ impl Job for EnableUpdates {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
         let client = admin_client(&context.k3s, None).await?;
-        Box::pin(self.install(client, Some(&context.k3s), &host.waiter())).await
+        Box::pin(self.install(client, Some(&K3sServer(&context.k3s)), &host.waiter())).await
     }
 }
 
@@ -137,7 +116,7 @@ impl Job for PreviewUpdates {
         const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
         let host = context.open_host(PREVIEW_TIMEOUT).await?;
         let client = admin_client(&context.k3s, None).await?;
-        operator_install::preview_updates(client, &host.waiter(), &self.0).await
+        life_cycle::preview_updates(client, &host.waiter(), &self.0).await
     }
 }
 
@@ -190,26 +169,15 @@ impl Job for PreviewTakeover {
     }
 }
 
-/// A job that runs on a server and uninstalls the operator from the cluster.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct DisableUpdates {
-    /// The manifest with which the operator was installed. `None` selects the manifest on the
-    /// server, or otherwise the built-in manifest.
-    pub manifest: Option<String>,
-    /// If true, the operator is uninstalled without waiting for the node updates that are in
-    /// progress.
-    pub now: bool,
-}
-
 impl Job for DisableUpdates {
     type Output = DisableResult;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let mut host = context.open_host(DISABLE_TIMEOUT).await?.waiter();
         let client = admin_client(&context.k3s, None).await?;
-        operator_install::disable_updates(
+        life_cycle::disable_updates(
             client,
-            Some(&context.k3s),
+            Some(&K3sServer(&context.k3s)),
             &mut host,
             self.manifest.as_deref(),
             self.now,

@@ -1,12 +1,15 @@
-//! Builds the operator image from the running binary.
+//! Imports the operator image on this host.
+
+mod containerd;
+mod step;
 
 use std::time::Duration;
 
-use remote::upload::BinarySet;
+use system::version::Build;
 use system::{Error, ErrorKind, Machine, Result};
-use updates_installer::image::{OperatorImage, StaticBinary};
+use updates_installer::image::{OperatorImage, operator_image};
 
-use crate::version::Build;
+pub(crate) use self::step::{ImageStep, JOURNAL_COMPONENT, undo_image};
 
 /// The timeout for a host to write the operator image and import the image into containerd or
 /// Docker.
@@ -30,23 +33,6 @@ pub(crate) fn check_build(sender: &str) -> Result<()> {
     .hint(format!(
         "pass `--binary {arch}=PATH` with a binary from the same release or commit"
     )))
-}
-
-/// Returns the operator image for the running binary. The macOS client uses the Linux binary for
-/// the same CPU architecture from its archive instead.
-///
-/// # Errors
-/// Returns `Refused` if the binary is dynamically linked. Fails if the binary is missing or cannot
-/// be read.
-pub fn operator_image(machine: &Machine) -> Result<OperatorImage> {
-    let binary = if system::platform::IS_LINUX {
-        StaticBinary::running_binary(machine)?
-    } else {
-        let binaries = BinarySet::find(&[])?;
-        StaticBinary::read(&binaries.for_arch(std::env::consts::ARCH)?.path)?
-    };
-    let build = Build::own();
-    Ok(OperatorImage::of_binary(binary, build.version, build.id))
 }
 
 /// Returns the operator image that every setup imports. A joining host may need the image

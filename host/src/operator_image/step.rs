@@ -13,11 +13,10 @@ use system::{
     CommandOutput, Context as _, Error, Host, Machine, Result, RetryPolicy, Step, StepState,
     UndoRecord, UndoneChange,
 };
-
-use super::archive::archived_digest;
-use super::containerd::{self, ContainerdImage};
-use super::{ImageReference, OperatorImage};
 use updates_api::names::AGENT_VERSION_FILE;
+use updates_installer::image::{ImageReference, OperatorImage, archived_digest};
+
+use super::containerd::{self, ContainerdImage};
 
 /// The component name of the journal entries that [`undo_image`] reverts.
 pub const JOURNAL_COMPONENT: &str = "operator image";
@@ -315,8 +314,28 @@ fn docker_removal_error(output: &CommandOutput) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use updates_installer::image::StaticBinary;
+
     use super::*;
-    use crate::image::archive::tests::image;
+
+    /// Creates an image from a fake binary, which consists of the ELF headers of a static x86-64
+    /// binary followed by `payload`.
+    fn image(payload: &[u8]) -> (tempfile::NamedTempFile, OperatorImage) {
+        let mut headers = [0; 120];
+        headers[..6].copy_from_slice(b"\x7fELF\x02\x01");
+        // The machine, the offset, size and number of the segments, and the type of the only segment.
+        for (offset, value) in [(18, 62), (32, 64), (54, 56), (56, 1), (64, 1)] {
+            headers[offset] = value;
+        }
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), [headers.as_slice(), payload].concat()).unwrap();
+        let binary = StaticBinary::read(file.path()).unwrap();
+        (
+            file,
+            OperatorImage::of_binary(binary, "1.2.3", "0123456789ab"),
+        )
+    }
 
     #[test]
     fn a_failed_docker_removal_is_distinguished_from_a_missing_image() {

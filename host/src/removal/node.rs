@@ -6,7 +6,7 @@ use config::Role;
 use k3s::K3sHost;
 use k3s_safety::removal::Liveness;
 use kube::Client;
-use kubernetes::{DrainOptions, DrainRules, Quorum};
+use kubernetes::{DrainOptions, DrainRules, OperationLease, Quorum};
 use remote::protocol::WireFailure;
 use serde::{Deserialize, Serialize};
 use system::{Error, ErrorReason, Host, ProbeResult, Result, RunEvent, UndoneChange};
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::disruption::{
-    OperationLease, acquire_cluster_lease, acquire_server_lease, admin_client, withdraw_from_api,
+    acquire_cluster_lease, acquire_server_lease, admin_client, withdraw_from_api,
 };
 use crate::lock::lock_host;
 use crate::membership::Membership;

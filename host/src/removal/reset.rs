@@ -23,7 +23,7 @@ const COMPONENTS: [&str; 5] = [
     firewall::JOURNAL_COMPONENT,
     "k3s",
     k3s::ImagesStep::COMPONENT,
-    updates_installer::image::JOURNAL_COMPONENT,
+    crate::operator_image::JOURNAL_COMPONENT,
     updates_agent::auto_updates::JOURNAL_COMPONENT,
 ];
 
@@ -381,7 +381,7 @@ pub(crate) async fn roll_back_adoption(k3s: &K3sHost, host: &mut Host) -> Result
 
 /// True for the changes that `enable-updates` and the operator can make before an adoption.
 fn is_operator_component(component: &str) -> bool {
-    component == updates_installer::image::JOURNAL_COMPONENT
+    component == crate::operator_image::JOURNAL_COMPONENT
         || component == updates_agent::auto_updates::JOURNAL_COMPONENT
 }
 
@@ -453,8 +453,8 @@ async fn undo_other(
         firewall::JOURNAL_COMPONENT => firewall::undo_change(host, data).await,
         "k3s" => k3s::undo_k3s(k3s, host, data).await,
         k3s::ImagesStep::COMPONENT => k3s::ImagesStep::remove_archives(k3s),
-        updates_installer::image::JOURNAL_COMPONENT => {
-            updates_installer::image::undo_image(k3s, data).await
+        crate::operator_image::JOURNAL_COMPONENT => {
+            crate::operator_image::undo_image(k3s, data).await
         }
         updates_agent::auto_updates::JOURNAL_COMPONENT => {
             updates_agent::auto_updates::undo_hold(host, data)
@@ -483,7 +483,7 @@ pub fn describe_change(undo: &UndoRecord) -> String {
             "image archives".into()
         }
         UndoRecord::Other { component, .. }
-            if component == updates_installer::image::JOURNAL_COMPONENT =>
+            if component == crate::operator_image::JOURNAL_COMPONENT =>
         {
             "operator image".into()
         }

@@ -16,11 +16,11 @@ use k3s_safety::restore::OtherMembers;
 use kube::Client;
 use remote::protocol::WireFailure;
 use system::{Error, ErrorReason, Host, HostLock, Machine, Result, StepPlan, run_plans};
+use updates_installer::life_cycle::stop_after_restore;
 
 use crate::disruption::acquire_cluster_lease;
 use crate::lock::lock_for_changes;
 use crate::membership::Membership;
-use crate::operator_install::stop_after_restore;
 use crate::secrets::join_token::issue_tokens_for_all_roles;
 use crate::setup::{HostSetup, SetupParts, SetupRequest, VrrpChoice};
 use crate::snapshot::{
@@ -376,7 +376,8 @@ pub async fn restore_snapshot(
         ..
     } = setup.plan_parts(host).await?;
     run_plans(host, &[&prepare, &start, &api]).await?;
-    let suspension = stop_after_restore(k3s).await;
+    let connect = async || k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await;
+    let suspension = stop_after_restore(connect).await;
     run_plans(host, &[&node]).await?;
 
     start_new_lineage(k3s).await?;

@@ -3,12 +3,11 @@
 use config::{Role, SetupMode};
 use firewall::{FirewallRules, NodeFilter};
 use system::{Host, PackageStep, Result, StepPlan};
-use updates_installer::image::ImageStep;
 
 use super::HostSetup;
 use crate::availability::handover;
 use crate::availability::settings::SettingsStep;
-use crate::operator_image::operator_image_if_possible;
+use crate::operator_image::{ImageStep, operator_image_if_possible};
 use crate::payload::payload_plan;
 use crate::setup::address_move::{MoveStep, health_retirement_plan, keepalived_retirement_plan};
 use crate::setup::kernel_settings::KernelSettings;

@@ -7,12 +7,12 @@ use std::fmt::Debug;
 use config::{AgeRecipient, JoinToken, Role};
 use host::Membership;
 use host::age::{self, AgeIdentity};
-use host::operator_install::OperatorManifest;
 use integration_fuzz::split_input;
 use k3s::restore::RestoreMarker;
 use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};
 use system::JournalEntry;
+use updates_installer::life_cycle::OperatorManifest;
 
 fuzz_target!(|data: &[u8]| -> Corpus {
     match (data.split_first(), split_input(data)) {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use cluster::console::{Changes, Console, HostProgress, ProgressOptions};
 use remote::apply::HostActivity;
 use remote::orchestrator::HostId;
-use system::{Error, Result, RunEvent};
+use system::{BasicConsole, Error, Result, RunEvent};
 use tokio_util::sync::CancellationToken;
 
 use crate::World;
@@ -41,7 +41,7 @@ impl World {
     }
 }
 
-impl Console for RecordingConsole {
+impl BasicConsole for RecordingConsole {
     fn notice(&self, line: &str) {
         if is_tracing() {
             println!("      > {line}");
@@ -57,6 +57,12 @@ impl Console for RecordingConsole {
         self.notice(&format!("error: {}", error.chain_with_hint()));
     }
 
+    fn stop_token(&self) -> Result<CancellationToken> {
+        Ok(CancellationToken::new())
+    }
+}
+
+impl Console for RecordingConsole {
     fn host_progress(&self, names: Vec<String>, _: ProgressOptions) -> Box<dyn HostProgress> {
         Box::new(Progress {
             console: self.clone(),
@@ -84,10 +90,6 @@ impl Console for RecordingConsole {
         } else {
             Err(Error::refused("not confirmed"))
         }
-    }
-
-    fn stop_token(&self) -> Result<CancellationToken> {
-        Ok(CancellationToken::new())
     }
 }
 

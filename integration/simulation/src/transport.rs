@@ -15,8 +15,7 @@ use remote::orchestrator::HostOutcome;
 use remote::protocol::FromNode;
 use remote::ssh::{SshOptions, SshTarget};
 use remote::transport::{JobTransport, Session, SessionInput};
-use remote::upload::LocalFile;
-use system::{Context, Error, Result, RunMode};
+use system::{Context, Error, LocalFile, Result, RunMode};
 
 use crate::faults::Layer;
 use crate::{HostId, WORKSTATION, World};

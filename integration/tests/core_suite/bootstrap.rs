@@ -135,7 +135,7 @@ pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
 }
 
 fn ensure_oldest_kubernetes(server: &Host) -> Result<()> {
-    let (major, minor) = k3s::OLDEST_FOR_OPERATOR;
+    let (major, minor) = updates_installer::OLDEST_FOR_OPERATOR;
     let version: Value = serde_json::from_str(&server.sh("k3s kubectl get --raw /version")?)?;
     let expected = format!("v{major}.{minor}.");
     let found = version["gitVersion"].as_str().unwrap_or_default();

@@ -1,53 +1,27 @@
-//! Clients for a Kubernetes API server that is reachable only through SSH or through a proxy.
+//! Clients for a Kubernetes API server that is reachable only through a proxy.
 
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
-use hyper_util::rt::TokioIo;
 use kube::Config;
 use kube::client::{ClientBuilder, ConfigExt as _};
-use kubernetes::{ApiService, client_with_connector};
-use remote::ssh::SshTunnel;
 use system::{Error, Result};
-use tower::BoxError;
 
-/// Creates a client like `ClientBuilder::try_from`, but connects through the SSH tunnel. TLS
-/// terminates at the API server.
-///
-/// # Errors
-/// Fails if the certificates in `config` are invalid.
-pub fn tunnelled_client(
-    config: &Config,
-    tunnel: SshTunnel,
-) -> kube::Result<ClientBuilder<ApiService>> {
-    let connector = tower::service_fn(move |uri: Uri| {
-        let tunnel = tunnel.clone();
-        async move {
-            // The brackets around an IPv6 address are URL syntax and not part of the address.
-            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-            tunnel
-                .open_stream(host, uri.port_u16().unwrap_or(443))
-                .await
-                .map(TokioIo::new)
-                .map_err(|e| BoxError::from(e.chain()))
-        }
-    });
-    client_with_connector(config, connector)
-}
+use crate::transport::kube_client::{ApiService, client_with_connector};
 
 /// The proxy in the `proxy-url` field of a kubeconfig.
 ///
 /// kube's own proxy features are disabled on purpose. With these features, kube rejects every
 /// kubeconfig, also on the nodes, if `$HTTPS_PROXY` is set and `$NO_PROXY` has an empty entry.
-pub struct ApiProxy(Intercept);
+pub(crate) struct ApiProxy(Intercept);
 
 impl ApiProxy {
     /// Parses the URL of the proxy for the API server at `api`.
     ///
     /// # Errors
     /// Fails if the URL is invalid or has a scheme that kubectl does not support.
-    pub fn parse(url: &str, api: &Uri) -> Result<Self> {
+    pub(crate) fn parse(url: &str, api: &Uri) -> Result<Self> {
         let proxy = Matcher::builder().all(url).build_lossy().intercept(api);
         proxy
             .filter(|proxy| matches!(proxy.uri().scheme_str(), Some("http" | "https" | "socks5")))
@@ -62,7 +36,7 @@ impl ApiProxy {
     ///
     /// # Errors
     /// Fails if the credentials in `config` are invalid.
-    pub fn client(&self, config: &Config) -> kube::Result<ClientBuilder<ApiService>> {
+    pub(crate) fn client(&self, config: &Config) -> kube::Result<ClientBuilder<ApiService>> {
         let url = self.0.uri().clone();
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);

@@ -1,5 +1,6 @@
 //! The connections to the Kubernetes API, etcd and HTTP servers.
 
+pub(crate) mod api_proxy;
 pub(crate) mod connector;
 pub(crate) mod etcd_endpoint;
 pub(crate) mod etcd_member;

@@ -57,6 +57,7 @@ pub use self::history::{StoredHistory, UpdateRecord};
 pub use self::recovery::{LocalRollback, extend_trial_boot, remove_recovery_files, run_guard};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};
+pub use self::update_check::audit::{HostReleases, PackageCheck};
 pub use self::update_check::check_packages;
 
 /// The number of attempts, one per second, that a terminating update agent makes to check whether

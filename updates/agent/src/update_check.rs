@@ -1,5 +1,7 @@
 //! Scheduling of update checks, and processing of the check results.
 
+pub(super) mod audit;
+
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use config::InvalidInput;
 use config::json::spec_of;
-use host::table_with_notes;
+use config::{InvalidInput, table_with_notes};
 use jiff::tz::TimeZone;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -15,8 +14,8 @@ use updates_api::edit::ManagerEdit;
 use updates_api::names::{INSTANCE, RELEASE_ANNOTATION};
 use updates_api::{BanLists, BannedPackages, Restrictions, UpdateItem, suggest_item, time_format};
 
-use super::client::{UpdateObjects, missing_manager};
 use super::edits::patch_manager;
+use super::objects::{UpdateObjects, missing_manager};
 use super::stored::StoredManager;
 
 /// Bans the packages and live patches in `items`. `report` receives a description of each change.

@@ -1,13 +1,13 @@
 //! Applies edits to the `UpdateManager` and to node labels without overwriting concurrent changes.
 
+use config::MAX_NODES_IN_HINT;
 use jiff::Timestamp;
 use serde_json::json;
 use system::{Error, Result};
 use updates_api::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_labels};
 use updates_api::names::INSTANCE;
 
-use super::client::UpdateObjects;
-use crate::hosts::cluster_nodes::MAX_NODES_IN_HINT;
+use super::objects::UpdateObjects;
 
 /// The maximum number of attempts to patch the `UpdateManager`. An attempt is repeated only after a
 /// conflict, which means that another client's change has succeeded.

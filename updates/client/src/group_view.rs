@@ -1,6 +1,6 @@
 //! Formats the rollout status of node groups and upstream clusters.
 
-use host::format_table;
+use config::format_table;
 use jiff::Timestamp;
 use updates_api::api::{GroupStatus, Reason, UpdateManagerStatus};
 use updates_api::{NodeGroup, NodeGroups, time_format};

@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use config::shorten_partial_list;
-use host::{format_table, table_with_notes};
+use config::{format_table, shorten_partial_list, table_with_notes};
 use jiff::tz::TimeZone;
 use serde::Serialize;
 use updates_agent::UpdateRecord;

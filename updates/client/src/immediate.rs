@@ -10,8 +10,8 @@ use updates_api::UpdateStage;
 use updates_api::api::{NodeStatus, Reason};
 use updates_api::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
 
-use super::client::{UpdateObjects, missing_manager};
 use super::node_requests::select_nodes;
+use super::objects::{UpdateObjects, missing_manager};
 use super::plan::run_preview::preview_run;
 use super::stored::StoredManager;
 use super::view::current_obstacle;

@@ -1,17 +1,14 @@
 //! Manages smart updates through the Kubernetes API, and formats the update status.
 
-pub mod api_installer;
 pub mod audit;
 pub mod bans;
-pub mod client;
-pub mod disable;
 pub mod edits;
-pub mod enable;
 pub mod fix;
 mod group_view;
 pub mod history;
 pub mod immediate;
 pub mod node_requests;
+pub mod objects;
 pub mod plan;
 pub mod readiness;
 pub mod rollback;
@@ -19,6 +16,5 @@ pub mod share;
 pub mod status;
 pub mod status_page;
 pub mod stored;
-pub mod takeovers;
 pub mod view;
 mod windows;

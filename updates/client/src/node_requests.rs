@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use kube::ResourceExt as _;
 use serde::Serialize;
 use serde_json::json;
-use system::{Error, Result};
+use system::{BasicConsole, Error, Result};
 use tokio_util::sync::CancellationToken;
 use updates_api::NodeRequest;
 use updates_api::api::{
@@ -16,10 +16,9 @@ use updates_api::api::{
 };
 use updates_api::names::REQUEST_ANNOTATION;
 
-use super::client::UpdateObjects;
 use super::edits::no_such_node;
+use super::objects::UpdateObjects;
 use super::plan::blockers::{Disruption, find_blockers};
-use crate::console::Console;
 
 /// The interval between polls of the progress of a reboot or command request.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -168,7 +167,7 @@ pub async fn run_request(
     nodes: Vec<String>,
     request: NodeRequest,
     stop: &CancellationToken,
-    console: &dyn Console,
+    console: &dyn BasicConsole,
 ) -> Result<Vec<RequestResult>> {
     if let Err(e) = annotate(objects, &nodes, Some(&request)).await {
         let withdrawn = withdraw(objects, nodes.clone()).await;
@@ -232,7 +231,7 @@ async fn follow(
     objects: &UpdateObjects,
     mut progress: RequestProgress,
     stop: &CancellationToken,
-    console: &dyn Console,
+    console: &dyn BasicConsole,
 ) -> Result<Vec<RequestResult>> {
     let mut withdrawn = false;
     let mut failed_polls = 0;
@@ -305,7 +304,7 @@ pub(super) fn describe_phase(transaction: &UpdateTransaction) -> &'static str {
 /// Warns once per API outage. `failed_polls` counts the consecutive failures, including `error`.
 ///
 /// A single failure is expected, because open connections are reset when the VIP moves.
-pub(super) fn warn_about_outage(console: &dyn Console, failed_polls: u32, error: &Error) {
+pub(super) fn warn_about_outage(console: &dyn BasicConsole, failed_polls: u32, error: &Error) {
     if failed_polls == 2 {
         console.warn(&format!("{} (retrying)", error.chain()));
     }

@@ -1,11 +1,8 @@
 //! The Kubernetes API client for the resources of smart updates.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use host::Membership;
-use host::job::cluster::GetServerKubeconfig;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -14,12 +11,10 @@ use kube::api::{
     Api, ApiResource, DynamicObject, ListParams, ObjectList, Patch, PatchParams, Request,
     ValidationDirective,
 };
+use kube::client::Body;
 use kube::client::retry::RetryPolicy;
-use kube::client::{Body, ClientBuilder};
-use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
-use kube::{Client, Config, ResourceExt as _};
-use kubernetes::ApiService;
-use remote::ssh::{self, SshTunnel};
+use kube::{Client, ResourceExt as _};
+use kubernetes::route::ApiRoute;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use system::{Context as _, Error, ErrorReason, Result};
@@ -29,258 +24,6 @@ use updates_api::api::{NodeUpdate, UpdateManager};
 use updates_api::names::{FIELD_MANAGER, GROUP, INSTANCE, NAMESPACE, VERSION};
 
 use super::stored::{StoredManager, StoredUpdate};
-use crate::hosts::api_tunnel::{ApiProxy, tunnelled_client};
-use crate::hosts::remote::RemoteHosts;
-use crate::kubeconfig::fetch_admin_access;
-
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The read timeout for a watch. The value exceeds the default duration of a watch request in kube,
-/// which is 290s.
-pub const WATCH_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Returns the path of the kubeconfig that k3s writes on a server.
-///
-/// # Errors
-/// Fails if this host is not a k3s server.
-pub fn local_kubeconfig() -> Result<PathBuf> {
-    let path = Path::new(k3s::paths::KUBECONFIG);
-    if path.exists() {
-        return Ok(path.to_owned());
-    }
-    Err(Error::refused(format!(
-        "this host is not a k3s server: {} not found",
-        path.display()
-    ))
-    .hint("run the command as root on a server, or pass `-f FILE` or `--kubeconfig PATH`"))
-}
-
-/// Returns true if the host of `url` is `127.0.0.1`, `[::1]` or `localhost`.
-fn is_loopback(url: &http::Uri) -> bool {
-    matches!(url.host(), Some("127.0.0.1" | "[::1]" | "localhost"))
-}
-
-/// Describes a kubeconfig context for a confirmation prompt. `context` overrides the current
-/// context of the files in `paths`.
-///
-/// # Errors
-/// Fails if a kubeconfig is unreadable, or if no context is selected.
-pub fn describe_context(paths: &[PathBuf], context: Option<&str>) -> Result<String> {
-    let kubeconfig = read_kubeconfigs(paths, context)?;
-    let context = kubeconfig.current_context.unwrap_or_default();
-    Ok(format!("context {context} in {}", join_paths(paths)))
-}
-
-fn join_paths(paths: &[PathBuf]) -> String {
-    let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
-    paths.join(":")
-}
-
-/// Merges kubeconfig files like kubectl: the first file that sets a value wins, and missing files
-/// are skipped. `context` overrides the current context.
-fn read_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Kubeconfig> {
-    let mut merged = Kubeconfig {
-        current_context: context.map(str::to_owned),
-        ..Kubeconfig::default()
-    };
-
-    let all_missing = !paths.iter().any(|path| path.exists());
-    for path in paths.iter().filter(|path| all_missing || path.exists()) {
-        let invalid = |error: KubeconfigError| {
-            Error::invalid(format!("cannot read kubeconfig {}", path.display())).because(error)
-        };
-        let mut next = Kubeconfig::read_from(path).map_err(invalid)?;
-        next.current_context = next.current_context.filter(|name| !name.is_empty());
-        merged = merged.merge(next).map_err(invalid)?;
-    }
-
-    if merged.current_context.is_none() {
-        let message = format!("kubeconfig {} has no current context", join_paths(paths));
-        return Err(Error::invalid(message).hint("pass `--context NAME`"));
-    }
-    Ok(merged)
-}
-
-fn proxy_url(kubeconfig: &Kubeconfig) -> Option<String> {
-    let name = kubeconfig.current_context.as_ref()?;
-    let context = kubeconfig.contexts.iter().find(|c| c.name == *name)?;
-    let name = &context.context.as_ref()?.cluster;
-    let cluster = kubeconfig.clusters.iter().find(|c| c.name == *name)?;
-    let url = cluster.cluster.as_ref()?.proxy_url.clone();
-    url.filter(|url| !url.is_empty())
-}
-
-/// Fetches the admin kubeconfig from a server in the cluster config.
-///
-/// Also returns an SSH tunnel to the API, unless the SSH connection to that server is direct and
-/// `always_tunnel` is false. The tunnel uses that server first and fails over to the other servers.
-async fn config_of_a_server(
-    remote: &RemoteHosts,
-    always_tunnel: bool,
-) -> Result<(Config, Option<SshTunnel>)> {
-    let (admin, server) = fetch_admin_access(remote).await?;
-    let config = parse_server_kubeconfig(&admin.expose()?).await?;
-
-    let Some(ssh) = remote.transport.ssh_options() else {
-        return Ok((config, None));
-    };
-    if !always_tunnel && ssh::is_direct(&remote.ssh_target(server), ssh).await? {
-        return Ok((config, None));
-    }
-
-    let mut targets: Vec<_> = remote.cluster.servers().collect();
-    let first = targets.iter().position(|h| h.host == server.host);
-    targets.rotate_left(first.unwrap_or_default());
-    let targets = targets.into_iter().map(|host| remote.ssh_target(host));
-    let tunnel = SshTunnel::new(targets.collect(), ssh.clone());
-    Ok((config, Some(tunnel)))
-}
-
-async fn parse_server_kubeconfig(text: &str) -> Result<Config> {
-    let context = "cannot use the server's kubeconfig";
-    let kubeconfig = Kubeconfig::from_yaml(text).context(context)?;
-    Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
-        .await
-        .context(context)
-}
-
-/// The client configuration and the transport for the Kubernetes API of a cluster.
-pub struct ApiRoute {
-    config: Config,
-    transport: Transport,
-}
-
-/// The way in which connections reach the API server: directly, through an SSH tunnel, or through a
-/// proxy.
-enum Transport {
-    Direct,
-    Ssh(SshTunnel),
-    Proxy(ApiProxy),
-}
-
-impl ApiRoute {
-    /// Returns the route to the Kubernetes API of the cluster of `remote`, with the admin
-    /// credentials of a server.
-    ///
-    /// # Errors
-    /// Fails if no server provides a valid kubeconfig.
-    pub async fn from_hosts(remote: &RemoteHosts) -> Result<Self> {
-        Self::from_a_server(remote, false).await
-    }
-
-    /// Returns the route to the Kubernetes API of the first server of `remote`, which smartup does
-    /// not have to manage. The route is an SSH tunnel, because the kubeconfig of k3s has a loopback
-    /// address.
-    ///
-    /// # Errors
-    /// Fails if the host is unreachable, or is not a k3s server.
-    pub async fn through_server(remote: &RemoteHosts) -> Result<Self> {
-        let server = remote.cluster.servers().next();
-        let (Some(server), Some(ssh)) = (server, remote.transport.ssh_options()) else {
-            return Err(Error::failed("no server is reachable over SSH"));
-        };
-
-        let kubeconfig = remote
-            .call(server, &GetServerKubeconfig)
-            .await
-            .map_err(|e| e.on_host(&server.host))?;
-        let tunnel = SshTunnel::new(vec![remote.ssh_target(server)], ssh.clone());
-        Ok(Self {
-            config: parse_server_kubeconfig(&kubeconfig.0).await?,
-            transport: Transport::Ssh(tunnel),
-        })
-    }
-
-    /// Returns a client for single requests to the cluster of `remote`. Set `always_tunnel` for a
-    /// workstation that can reach only the SSH port of the hosts.
-    pub(crate) async fn client(remote: &RemoteHosts, always_tunnel: bool) -> Result<Client> {
-        if remote.transport.ssh_options().is_some() {
-            let route = Self::from_a_server(remote, always_tunnel).await?;
-            return route.with_timeout(REQUEST_TIMEOUT).into_client();
-        }
-
-        let kubeconfig = fetch_admin_access(remote).await?.0.expose()?;
-        remote
-            .connector
-            .kubernetes(&kubeconfig, None, kubernetes::ApiUsage::Requests)
-            .await
-            .map_err(|e| Error::failed(format!("cannot use the server's kubeconfig: {e}")))
-    }
-
-    async fn from_a_server(remote: &RemoteHosts, always_tunnel: bool) -> Result<Self> {
-        let (config, tunnel) = config_of_a_server(remote, always_tunnel).await?;
-        let transport = tunnel.map_or(Transport::Direct, Transport::Ssh);
-        Ok(Self { config, transport })
-    }
-
-    /// Returns the route to the Kubernetes API for the current context of the merged kubeconfig
-    /// files. `context` overrides the current context.
-    ///
-    /// # Errors
-    /// Fails if a kubeconfig is unreadable or invalid, or if the context does not exist.
-    pub async fn from_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Self> {
-        let kubeconfig = read_kubeconfigs(paths, context)?;
-        let proxy = proxy_url(&kubeconfig);
-        let message = format!("cannot use kubeconfig {}", join_paths(paths));
-        let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
-            .await
-            .map_err(|e| Error::invalid(message).because(e))?;
-        let transport = match proxy {
-            Some(url) => Transport::Proxy(ApiProxy::parse(&url, &config.cluster_url)?),
-            None => Transport::Direct,
-        };
-        Ok(Self { config, transport })
-    }
-
-    /// Sets the read timeout of each API request to `timeout` and the connect timeout to 5s, and
-    /// disables the default retries of kube.
-    #[must_use]
-    pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.config.connect_timeout = Some(Duration::from_secs(5));
-        self.config.read_timeout = Some(timeout);
-        // By default, kube retries for several minutes.
-        self.config.default_retry = false;
-        self
-    }
-
-    /// Returns the URL at which other hosts reach the API. On a server, the URL contains the VIP or
-    /// the endpoint. `targets_this_host` is true if the user selected this host as the target.
-    ///
-    /// # Errors
-    /// Fails if the membership record of this host is unreadable.
-    pub fn external_url(&self, targets_this_host: bool) -> Result<String> {
-        let is_local = targets_this_host || is_loopback(&self.config.cluster_url);
-        let membership = if is_local {
-            Membership::load(&system::Machine::local())?
-        } else {
-            None
-        };
-        Ok(match membership {
-            Some(membership) => membership.api_url(),
-            None => self.config.cluster_url.to_string(),
-        })
-    }
-
-    /// Creates a Kubernetes API client, which also works without smart updates.
-    ///
-    /// # Errors
-    /// Fails if the credentials of the route are invalid.
-    pub fn into_client(self) -> Result<Client> {
-        Ok(self
-            .client_builder()
-            .context("cannot use the kubeconfig")?
-            .build())
-    }
-
-    fn client_builder(mut self) -> kube::Result<ClientBuilder<ApiService>> {
-        // kube fills this field from `$HTTPS_PROXY`, which is meant for downloads.
-        self.config.proxy_url = None;
-        match self.transport {
-            Transport::Direct => kubernetes::client_builder(self.config),
-            Transport::Ssh(tunnel) => tunnelled_client(&self.config, tunnel),
-            Transport::Proxy(proxy) => proxy.client(&self.config),
-        }
-    }
-}
 
 /// The API handles for smartup's operator.
 pub struct UpdateObjects {
@@ -361,7 +104,7 @@ impl UpdateObjects {
     pub async fn find(route: ApiRoute, dry_run: bool) -> Result<Self> {
         let context = format!(
             "cannot query the Kubernetes API at {}",
-            route.config.cluster_url.to_string().trim_end_matches('/')
+            route.url().to_string().trim_end_matches('/')
         );
         let client = retrying_client(route).context("cannot use the kubeconfig")?;
         require_operator(&client, &context).await?;
@@ -528,120 +271,9 @@ pub fn api_error(context: impl Into<String>, error: kube::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use http::header::{DATE, HeaderMap, HeaderValue};
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::{TcpListener, TcpStream};
+    use kube::Config;
 
     use super::*;
-
-    /// Writes a kubeconfig whose only context and cluster are both called `name`.
-    fn write_kubeconfig(path: &Path, current: &str, name: &str, cluster: &str) {
-        let text = format!(
-            "current-context: '{current}'\n\
-             contexts: [{{name: {name}, context: {{cluster: {name}}}}}]\n\
-             clusters: [{{name: {name}, cluster: {{{cluster}}}}}]\n"
-        );
-        std::fs::write(path, text).unwrap();
-    }
-
-    #[tokio::test]
-    async fn kubeconfigs_are_merged_like_kubectl() {
-        let directory = tempfile::tempdir().unwrap();
-        let paths = ["missing", "a", "b", "c"].map(|name| directory.path().join(name));
-        write_kubeconfig(&paths[1], "", "one", "server: 'https://first'");
-        write_kubeconfig(&paths[2], "two", "two", "server: 'https://second'");
-        write_kubeconfig(&paths[3], "one", "one", "server: 'https://third'");
-        for (context, host) in [(None, "second"), (Some("one"), "first")] {
-            let route = ApiRoute::from_kubeconfigs(&paths, context).await.unwrap();
-            assert_eq!(route.config.cluster_url.host(), Some(host));
-        }
-        for (paths, context) in [
-            (&paths[..], Some("unknown")),
-            (&paths[..1], None),
-            (&paths[..2], None),
-        ] {
-            let route = ApiRoute::from_kubeconfigs(paths, context).await;
-            assert_eq!(route.err().unwrap().kind, system::ErrorKind::Invalid);
-        }
-    }
-
-    async fn route_through(proxy: &str) -> Result<ApiRoute> {
-        kubernetes::install_tls_provider();
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let cluster = format!("server: 'http://api.invalid:6443', proxy-url: '{proxy}'");
-        write_kubeconfig(file.path(), "test", "test", &cluster);
-        ApiRoute::from_kubeconfigs(&[file.path().to_owned()], None).await
-    }
-
-    async fn read_headers(stream: &mut TcpStream) -> String {
-        let mut headers = String::new();
-        while !headers.ends_with("\r\n\r\n") {
-            headers.push(stream.read_u8().await.unwrap().into());
-        }
-        headers
-    }
-
-    /// Sends a request through a proxy on the loopback interface. `handshake` performs the proxy
-    /// side of the handshake.
-    async fn request_through(prefix: &str, handshake: impl AsyncFnOnce(&mut TcpStream)) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("{prefix}{}", listener.local_addr().unwrap());
-        let route = route_through(&url).await.unwrap();
-        let client = route.client_builder().unwrap().build();
-        let proxy = async {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            handshake(&mut stream).await;
-            assert!(read_headers(&mut stream).await.starts_with("GET /livez "));
-            let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
-            stream.write_all(response).await.unwrap();
-        };
-        let request = async {
-            let request = http::Request::get("/livez").body(Vec::new()).unwrap();
-            assert_eq!(client.request_text(request).await.unwrap(), "ok");
-        };
-        tokio::join!(proxy, request);
-    }
-
-    #[tokio::test]
-    async fn requests_use_an_http_proxy() {
-        request_through("http://user:p%40ss@", async |stream: &mut TcpStream| {
-            let headers = read_headers(stream).await;
-            assert!(headers.starts_with("CONNECT api.invalid:6443 "));
-            assert!(headers.contains("Proxy-Authorization: Basic dXNlcjpwQHNz\r\n"));
-            stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn requests_use_a_socks5_proxy() {
-        // The greeting and the CONNECT request of RFC 1928, each with its reply.
-        let exchanges: [(&[u8], &[u8]); 2] = [
-            (b"\x05\x01\x00", b"\x05\x00"),
-            (
-                b"\x05\x01\x00\x03\x0bapi.invalid\x19\x2b",
-                b"\x05\x00\x00\x01\x00\x00\x00\x00\x00\x00",
-            ),
-        ];
-        request_through("socks5://", async |stream: &mut TcpStream| {
-            for (expected, reply) in exchanges {
-                let mut received = vec![0; expected.len()];
-                stream.read_exact(&mut received).await.unwrap();
-                assert_eq!(received, expected);
-                stream.write_all(reply).await.unwrap();
-            }
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn an_unsupported_proxy_is_an_error() {
-        let error = route_through("ftp://user:secret@proxy")
-            .await
-            .err()
-            .unwrap();
-        assert_eq!(error.kind, system::ErrorKind::Invalid);
-        assert!(!error.chain().contains("secret"));
-    }
 
     #[tokio::test]
     async fn reports_an_unreachable_api_with_a_hint() {
@@ -649,10 +281,7 @@ mod tests {
         let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
         not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = not_listening.local_addr().unwrap();
-        let route = ApiRoute {
-            config: Config::new(format!("http://{address}").parse().unwrap()),
-            transport: Transport::Direct,
-        };
+        let route = ApiRoute::direct(Config::new(format!("http://{address}").parse().unwrap()));
         let error = UpdateObjects::find(route, false).await.err().unwrap();
         let message = format!(
             "{}\nhint: {}",

@@ -6,8 +6,7 @@ pub mod run_preview;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use config::Role;
-use host::{compact_table, format_table};
+use config::{Role, compact_table, format_table};
 use jiff::{Timestamp, Zoned};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -24,15 +23,15 @@ use updates_api::{
     names, time_format, window_at,
 };
 use updates_health::drain_check::{describe_kept_pods, drain_rules};
+use updates_installer::takeovers::describe_takeovers;
 use updates_planner::simulation::{
     PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
 
 use self::blockers::{Blocker, Disruption, find_blockers};
 use self::recovery::{NodeRecovery, format_recovery, predict_recovery};
-use super::client::{UpdateObjects, api_error};
 use super::edits::patch_manager;
-use super::takeovers::describe_takeovers;
+use super::objects::{UpdateObjects, api_error};
 
 /// Computes the updates of the next seven days, and lists their current blockers.
 ///

@@ -7,7 +7,7 @@ use system::{Clock, Result};
 use updates_api::api::UpdateManagerSpec;
 use updates_health::drain_check::drain_rules;
 
-use super::client::api_error;
+use super::objects::api_error;
 
 /// The output of `smartup updates plan` if smart updates are not enabled.
 #[derive(Debug, Serialize)]

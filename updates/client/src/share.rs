@@ -16,7 +16,7 @@ use serde_json::json;
 use system::{Context as _, Error, Result};
 use updates_api::names::{FIELD_MANAGER, INSTANCE, NAMESPACE, ROLLOUT_CONFIG_MAP};
 
-use super::client::{UpdateObjects, api_error};
+use super::objects::{UpdateObjects, api_error};
 
 /// The name of the `ServiceAccount`, `Role`, `RoleBinding` and `Secret` with which another cluster
 /// reads the rollout status.

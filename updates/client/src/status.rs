@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, pending};
-use host::operator_install::overview::has_controller;
 use jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::WatchStreamExt as _;
@@ -15,12 +14,14 @@ use kube::runtime::watcher::{self, Event, watcher};
 use system::Result;
 use tokio_util::sync::CancellationToken;
 use updates_api::names::INSTANCE;
+use updates_installer::life_cycle::overview::has_controller;
 
 pub use self::notification::test_notification;
-use super::client::{UpdateObjects, missing_manager, stored_manager};
+use system::BasicConsole;
+
+use super::objects::{UpdateObjects, missing_manager, stored_manager};
 use super::stored::{Report, Reports, StoredManager};
 use super::view::StatusView;
-use crate::console::Console;
 
 /// Passes the current status to `show`. Only the `UpdateManager` is read unless `with_reports` is
 /// true.
@@ -52,7 +53,7 @@ pub async fn watch_status(
     objects: &UpdateObjects,
     with_reports: bool,
     stop: &CancellationToken,
-    console: &dyn Console,
+    console: &dyn BasicConsole,
     show: impl Fn(StatusView<'_>) -> Result<()>,
 ) -> Result<()> {
     objects.read_manager().await?;

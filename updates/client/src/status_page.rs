@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use updates_api::names::NAMESPACE;
 use updates_api::names::{CONTROLLER_LEASE, STATUS_PAGE_PORT};
 
-use super::client::api_error;
+use super::objects::api_error;
 
 /// The timeout for a single request to the controller or to the Kubernetes API.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,22 +3,18 @@
 
 use std::time::Duration;
 
-use host::job::operator::{DisableUpdates, EnableUpdates};
-use host::operator_image::operator_image;
-use host::operator_install::{
-    DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult, InstalledOperator,
-    disable_updates, preview_updates,
-};
-use host::version::Build;
 use kube::Client;
-use system::{Error, EventReporter, Machine, Result, Waiter};
+use system::version::Build;
+use system::{BasicConsole, Error, EventReporter, Machine, Result, Waiter};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use updates_installer::image::ImageReference;
 
-use super::disable::require_released;
-use super::enable::warnings;
-use crate::console::Console;
+use crate::image::{ImageReference, operator_image};
+use crate::life_cycle::{
+    DISABLE_TIMEOUT, DisableResult, DisableUpdates, EnablePreview, EnableRequest, EnableResult,
+    EnableUpdates, InstalledOperator, disable_updates, preview_updates,
+};
+use crate::outcome::{require_released, warnings};
 
 const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -26,11 +22,16 @@ const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct ApiInstaller<'a> {
     client: Client,
     machine: Machine,
-    console: &'a dyn Console,
+    console: &'a dyn BasicConsole,
 }
 
 impl<'a> ApiInstaller<'a> {
-    pub fn new(client: Client, machine: &Machine, console: &'a dyn Console, dry_run: bool) -> Self {
+    pub fn new(
+        client: Client,
+        machine: &Machine,
+        console: &'a dyn BasicConsole,
+        dry_run: bool,
+    ) -> Self {
         let machine = if dry_run {
             machine.for_dry_run()
         } else {
@@ -157,7 +158,7 @@ pub fn prefer_registry(
     request: &mut EnableRequest,
     installed: &InstalledOperator,
     released: Option<&str>,
-    console: &dyn Console,
+    console: &dyn BasicConsole,
 ) -> Result<()> {
     if !request.needs_imported_image() {
         return Ok(());

@@ -1,9 +1,9 @@
 //! `smartup updates ban` and `unban`.
 
 use clap::Args;
-use cluster::updates::bans::{ban, unban};
-use cluster::updates::client::REQUEST_TIMEOUT;
+use kubernetes::route::REQUEST_TIMEOUT;
 use system::Result;
+use updates_client::bans::{ban, unban};
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;

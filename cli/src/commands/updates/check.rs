@@ -1,9 +1,9 @@
 //! `smartup updates check`: requests an immediate check for updates on all nodes.
 
 use clap::Args;
-use cluster::updates::client::REQUEST_TIMEOUT;
-use cluster::updates::immediate::request_check;
+use kubernetes::route::REQUEST_TIMEOUT;
 use system::Result;
+use updates_client::immediate::request_check;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;

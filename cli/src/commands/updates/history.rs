@@ -1,9 +1,9 @@
 //! `smartup updates history`: lists the finished updates.
 
 use clap::Args;
-use cluster::updates::history::{format_history, past_updates};
 use jiff::Zoned;
 use system::{Error, Result};
+use updates_client::history::{format_history, past_updates};
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;

@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use cluster::updates::node_requests::{format_results, preview_request, run_request, select_nodes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::Result;
 use updates_api::NodeRequest;
+use updates_client::node_requests::{format_results, preview_request, run_request, select_nodes};
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::exit;

@@ -1,12 +1,12 @@
 //! `smartup updates suspend` and `resume`.
 
 use clap::Args;
-use cluster::updates::edits::{patch_manager, patch_node_labels};
-use cluster::updates::status::stop::describe_remains;
 use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, Unit, Zoned};
 use system::Result;
 use updates_api::edit::{ManagerEdit, NodeEdit};
+use updates_client::edits::{patch_manager, patch_node_labels};
+use updates_client::status::stop::describe_remains;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;

@@ -1,11 +1,11 @@
 //! `smartup updates plan` and `approve`: show and approve the planned updates.
 
 use clap::Args;
-use cluster::updates::client::REQUEST_TIMEOUT;
-use cluster::updates::plan::{approve_plan, compute_plan, format_plan};
-use cluster::updates::readiness::{check_readiness, format_readiness};
 use jiff::Zoned;
+use kubernetes::route::REQUEST_TIMEOUT;
 use system::{ErrorReason, Result};
+use updates_client::plan::{approve_plan, compute_plan, format_plan};
+use updates_client::readiness::{check_readiness, format_readiness};
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;

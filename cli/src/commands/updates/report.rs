@@ -3,17 +3,18 @@
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use cluster::updates::audit::{
-    AuditSources, CveState, format_csv, format_cve_answers, format_cve_csv, format_report,
-    look_up_cves, read_report,
-};
 use config::SshDestination;
 use serde::Serialize;
 use system::{Error, ErrorReason, Result};
 use updates_api::CveId;
+use updates_client::audit::{
+    AuditSources, CveState, format_csv, format_cve_answers, format_cve_csv, format_report,
+    look_up_cves, read_report,
+};
 
 use super::parse_argument;
 use crate::commands::api_target::ApiTargetArgs;
+use crate::commands::audited_hosts::AuditedHosts;
 use crate::commands::target::TARGET_OPTIONS;
 use crate::exit::success_code;
 use crate::output::{self, OutputFormat, Terminal};
@@ -66,7 +67,8 @@ impl ReportCommand {
     async fn open_sources(&self, target: &ApiTargetArgs) -> Result<AuditSources> {
         if !self.host.is_empty() {
             let hosts = target.host_args().connect().named_hosts(&self.host)?;
-            return Ok(AuditSources::of_hosts(Box::new(hosts), &Terminal).await);
+            let hosts = Box::new(AuditedHosts(Box::new(hosts)));
+            return Ok(AuditSources::of_hosts(hosts, &Terminal).await);
         }
 
         match Box::pin(target.open_audit()).await {

@@ -3,15 +3,14 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use cluster::console::Console as _;
 use cluster::hosts::prompt_target;
-use cluster::updates::node_requests::format_results;
-use cluster::updates::rollback::RollbackPlan;
 use serde::Serialize;
 use system::platform::require_linux;
-use system::{Machine, Result};
+use system::{BasicConsole as _, Machine, Result};
 use updates_agent::LocalRollback;
 use updates_api::PackageId;
+use updates_client::node_requests::format_results;
+use updates_client::rollback::RollbackPlan;
 use updates_packages::detect;
 
 use super::{EditArgs, parse_argument};

@@ -1,16 +1,15 @@
 //! `smartup updates run`: updates nodes now.
 
 use clap::Args;
-use cluster::console::Console as _;
-use cluster::updates::client::UpdateObjects;
-use cluster::updates::fix::{check_outcomes, run_fix};
-use cluster::updates::immediate::request_update;
-use cluster::updates::node_requests::select_nodes;
-use cluster::updates::plan::run_preview::preview_run;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use system::Result;
+use system::{BasicConsole as _, Result};
 use updates_api::api::{FixRequest, FixRollout};
 use updates_api::{CveId, NamePattern};
+use updates_client::fix::{check_outcomes, run_fix};
+use updates_client::immediate::request_update;
+use updates_client::node_requests::select_nodes;
+use updates_client::objects::UpdateObjects;
+use updates_client::plan::run_preview::preview_run;
 
 use super::parse_argument;
 use crate::commands::api_target::ApiTargetArgs;

@@ -1,9 +1,9 @@
 //! `smartup updates share`: prints a kubeconfig that can read only the rollout status.
 
 use clap::Args;
-use cluster::updates::client::REQUEST_TIMEOUT;
-use cluster::updates::share::share_rollout_status;
+use kubernetes::route::REQUEST_TIMEOUT;
 use system::Result;
+use updates_client::share::share_rollout_status;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;

@@ -3,12 +3,12 @@
 use std::io::IsTerminal as _;
 
 use clap::Args;
-use cluster::updates::bans::{describe_bans, list_bans};
-use cluster::updates::client::{REQUEST_TIMEOUT, WATCH_TIMEOUT};
-use cluster::updates::status::{read_status, watch_status};
-use cluster::updates::view::{StatusView, format_status};
 use jiff::tz::TimeZone;
+use kubernetes::route::{REQUEST_TIMEOUT, WATCH_TIMEOUT};
 use system::Result;
+use updates_client::bans::{describe_bans, list_bans};
+use updates_client::status::{read_status, watch_status};
+use updates_client::view::{StatusView, format_status};
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output::{self, OutputFormat, Terminal};

@@ -1,9 +1,9 @@
 //! `smartup updates test-notification`: sends a test notification through the operator.
 
 use clap::Args;
-use cluster::updates::client::REQUEST_TIMEOUT;
-use cluster::updates::status::test_notification;
+use kubernetes::route::REQUEST_TIMEOUT;
 use system::Result;
+use updates_client::status::test_notification;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;

@@ -13,18 +13,17 @@ use cluster::upgrade::upgrade_releases::OfferedReleases;
 use config::Role;
 use futures::future::BoxFuture;
 use host::job::{CHANGES, Change, operator, removal, secrets, snapshot};
-use host::operator_install::EnableRequest;
 use host::removal::node::RemovalPart;
 use host::removal::reset::ResetMode;
 use host::restart::RestartK3s;
 use integration_simulation::{A1, HostId, Layer, S1, S2, S3, SERVERS, World};
 use remote::ssh::{SshOptions, SshTarget};
 use remote::transport::{JobTransport, Session, SessionInput};
-use remote::upload::LocalFile;
 use serde_json::json;
-use system::{EventReporter, Result, RunMode};
+use system::{EventReporter, LocalFile, Result, RunMode};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use updates_installer::life_cycle::{DisableUpdates, EnableRequest, EnableUpdates};
 
 use crate::diagnosis::{assert_contains, failure};
 use crate::restore::{SNAPSHOT, damaged_cluster};
@@ -180,7 +179,7 @@ impl Jobs {
         };
         self.assert_skips(
             S1,
-            &operator::EnableUpdates {
+            &EnableUpdates {
                 request,
                 timeout: TIMEOUT,
                 resumed: false,
@@ -197,7 +196,7 @@ impl Jobs {
             .put("/api/v1/namespaces/vz-maintenance-operator", json!({}));
         self.assert_skips(
             S1,
-            &operator::DisableUpdates {
+            &DisableUpdates {
                 manifest: None,
                 now: false,
             },

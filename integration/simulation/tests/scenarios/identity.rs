@@ -5,15 +5,14 @@ use cluster::removal::cluster_reset::survey_for_reset;
 use cluster::restore::snapshots::{run_backup, save_snapshots};
 use cluster::updates::{disable, enable};
 use config::{ApiAddress, HostOptions, HostPayload, K3sConfig, K3sSource, Role};
-use host::job::operator::DisableUpdates;
 use host::job::single_host::SetUpHost;
 use host::job::snapshot::{BackUp, SaveSnapshot};
-use host::operator_install::EnableRequest;
 use host::setup::{SetupRequest, VrrpChoice};
 use integration_simulation::{
     A1, DATA, HostId, K3S_VERSION, Layer, NODES, S1, S2, S3, State, Sweep, VIP, World, k3s_binary,
 };
 use system::{Error, ErrorKind, EventReporter, Result, RunMode};
+use updates_installer::life_cycle::{DisableUpdates, EnableRequest};
 
 use crate::restore::restore;
 use crate::secrets::{renew_on, rotate};

@@ -6,7 +6,6 @@ use cluster::apply::operator_setup::install_question;
 use cluster::hosts::cluster_nodes::resolve_node_names;
 use cluster::updates::enable;
 use config::SecretText;
-use host::operator_install::{EnableRequest, enable_updates, preview_updates};
 use integration_simulation::{A1, NAMES, World};
 use kubernetes_fake_api::{FakeApi, apply_merge_patch, status};
 use serde_json::json;
@@ -14,6 +13,7 @@ use system::{EventReporter, Machine, Waiter};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use updates_api::names::{GROUP, JOB_PREFIX, NAMESPACE};
+use updates_installer::life_cycle::{EnableRequest, enable_updates, preview_updates};
 
 use crate::diagnosis::assert_contains;
 

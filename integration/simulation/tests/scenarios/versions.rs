@@ -2,10 +2,10 @@
 //! version would.
 
 use host::job::operator::PreviewUpdates;
-use host::operator_install::EnableRequest;
 use integration_simulation::{A1, HostId, NODES, S1, S2, World};
 use serde_json::{Value, json};
 use system::{ErrorKind, ErrorReason};
+use updates_installer::life_cycle::EnableRequest;
 
 use crate::restore::{damaged_cluster, restore};
 use crate::upgrade::{NEXT_MINOR, cluster_with, upgrade};

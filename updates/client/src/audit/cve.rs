@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use config::shorten_names;
 use derive_more::Display;
-use host::job::audit::PackageCheck;
 use serde::Serialize;
-use system::{Error, Result};
+use system::{BasicConsole, Error, Result};
+use updates_agent::PackageCheck;
 use updates_api::CveId;
 use updates_api::api::{BlockCause, FixBuilds};
 
 use super::sources::{AuditSources, NodeRecords};
 use super::table::describe_manual_installation;
-use crate::console::{Console, shorten_names};
-use crate::updates::fix::{describe_builds, find_not_running, request_lookup};
+use crate::fix::{describe_builds, find_not_running, request_lookup};
 
 /// The state of a vulnerability on a node, from the worst to the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Display)]
@@ -106,7 +106,7 @@ pub async fn look_up_cves(
     sources: &AuditSources,
     selected: &[String],
     cves: &[CveId],
-    console: &dyn Console,
+    console: &dyn BasicConsole,
 ) -> Result<Vec<CveAnswer>> {
     let nodes = sources.read_records(selected).await?;
     let mut requested = match &sources.api {

@@ -3,17 +3,16 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use host::job::audit::{GetReleases, HostReleases, PackageCheck};
-use host::operator_install::overview::current_overview;
 use jiff::Timestamp;
 use serde::Serialize;
 use system::Result;
-use updates_agent::UpdateRecord;
+use updates_agent::{HostReleases, PackageCheck, UpdateRecord};
 use updates_api::api::{ChangeOutcome, Reason, Severity, State, UpdateListing};
 use updates_api::{FixReport, NodeReleases, Notice, PackageId, PatchStatus};
+use updates_installer::life_cycle::overview::current_overview;
 
 use super::sources::{AuditSources, NodeRecords};
-use crate::updates::plan::PlanSources;
+use crate::plan::PlanSources;
 
 /// The security fixes of the selected nodes, and the notices about k3s and the end of support.
 #[derive(Debug, Serialize)]
@@ -292,7 +291,7 @@ async fn check_host(
     mut node: NodeRecords,
 ) -> (NodeReport, Option<HostReleases>) {
     let check = sources.check(&node, &[]).await;
-    let releases = sources.call(node.host.as_ref(), GetReleases).await;
+    let releases = sources.releases(&node).await;
     if let Err(e) = &releases {
         node.errors.push(e.chain_with_hint());
     }

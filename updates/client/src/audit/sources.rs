@@ -1,22 +1,19 @@
 //! Combines the recent history in the Kubernetes API with the complete history on the hosts.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
+use async_trait::async_trait;
 use config::HostSpec;
-use host::job::Job;
-use host::job::audit::{CheckPackages, GetUpdateHistory, PackageCheck};
 use kube::ResourceExt as _;
-use system::{Error, ErrorReason, EventReporter, Result, RunEvent};
-use updates_agent::{StoredHistory, UpdateRecord};
+use kubernetes::route::{ApiRoute, REQUEST_TIMEOUT};
+use system::{BasicConsole, Error, ErrorReason, Result};
+use updates_agent::{HostReleases, PackageCheck, StoredHistory, UpdateRecord};
 use updates_api::CveId;
 use updates_api::api::UpdateRun;
 
-use crate::console::Console;
-use crate::hosts::set::HostSet;
-use crate::updates::client::{ApiRoute, REQUEST_TIMEOUT, UpdateObjects, local_kubeconfig};
-use crate::updates::edits::no_such_node;
-use crate::updates::stored::{StoredUpdate, parse_update};
+use crate::edits::no_such_node;
+use crate::objects::UpdateObjects;
+use crate::stored::{StoredUpdate, parse_update};
 
 #[derive(Debug, Default)]
 pub struct NodeRecords {
@@ -31,10 +28,41 @@ pub struct NodeRecords {
     pub(super) responded: bool,
 }
 
+/// The node name and the update history of a host.
+type HostHistory = (String, StoredHistory);
+
+/// The hosts that an audit queries directly: the hosts of a cluster config, or this host. In the
+/// queries of a single host, `None` selects this host.
+#[async_trait(?Send)]
+pub trait AuditHosts {
+    /// Returns true if the audit queries only this host.
+    fn is_local(&self) -> bool;
+
+    /// Returns the route to the Kubernetes API of the hosts' cluster, or `None` if there is no route.
+    async fn find_route(&self) -> Result<Option<ApiRoute>>;
+
+    /// Returns the history of this host.
+    async fn read_local_history(&self) -> Result<HostHistory>;
+
+    /// Returns the history of each host in the cluster config.
+    async fn read_histories(&self) -> Vec<(&HostSpec, Result<HostHistory>)>;
+
+    /// Checks the packages of the host of `node`, and shows the progress as notices.
+    async fn check_packages(
+        &self,
+        node: &str,
+        host: Option<&HostSpec>,
+        cves: &[CveId],
+    ) -> Result<PackageCheck>;
+
+    /// Returns the releases that a host runs.
+    async fn read_releases(&self, host: Option<&HostSpec>) -> Result<HostReleases>;
+}
+
 /// The API and the hosts that provide the history and the missing fixes.
 pub struct AuditSources {
     pub(super) api: Option<UpdateObjects>,
-    hosts: Option<Box<dyn HostSet>>,
+    hosts: Option<Box<dyn AuditHosts>>,
     /// True if the cluster may have nodes that no source covers.
     pub lacks_nodes: bool,
 }
@@ -54,7 +82,7 @@ impl AuditSources {
     }
 
     /// Uses the hosts, and also the operator of their cluster if there is one.
-    pub async fn of_hosts(hosts: Box<dyn HostSet>, console: &dyn Console) -> Self {
+    pub async fn of_hosts(hosts: Box<dyn AuditHosts>, console: &dyn BasicConsole) -> Self {
         let mut lacks_nodes = false;
         let api = Box::pin(find_operator(&*hosts)).await.unwrap_or_else(|e| {
             if !e.is(ErrorReason::UpdatesNotEnabled) {
@@ -71,37 +99,22 @@ impl AuditSources {
         }
     }
 
-    /// Returns a host of the cluster config with its set, or this host if there is no cluster config.
-    fn find_host<'a>(
-        &'a self,
-        host: Option<&'a HostSpec>,
-    ) -> Result<(&'a (dyn HostSet + 'static), &'a HostSpec)> {
-        let hosts = self.hosts.as_deref();
-        hosts
-            .zip(host.or_else(|| hosts?.local()))
+    fn hosts(&self) -> Result<&dyn AuditHosts> {
+        self.hosts
+            .as_deref()
             .ok_or_else(|| Error::failed("the node is not a host of the cluster config"))
-    }
-
-    /// Runs a job on a host of the cluster config, or on this host if there is no cluster config.
-    pub(super) async fn call<J: Job>(&self, host: Option<&HostSpec>, job: J) -> Result<J::Output> {
-        let (hosts, host) = self.find_host(host)?;
-        Box::pin(hosts.call(host, &job)).await
     }
 
     /// Checks the packages of a node over SSH or locally, and shows the progress as notices.
     pub(super) async fn check(&self, node: &NodeRecords, cves: &[CveId]) -> Result<PackageCheck> {
-        let (hosts, host) = self.find_host(node.host.as_ref())?;
-        let (console, name) = (Arc::clone(&hosts.console), node.node.clone());
-        let reporter = EventReporter::new(move |event| {
-            if let RunEvent::Waiting { message, .. } = event {
-                console.notice(&format!("{name}: {message}"));
-            }
-        });
+        self.hosts()?
+            .check_packages(&node.node, node.host.as_ref(), cves)
+            .await
+    }
 
-        let job = CheckPackages {
-            cves: cves.to_vec(),
-        };
-        Box::pin(hosts.run(host, &job, &reporter)).await
+    /// Reads the releases of a node over SSH or locally.
+    pub(super) async fn releases(&self, node: &NodeRecords) -> Result<HostReleases> {
+        self.hosts()?.read_releases(node.host.as_ref()).await
     }
 
     /// Returns the history of the `selected` nodes, sorted by name. An empty list selects all nodes.
@@ -129,10 +142,10 @@ impl AuditSources {
         match &self.hosts {
             None => {}
             Some(hosts) if hosts.is_local() => {
-                stored.push(self.call(None, GetUpdateHistory).await?.into());
+                stored.push(hosts.read_local_history().await?.into());
             }
             Some(hosts) => {
-                let results = hosts.call_all(hosts.all(), &GetUpdateHistory);
+                let results = hosts.read_histories();
                 stored.extend(results.await.into_iter().map(remote_records));
             }
         }
@@ -145,8 +158,8 @@ impl AuditSources {
     }
 }
 
-impl From<(String, StoredHistory)> for NodeRecords {
-    fn from((node, StoredHistory { records, errors }): (String, StoredHistory)) -> Self {
+impl From<HostHistory> for NodeRecords {
+    fn from((node, StoredHistory { records, errors }): HostHistory) -> Self {
         Self {
             node,
             records,
@@ -157,7 +170,7 @@ impl From<(String, StoredHistory)> for NodeRecords {
     }
 }
 
-fn remote_records((host, result): (&HostSpec, Result<(String, StoredHistory)>)) -> NodeRecords {
+fn remote_records((host, result): (&HostSpec, Result<HostHistory>)) -> NodeRecords {
     let unreachable = |e: Error| NodeRecords {
         node: host.host.to_string(),
         errors: vec![e.chain_with_hint()],
@@ -169,12 +182,10 @@ fn remote_records((host, result): (&HostSpec, Result<(String, StoredHistory)>)) 
     }
 }
 
-/// Connects to the operator's API. Returns `None` unless the target is a cluster config or this server.
-async fn find_operator(hosts: &dyn HostSet) -> Result<Option<UpdateObjects>> {
-    let route = match (hosts.config(), local_kubeconfig()) {
-        (Some(remote), _) => ApiRoute::from_hosts(remote).await?,
-        (None, Ok(path)) if hosts.is_local() => ApiRoute::from_kubeconfigs(&[path], None).await?,
-        (None, _) => return Ok(None),
+/// Connects to the operator's API. Returns `None` if the hosts have no route to an API.
+async fn find_operator(hosts: &dyn AuditHosts) -> Result<Option<UpdateObjects>> {
+    let Some(route) = hosts.find_route().await? else {
+        return Ok(None);
     };
 
     let api = UpdateObjects::find(route.with_timeout(REQUEST_TIMEOUT), false).await?;

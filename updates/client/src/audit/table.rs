@@ -4,14 +4,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use config::{pluralize, shorten_list};
-use host::format_table;
+use config::{format_table, pluralize, shorten_list, shorten_names};
 use jiff::Timestamp;
 use updates_api::api::{SecurityFix, Severity, State};
 use updates_api::{Notice, PatchStatus, is_kernel_source};
 
 use super::report::{MissingEntry, NodeReport, Report};
-use crate::console::shorten_names;
 
 const TABLE_WIDTH: usize = 100;
 /// The space that [`format_table`] leaves after each column.

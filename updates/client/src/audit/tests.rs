@@ -1,7 +1,7 @@
-use host::job::audit::{HostReleases, PackageCheck};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use system::{Error, Result};
+use updates_agent::{HostReleases, PackageCheck};
 use updates_api::api::Reason;
 use updates_api::{FixReport, PatchStatus};
 

@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use host::job::audit::PackageCheck;
+use config::shorten_names;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use kube::api::ListParams;
-use system::{Error, Result};
+use system::{BasicConsole, Error, Result};
 use tokio_util::sync::CancellationToken;
+use updates_agent::PackageCheck;
 use updates_api::CveId;
 use updates_api::api::{FixRequest, FixRollout, NodeUpdate};
 
 use super::outcome::LOOKUP_TIMEOUT;
 use super::{POLL_INTERVAL, in_progress_error, read_rollout, withdraw, write_rollout};
-use crate::console::{Console, shorten_names};
-use crate::updates::client::{UpdateObjects, api_error};
+use crate::objects::{UpdateObjects, api_error};
 
 /// Returns the lookup of the `cves` for each of the `nodes`, by node name. An empty set selects all
 /// nodes. A node that is not ready or is updating has an error, as has each remaining node after an
@@ -28,7 +28,7 @@ pub async fn request_lookup(
     objects: &UpdateObjects,
     nodes: BTreeSet<String>,
     cves: &[CveId],
-    console: &dyn Console,
+    console: &dyn BasicConsole,
 ) -> Result<BTreeMap<String, Result<PackageCheck>>> {
     let request = FixRequest {
         at: Time(objects.api_time().await?),
@@ -53,7 +53,7 @@ async fn wait_for_lookups(
     objects: &UpdateObjects,
     rollout: &FixRollout,
     stop: &CancellationToken,
-    console: &dyn Console,
+    console: &dyn BasicConsole,
 ) -> Result<BTreeMap<String, Result<PackageCheck>>> {
     let started = Instant::now();
     let mut announced = 0;

@@ -21,9 +21,10 @@ pub(super) use self::lookup::request_lookup;
 pub use self::outcome::{FixOutcome, FixState, check_outcomes};
 use self::outcome::{NodeProgress, is_downloading};
 pub(super) use self::outcome::{describe_builds, find_not_running};
-use super::client::{UpdateObjects, api_error};
+use system::BasicConsole;
+
 use super::node_requests::warn_about_outage;
-use crate::console::Console;
+use super::objects::{UpdateObjects, api_error};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which a node that has found a fix waits for the lookups of the other nodes. Slower
@@ -48,7 +49,7 @@ pub async fn run_fix(
     objects: &UpdateObjects,
     mut rollout: FixRollout,
     stop: &CancellationToken,
-    console: &dyn Console,
+    console: &dyn BasicConsole,
     show: impl FnMut(Vec<String>),
 ) -> Result<Vec<FixOutcome>> {
     let (stored, _) = read_rollout(objects).await?;
@@ -75,7 +76,7 @@ fn in_progress_error(other: &FixRollout) -> Error {
 }
 
 /// Removes the request. A failure is only shown, so that the caller can still return its result.
-async fn withdraw(objects: &UpdateObjects, rollout: &FixRollout, console: &dyn Console) {
+async fn withdraw(objects: &UpdateObjects, rollout: &FixRollout, console: &dyn BasicConsole) {
     if let Err(e) = write_rollout(objects, rollout, true).await {
         let message = "cannot withdraw the request, which stays valid for up to 24h";
         console.error(&Error::failed(message).because(e).hint(withdrawal_hint()));
@@ -121,7 +122,7 @@ async fn follow(
     objects: &UpdateObjects,
     rollout: &mut FixRollout,
     stop: &CancellationToken,
-    console: &dyn Console,
+    console: &dyn BasicConsole,
     mut show: impl FnMut(Vec<String>),
 ) -> Result<Vec<FixOutcome>> {
     let mut expects_outage = false;

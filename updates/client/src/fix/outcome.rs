@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use config::shorten_names;
 use jiff::{SignedDuration, Timestamp};
 use system::{Error, Result};
 use updates_api::PackageId;
@@ -10,8 +11,7 @@ use updates_api::api::{
     NodeUpdateStatus, Outcome, Reason, Tristate, UpdateFailure, UpdateListing,
 };
 
-use crate::console::shorten_names;
-use crate::updates::node_requests::describe_phase;
+use crate::node_requests::describe_phase;
 
 /// The time after which an idle node without a lookup counts as unknown. The update agent stops a
 /// check after 15 minutes.

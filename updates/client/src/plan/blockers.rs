@@ -10,7 +10,7 @@ use updates_api::PodBlocker;
 use updates_api::api::{NodeUpdateStatus, UpdateManagerSpec};
 use updates_health::recovery::EarlierDrains;
 
-use crate::updates::client::{UpdateObjects, api_error};
+use crate::objects::{UpdateObjects, api_error};
 
 /// The maximum number of nodes whose pods are checked at the same time.
 const MAX_CONCURRENT_NODES: usize = 8;

@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use config::shorten_names;
 use serde::Serialize;
 use updates_api::PackageId;
 use updates_api::api::{NodeUpdateStatus, RollbackForecast, Rollbacks};
 use updates_planner::simulation::{PlannedUpdate, SimulatedNode};
-
-use crate::console::shorten_names;
 
 /// The ways in which a node can undo its planned updates.
 #[derive(Debug, Serialize)]

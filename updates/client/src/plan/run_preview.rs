@@ -1,6 +1,6 @@
 //! Previews the drains and reboots that `smartup updates run` would cause.
 
-use host::format_table;
+use config::format_table;
 use system::Result;
 use updates_api::PackageId;
 use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUpdate, Reason};
@@ -9,7 +9,7 @@ use updates_planner::simulation::{PassedOver, PlannedUpdate, UpdateForecast, sim
 
 use super::blockers::find_blockers;
 use super::{PlanSources, disruption_cells, disruptions};
-use crate::updates::client::UpdateObjects;
+use crate::objects::UpdateObjects;
 
 /// The number of updates that a row names, so that the table fits in a terminal.
 const MAX_NAMED_UPDATES: usize = 2;

@@ -5,17 +5,16 @@ mod selection;
 use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use system::{Error, Result};
+use system::{BasicConsole, Error, Result};
 use tokio_util::sync::CancellationToken;
 use updates_api::api::RollbackTarget;
 use updates_api::edit::ManagerEdit;
 use updates_api::{NodeRequest, PackageId, UpdateItem};
 
 use self::selection::{NodeRollback, Selection};
-use super::client::UpdateObjects;
 use super::edits::patch_manager;
 use super::node_requests::{RequestResult, preview_request, run_request, select_nodes};
-use crate::console::Console;
+use super::objects::UpdateObjects;
 
 /// The bans and the rollbacks of one `smartup updates rollback`.
 pub struct RollbackPlan<'a> {
@@ -102,7 +101,7 @@ impl<'a> RollbackPlan<'a> {
     pub async fn run(
         &self,
         stop: &CancellationToken,
-        console: &dyn Console,
+        console: &dyn BasicConsole,
     ) -> Result<Vec<RequestResult>> {
         self.ban(|line| console.notice(line)).await?;
 

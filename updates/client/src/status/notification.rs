@@ -7,7 +7,7 @@ use serde_json::json;
 use system::{Error, Result};
 use updates_api::names::{INSTANCE, NAMESPACE, TEST_NOTIFICATION_ANNOTATION};
 
-use super::super::client::{UpdateObjects, missing_manager};
+use crate::objects::{UpdateObjects, missing_manager};
 
 /// The maximum time to wait for the result, which covers a leader election and one delivery.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);

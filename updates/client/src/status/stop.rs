@@ -7,7 +7,7 @@ use system::Result;
 use tokio::time::Instant;
 use updates_api::api::{NodeUpdate, Phase, UpdateTransaction};
 
-use crate::updates::client::{UpdateObjects, api_error};
+use crate::objects::{UpdateObjects, api_error};
 
 /// The time after which the stop holds on every node.
 const STOP_DELAY: Duration = Duration::from_secs(10);

@@ -205,7 +205,7 @@ struct ManifestDescriptor {
 ///
 /// # Errors
 /// Fails if the archive cannot be read, or if the index is invalid.
-pub(super) fn archived_digest(archive: impl Read) -> io::Result<Option<String>> {
+pub fn archived_digest(archive: impl Read) -> io::Result<Option<String>> {
     for entry in tar::Archive::new(archive).entries()? {
         let entry = entry?;
         if entry.path_bytes().as_ref() == b"index.json" {
@@ -311,14 +311,14 @@ impl<R: Read> Read for HashingReader<R> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
     use crate::image::binary::tests::elf;
 
     /// Creates an image from a fake binary, which consists of ELF headers followed by `payload`.
-    pub(crate) fn image(payload: &[u8]) -> (tempfile::NamedTempFile, OperatorImage) {
+    fn image(payload: &[u8]) -> (tempfile::NamedTempFile, OperatorImage) {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), [elf(62, &[1]).as_slice(), payload].concat()).unwrap();
         let binary = StaticBinary::read(file.path()).unwrap();

@@ -33,7 +33,7 @@ impl ImageReference {
 
     /// Returns the tag of the image reference, which is the text after the last colon, or `latest`
     /// if the reference has no colon.
-    pub(super) fn tag(&self) -> &str {
+    pub fn tag(&self) -> &str {
         self.name.rsplit_once(':').map_or("latest", |(_, tag)| tag)
     }
 

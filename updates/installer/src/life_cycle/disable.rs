@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionSpec;
@@ -14,7 +13,6 @@ use serde_json::{Map, Value, json};
 use system::{Context as _, Error, ProbeResult, Result, Waiter};
 use tokio::time::Instant;
 use updates_api::names;
-use updates_installer::ManifestOptions;
 
 use super::api::ApiObjects;
 use super::emergency_stop::stop_updates;
@@ -24,8 +22,9 @@ use super::manifest::{ManifestObject, OperatorManifest};
 use super::notify_secret::{read_secret, secret_object};
 use super::ownership::is_applied_by_smartup;
 use super::plans::current_namespace;
-use crate::disruption;
-use crate::operator_install::choose_manifest;
+use super::server::{Server, acquire_lease};
+use crate::ManifestOptions;
+use crate::life_cycle::choose_manifest;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct DisableResult {
@@ -54,7 +53,7 @@ const UPDATE_FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// or if an object cannot be deleted. The error lists the finalizers that block the deletion.
 pub async fn disable_updates(
     client: Client,
-    server: Option<&K3sHost>,
+    server: Option<&dyn Server>,
     host: &mut Waiter,
     custom_manifest: Option<&str>,
     no_wait: bool,
@@ -71,8 +70,7 @@ pub async fn disable_updates(
     let objects = ApiObjects::new(host, client.clone());
     let manifest = installed_manifest(&objects, custom_manifest).await?;
 
-    let lease =
-        disruption::acquire_lease_from(server, host, &client, "disabling smart updates").await?;
+    let lease = acquire_lease(server, host, &client, "disabling smart updates").await?;
     let result = async {
         let mut result = DisableResult::default();
 
@@ -243,7 +241,7 @@ async fn installed_manifest(
 
 /// Returns a placeholder for the operator's image. The image does not affect which objects are
 /// deleted.
-fn placeholder_image() -> Result<updates_installer::image::ImageReference> {
+fn placeholder_image() -> Result<crate::image::ImageReference> {
     "smartup.local/operator:any"
         .parse()
         .map_err(|e: config::InvalidInput| Error::failed(e.to_string()))

@@ -1,9 +1,7 @@
 //! Applies the emergency stop for the commands that must not meet a running update.
 
-use std::path::Path;
 use std::time::Duration;
 
-use k3s::K3sHost;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Client, CustomResourceExt as _};
@@ -33,12 +31,13 @@ pub(super) async fn stop_updates(client: &Client) -> kube::Result<bool> {
 }
 
 /// Stops updates in a restored cluster, which has lost the bans and the suspensions since the snapshot.
-/// Returns the message for the user, or `None` if the cluster has no operator.
+/// `connect` creates the client for each attempt. Returns the message for the user, or
+/// `None` if the cluster has no operator.
 ///
 /// A failure is only reported, because it must not keep the other servers from rejoining.
-pub(crate) async fn stop_after_restore(k3s: &K3sHost) -> Option<String> {
+pub async fn stop_after_restore(connect: impl AsyncFn() -> Result<Client>) -> Option<String> {
     let attempt = || async {
-        let client = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await?;
+        let client = connect().await?;
         stop_own_operator(&client).await
     };
     let result = RetryPolicy::every(Duration::from_secs(1))

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use k3s::K3sHost;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Event, Pod};
@@ -21,7 +20,7 @@ use super::installation::{
 };
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::plans::{apply_plan_objects, revoke_plans};
-use crate::disruption;
+use super::server::{Server, acquire_lease};
 
 /// The number of log lines that are shown for a failed pod.
 const LOG_TAIL_LINES: i64 = 10;
@@ -40,7 +39,7 @@ const LOG_TAIL_LINES: i64 = 10;
 /// the operator cannot start.
 pub async fn enable_updates(
     client: Client,
-    server: Option<&K3sHost>,
+    server: Option<&dyn Server>,
     host: &Waiter,
     request: &EnableRequest,
     resumed: bool,
@@ -64,8 +63,7 @@ pub async fn enable_updates(
     let options = &installation.options;
     let job = manifest.job()?.clone();
 
-    let lease =
-        disruption::acquire_lease_from(server, host, &client, "enabling smart updates").await?;
+    let lease = acquire_lease(server, host, &client, "enabling smart updates").await?;
     let result = async {
         let mut enabled = EnableResult {
             job: job.name.clone(),
@@ -125,7 +123,7 @@ pub async fn enable_updates(
 /// Refuses if the cluster is unhealthy. If `wait` is true, waits for the cluster to become healthy
 /// instead.
 async fn check_cluster_health(
-    server: Option<&K3sHost>,
+    server: Option<&dyn Server>,
     host: &Waiter,
     client: &Client,
     wait: bool,
@@ -161,20 +159,15 @@ async fn check_cluster_health(
 
 /// Returns a description of each node that is not Ready and of each unhealthy etcd member.
 async fn find_cluster_problems(
-    server: Option<&K3sHost>,
+    server: Option<&dyn Server>,
     client: &Client,
     awaits_cni: bool,
 ) -> Result<Vec<String>> {
     let mut nodes = kubernetes::list_nodes(client).await?;
     nodes.retain(|node| !(awaits_cni && node.awaits_cni()));
-    // A cluster that smartup did not create may use another datastore than embedded etcd.
-    let members = if let Some(k3s) = server
-        && k3s.fs.exists(k3s::paths::etcd(k3s))?
-        && !k3s.uses_sqlite()?
-    {
-        k3s::etcd_members(k3s).await?
-    } else {
-        Vec::new()
+    let members = match server {
+        Some(server) => server.etcd_members().await?,
+        None => Vec::new(),
     };
     Ok(deployment_status::cluster_problems(&nodes, &members))
 }

@@ -8,11 +8,10 @@ use kube::Client;
 use kube::api::{Api, DynamicObject};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use system::version::{Build, refuse_downgrade};
 use system::{ChangeKind, Clock, Error, Machine, Result, StateChange, Waiter};
 use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, TimeZoneName, names};
 use updates_health::drain_check::describe_kept_pods;
-use updates_installer::ManifestOptions;
-use updates_installer::image::ImageReference;
 
 use super::api::{ApiObjects, DryRun};
 use super::installed_operator::InstalledOperator;
@@ -22,8 +21,8 @@ use super::ownership::is_applied_by_smartup;
 use super::pilot::{PILOT_NODES, check_pilot, choose_pilot};
 use super::plans::{PlansRequest, current_namespace};
 use super::{choose_manifest, read_custom_manifest};
-use crate::operator_image::operator_image;
-use crate::version::{Build, refuse_downgrade};
+use crate::ManifestOptions;
+use crate::image::{ImageReference, operator_image};
 
 /// A request to install the operator. The default request keeps all existing settings.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -146,7 +145,7 @@ impl Installation {
         let server = objects
             .retry_request("reading the Kubernetes version", read)
             .await?;
-        updates_installer::require_operator_support(&server.git_version)?;
+        crate::supported::require_operator_support(&server.git_version)?;
 
         let read = async || InstalledOperator::read(&objects.client).await;
         let installed = objects.retry_request("reading the operator's version", read);
@@ -551,7 +550,7 @@ fn operator_manifest(
 ) -> Result<OperatorManifest> {
     if let Some(image) = &request.image {
         let image: ImageReference = image.parse()?;
-        return OperatorManifest::parse(&updates_installer::render_manifest(&image, options)?);
+        return OperatorManifest::parse(&crate::render_manifest(&image, options)?);
     }
 
     let mut manifest = choose_manifest(machine, request.manifest.as_deref(), options, || {

@@ -249,11 +249,7 @@ mod tests {
     fn builtin_manifest() -> OperatorManifest {
         let image = "registry.example.com/operator:1".parse().unwrap();
         OperatorManifest::parse(
-            &updates_installer::render_manifest(
-                &image,
-                &updates_installer::ManifestOptions::default(),
-            )
-            .unwrap(),
+            &crate::render_manifest(&image, &crate::ManifestOptions::default()).unwrap(),
         )
         .unwrap()
     }

@@ -1,5 +1,7 @@
 //! Installs and uninstalls the operator that runs smart updates.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod api;
 mod deployment_status;
 mod disable;
@@ -9,27 +11,31 @@ mod enable_result;
 mod first_verdict;
 mod installation;
 mod installed_operator;
+mod jobs;
 mod labels;
 mod manifest;
-pub(crate) mod notify_secret;
+pub mod notify_secret;
 pub mod overview;
 mod ownership;
-pub(crate) mod pilot;
+pub mod pilot;
 mod plans;
+mod server;
 
 pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates};
-pub(crate) use emergency_stop::stop_after_restore;
+pub use emergency_stop::stop_after_restore;
 pub use enable::enable_updates;
 pub use enable_result::EnableResult;
-pub(crate) use first_verdict::await_verdict;
 pub use installation::{EnablePreview, EnableRequest, preview_updates};
 pub use installed_operator::InstalledOperator;
+pub use jobs::{DisableUpdates, EnableUpdates};
 pub use manifest::OperatorManifest;
 pub use plans::PlansRequest;
+pub use server::Server;
 
 use system::{Context as _, Machine, Result};
 use updates_api::names;
-use updates_installer::ManifestOptions;
+
+use crate::ManifestOptions;
 
 /// The start of the manifests that smartup's own packages install at the vendor's paths. These
 /// files exist for `kubectl apply`, and must not replace the defaults of this binary.
@@ -59,11 +65,11 @@ fn choose_manifest(
     machine: &Machine,
     custom: Option<&str>,
     options: &ManifestOptions,
-    image: impl FnOnce() -> Result<updates_installer::image::ImageReference>,
+    image: impl FnOnce() -> Result<crate::image::ImageReference>,
 ) -> Result<OperatorManifest> {
     match read_custom_manifest(machine, custom, names::OPERATOR_MANIFEST)? {
         Some(text) => OperatorManifest::parse(&text),
-        None => OperatorManifest::parse(&updates_installer::render_manifest(&image()?, options)?),
+        None => OperatorManifest::parse(&crate::render_manifest(&image()?, options)?),
     }
 }
 
@@ -78,7 +84,7 @@ mod tests {
             std::fs::write(file.path(), text).unwrap();
             read_custom_manifest(&Machine::local(), None, file.path().to_str().unwrap()).unwrap()
         };
-        let packaged = include_str!("../../../deploy/package/update-manager.yaml");
+        let packaged = include_str!("../../../../deploy/package/update-manager.yaml");
         assert_eq!(read(packaged), None);
         let edited = read(packaged.split_once('\n').unwrap().1).unwrap();
         let manifest = OperatorManifest::parse(&edited).unwrap();

@@ -10,9 +10,9 @@ use updates_api::names::{NAMESPACE, NOTIFY_SECRET, NOTIFY_URL_KEY};
 
 use super::manifest::ManifestObject;
 
-pub(crate) const NO_TARGET: &str =
+pub const NO_TARGET: &str =
     "no notification target is set, so a failed update or a missing fix can go unnoticed";
-pub(crate) const NO_TARGET_HINT: &str = "save the URL of a webhook in a file, and set \
+pub const NO_TARGET_HINT: &str = "save the URL of a webhook in a file, and set \
     `updates.notify.urlFile` in cluster.yaml or run `smartup enable-updates --notify FILE`. With \
     Helm, instead run `kubectl -n vz-maintenance-operator create secret generic smartup-notify \
     --from-file=url=FILE`";
@@ -45,7 +45,7 @@ pub(super) async fn read_secret(client: &Client) -> kube::Result<Option<Secret>>
 ///
 /// # Errors
 /// Fails if the API request fails.
-pub(crate) async fn has_url(client: &Client) -> kube::Result<bool> {
+pub async fn has_url(client: &Client) -> kube::Result<bool> {
     let secret = read_secret(client).await?;
     let url = secret.and_then(|secret| secret.data?.remove(NOTIFY_URL_KEY));
     Ok(url.is_some_and(|url| !url.0.trim_ascii().is_empty()))

@@ -54,7 +54,7 @@ fn proves_deletion(error: kube::Error) -> Result<bool> {
 }
 
 /// Returns the `UpdateManager`, or `None` if the object or its CRD does not exist.
-pub(crate) async fn read_manager(client: &Client) -> Result<Option<DynamicObject>> {
+pub async fn read_manager(client: &Client) -> Result<Option<DynamicObject>> {
     let resource = ApiResource::erase::<UpdateManager>(&());
     let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &resource);
     match api.get(INSTANCE).await {
@@ -68,7 +68,7 @@ pub(crate) async fn read_manager(client: &Client) -> Result<Option<DynamicObject
 }
 
 /// Parses the status of an `UpdateManager`. Returns `None` unless smartup's operator wrote the status.
-pub(crate) fn own_status(manager: &Value) -> Result<Option<UpdateManagerStatus>> {
+pub fn own_status(manager: &Value) -> Result<Option<UpdateManagerStatus>> {
     if manager.pointer("/status/overview").is_none() {
         return Ok(None);
     }

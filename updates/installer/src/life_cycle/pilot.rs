@@ -12,7 +12,7 @@ pub(super) const PILOT_NODES: &str = "pilotNodes";
 const MAX_LISTED_NODES: usize = 10;
 
 /// Returns the pilot nodes of an `UpdateManager`, or `None` if the field is unset.
-pub(crate) fn pilot_of(manager: &Value) -> Result<Option<Vec<ObjectName>>> {
+pub fn pilot_of(manager: &Value) -> Result<Option<Vec<ObjectName>>> {
     let field = manager.get("spec").and_then(|spec| spec.get(PILOT_NODES));
     Option::<Vec<ObjectName>>::deserialize(field.unwrap_or(&Value::Null))
         .context("cannot parse pilotNodes in the UpdateManager")

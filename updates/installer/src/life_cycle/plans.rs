@@ -6,14 +6,14 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::{Api, ListParams};
 use system::Result;
 use updates_api::{PlanNamespace, names};
-use updates_installer::ManifestOptions;
 
 use super::api::ApiObjects;
 use super::choose_manifest;
 use super::enable_result::EnableResult;
 use super::manifest::OperatorManifest;
 use super::ownership::is_applied_by_smartup;
-use crate::operator_image::operator_image;
+use crate::ManifestOptions;
+use crate::image::operator_image;
 
 /// The name of the controller's Role in the namespace of the upgrade Plans.
 const ROLE: &str = "smartup-controller";
@@ -63,7 +63,7 @@ pub(super) async fn apply_plan_objects(
     namespace: &PlanNamespace,
     enabled: &mut EnableResult,
 ) -> Result<()> {
-    let manifest = OperatorManifest::parse(&updates_installer::render_plans_manifest(namespace)?)?;
+    let manifest = OperatorManifest::parse(&crate::render_plans_manifest(namespace)?)?;
     for object in manifest.in_order() {
         if object.is_crd() && is_foreign_crd(objects, &object.name).await? {
             continue;

@@ -1,0 +1,290 @@
+//! The route from a command to the Kubernetes API: a kubeconfig, and optionally a tunnel or a proxy.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kube::client::ClientBuilder;
+use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
+use kube::{Client, Config};
+use system::{Context as _, Error, Result};
+
+use crate::transport::api_proxy::ApiProxy;
+use crate::transport::kube_client::{ApiService, client_builder};
+
+/// The read timeout for a single request of a command.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The read timeout for a watch. The value exceeds the default duration of a watch request in kube,
+/// which is 290s.
+pub const WATCH_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Describes a kubeconfig context for a confirmation prompt. `context` overrides the current
+/// context of the files in `paths`.
+///
+/// # Errors
+/// Fails if a kubeconfig is unreadable, or if no context is selected.
+pub fn describe_context(paths: &[PathBuf], context: Option<&str>) -> Result<String> {
+    let kubeconfig = read_kubeconfigs(paths, context)?;
+    let context = kubeconfig.current_context.unwrap_or_default();
+    Ok(format!("context {context} in {}", join_paths(paths)))
+}
+
+fn join_paths(paths: &[PathBuf]) -> String {
+    let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+    paths.join(":")
+}
+
+/// Merges kubeconfig files like kubectl: the first file that sets a value wins, and missing files
+/// are skipped. `context` overrides the current context.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the files are those of the user, and not of a host"
+)]
+fn read_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Kubeconfig> {
+    let mut merged = Kubeconfig {
+        current_context: context.map(str::to_owned),
+        ..Kubeconfig::default()
+    };
+
+    let all_missing = !paths.iter().any(|path| path.exists());
+    for path in paths.iter().filter(|path| all_missing || path.exists()) {
+        let invalid = |error: KubeconfigError| {
+            Error::invalid(format!("cannot read kubeconfig {}", path.display())).because(error)
+        };
+        let mut next = Kubeconfig::read_from(path).map_err(invalid)?;
+        next.current_context = next.current_context.filter(|name| !name.is_empty());
+        merged = merged.merge(next).map_err(invalid)?;
+    }
+
+    if merged.current_context.is_none() {
+        let message = format!("kubeconfig {} has no current context", join_paths(paths));
+        return Err(Error::invalid(message).hint("pass `--context NAME`"));
+    }
+    Ok(merged)
+}
+
+fn proxy_url(kubeconfig: &Kubeconfig) -> Option<String> {
+    let name = kubeconfig.current_context.as_ref()?;
+    let context = kubeconfig.contexts.iter().find(|c| c.name == *name)?;
+    let name = &context.context.as_ref()?.cluster;
+    let cluster = kubeconfig.clusters.iter().find(|c| c.name == *name)?;
+    let url = cluster.cluster.as_ref()?.proxy_url.clone();
+    url.filter(|url| !url.is_empty())
+}
+
+/// The client configuration and the transport for the Kubernetes API of a cluster.
+pub struct ApiRoute {
+    config: Config,
+    transport: Transport,
+}
+
+/// The way in which connections reach the API server: directly, through a tunnel, or through a
+/// proxy.
+enum Transport {
+    Direct,
+    Tunnel(Box<TunnelClient>),
+    Proxy(ApiProxy),
+}
+
+type TunnelClient = dyn FnOnce(&Config) -> kube::Result<ClientBuilder<ApiService>> + Send + Sync;
+
+impl ApiRoute {
+    /// Returns the route that connects directly to the API server in `config`.
+    pub fn direct(config: Config) -> Self {
+        Self {
+            config,
+            transport: Transport::Direct,
+        }
+    }
+
+    /// Returns the route through a tunnel, such as SSH. `client` creates the client that uses the
+    /// tunnel.
+    pub fn tunnelled(
+        config: Config,
+        client: impl FnOnce(&Config) -> kube::Result<ClientBuilder<ApiService>> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            config,
+            transport: Transport::Tunnel(Box::new(client)),
+        }
+    }
+
+    /// Returns the URL of the API server.
+    pub fn url(&self) -> &http::Uri {
+        &self.config.cluster_url
+    }
+
+    /// Returns the route to the Kubernetes API for the current context of the merged kubeconfig
+    /// files. `context` overrides the current context.
+    ///
+    /// # Errors
+    /// Fails if a kubeconfig is unreadable or invalid, or if the context does not exist.
+    pub async fn from_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Self> {
+        let kubeconfig = read_kubeconfigs(paths, context)?;
+        let proxy = proxy_url(&kubeconfig);
+        let message = format!("cannot use kubeconfig {}", join_paths(paths));
+        let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
+            .await
+            .map_err(|e| Error::invalid(message).because(e))?;
+        let transport = match proxy {
+            Some(url) => Transport::Proxy(ApiProxy::parse(&url, &config.cluster_url)?),
+            None => Transport::Direct,
+        };
+        Ok(Self { config, transport })
+    }
+
+    /// Sets the read timeout of each API request to `timeout` and the connect timeout to 5s, and
+    /// disables the default retries of kube.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.config.connect_timeout = Some(Duration::from_secs(5));
+        self.config.read_timeout = Some(timeout);
+        // By default, kube retries for several minutes.
+        self.config.default_retry = false;
+        self
+    }
+
+    /// Creates a Kubernetes API client, which also works without smart updates.
+    ///
+    /// # Errors
+    /// Fails if the credentials of the route are invalid.
+    pub fn into_client(self) -> Result<Client> {
+        Ok(self
+            .client_builder()
+            .context("cannot use the kubeconfig")?
+            .build())
+    }
+
+    /// Returns a builder for a client with additional layers.
+    ///
+    /// # Errors
+    /// Fails if the credentials of the route are invalid.
+    pub fn client_builder(mut self) -> kube::Result<ClientBuilder<ApiService>> {
+        // kube fills this field from `$HTTPS_PROXY`, which is meant for downloads.
+        self.config.proxy_url = None;
+        match self.transport {
+            Transport::Direct => client_builder(self.config),
+            Transport::Tunnel(client) => client(&self.config),
+            Transport::Proxy(proxy) => proxy.client(&self.config),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Writes a kubeconfig whose only context and cluster are both called `name`.
+    fn write_kubeconfig(path: &Path, current: &str, name: &str, cluster: &str) {
+        let text = format!(
+            "current-context: '{current}'\n\
+             contexts: [{{name: {name}, context: {{cluster: {name}}}}}]\n\
+             clusters: [{{name: {name}, cluster: {{{cluster}}}}}]\n"
+        );
+        std::fs::write(path, text).unwrap();
+    }
+
+    #[tokio::test]
+    async fn kubeconfigs_are_merged_like_kubectl() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = ["missing", "a", "b", "c"].map(|name| directory.path().join(name));
+        write_kubeconfig(&paths[1], "", "one", "server: 'https://first'");
+        write_kubeconfig(&paths[2], "two", "two", "server: 'https://second'");
+        write_kubeconfig(&paths[3], "one", "one", "server: 'https://third'");
+        for (context, host) in [(None, "second"), (Some("one"), "first")] {
+            let route = ApiRoute::from_kubeconfigs(&paths, context).await.unwrap();
+            assert_eq!(route.config.cluster_url.host(), Some(host));
+        }
+        for (paths, context) in [
+            (&paths[..], Some("unknown")),
+            (&paths[..1], None),
+            (&paths[..2], None),
+        ] {
+            let route = ApiRoute::from_kubeconfigs(paths, context).await;
+            assert_eq!(route.err().unwrap().kind, system::ErrorKind::Invalid);
+        }
+    }
+
+    async fn route_through(proxy: &str) -> Result<ApiRoute> {
+        crate::install_tls_provider();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let cluster = format!("server: 'http://api.invalid:6443', proxy-url: '{proxy}'");
+        write_kubeconfig(file.path(), "test", "test", &cluster);
+        ApiRoute::from_kubeconfigs(&[file.path().to_owned()], None).await
+    }
+
+    async fn read_headers(stream: &mut TcpStream) -> String {
+        let mut headers = String::new();
+        while !headers.ends_with("\r\n\r\n") {
+            headers.push(stream.read_u8().await.unwrap().into());
+        }
+        headers
+    }
+
+    /// Sends a request through a proxy on the loopback interface. `handshake` performs the proxy
+    /// side of the handshake.
+    async fn request_through(prefix: &str, handshake: impl AsyncFnOnce(&mut TcpStream)) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("{prefix}{}", listener.local_addr().unwrap());
+        let route = route_through(&url).await.unwrap();
+        let client = route.client_builder().unwrap().build();
+        let proxy = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            handshake(&mut stream).await;
+            assert!(read_headers(&mut stream).await.starts_with("GET /livez "));
+            let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+            stream.write_all(response).await.unwrap();
+        };
+        let request = async {
+            let request = http::Request::get("/livez").body(Vec::new()).unwrap();
+            assert_eq!(client.request_text(request).await.unwrap(), "ok");
+        };
+        tokio::join!(proxy, request);
+    }
+
+    #[tokio::test]
+    async fn requests_use_an_http_proxy() {
+        request_through("http://user:p%40ss@", async |stream: &mut TcpStream| {
+            let headers = read_headers(stream).await;
+            assert!(headers.starts_with("CONNECT api.invalid:6443 "));
+            assert!(headers.contains("Proxy-Authorization: Basic dXNlcjpwQHNz\r\n"));
+            stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn requests_use_a_socks5_proxy() {
+        // The greeting and the CONNECT request of RFC 1928, each with its reply.
+        let exchanges: [(&[u8], &[u8]); 2] = [
+            (b"\x05\x01\x00", b"\x05\x00"),
+            (
+                b"\x05\x01\x00\x03\x0bapi.invalid\x19\x2b",
+                b"\x05\x00\x00\x01\x00\x00\x00\x00\x00\x00",
+            ),
+        ];
+        request_through("socks5://", async |stream: &mut TcpStream| {
+            for (expected, reply) in exchanges {
+                let mut received = vec![0; expected.len()];
+                stream.read_exact(&mut received).await.unwrap();
+                assert_eq!(received, expected);
+                stream.write_all(reply).await.unwrap();
+            }
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn an_unsupported_proxy_is_an_error() {
+        let error = route_through("ftp://user:secret@proxy")
+            .await
+            .err()
+            .unwrap();
+        assert_eq!(error.kind, system::ErrorKind::Invalid);
+        assert!(!error.chain().contains("secret"));
+    }
+}
