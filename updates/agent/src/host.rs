@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::SignedDuration;
-
 use system::{ActiveState, CacheMode, Context as _, ErrorKind, FileCache, Machine, Result};
 use updates_api::api::HostRules;
 use updates_api::{ServiceName, TransactionId};
 use updates_packages::rollback::boot_id;
 
 use super::next_step::{TaskState, TaskUnitSnapshot, TaskUnitState};
+use super::node_runtime::KEEPALIVED_UNIT;
 use super::services::{ServiceState, stopped_services};
 use super::state_dir::{ServicesBefore, StateDir, binary_path};
 use super::task::{HostTask, TaskKind, TaskLog, TaskUnit, host_uptime};
@@ -317,7 +317,7 @@ pub(super) fn record_services(
     let vip_released = StateDir::of(host).is_vip_released();
     let services = services
         .iter()
-        .filter(|s| s.is_running() || (vip_released && s.name.as_str() == keepalived::paths::UNIT))
+        .filter(|s| s.is_running() || (vip_released && s.name.as_str() == KEEPALIVED_UNIT))
         .map(|s| s.name.clone())
         .collect();
     StateDir::of(host).record_services(&ServicesBefore {
@@ -332,7 +332,7 @@ pub(super) fn record_services(
 /// Fails if the marker file cannot be written or systemd cannot stop the unit.
 pub(super) async fn stop_keepalived(host: &Machine) -> Result<()> {
     StateDir::of(host).set_vip_released(true)?;
-    host.systemd.stop_unit(keepalived::paths::UNIT).await
+    host.systemd.stop_unit(KEEPALIVED_UNIT).await
 }
 
 /// Starts keepalived again after the VIP was released.
@@ -340,7 +340,7 @@ pub(super) async fn stop_keepalived(host: &Machine) -> Result<()> {
 /// # Errors
 /// Fails if systemd cannot start the unit or the marker file cannot be removed.
 pub(super) async fn start_keepalived(host: &Machine) -> Result<()> {
-    host.systemd.start_unit(keepalived::paths::UNIT).await?;
+    host.systemd.start_unit(KEEPALIVED_UNIT).await?;
     StateDir::of(host).set_vip_released(false)
 }
 

@@ -4,13 +4,13 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod auto_updates;
-mod connection;
 mod crash;
 mod history;
 mod host;
 mod host_command;
 mod next_step;
 mod node_agent;
+mod node_runtime;
 mod outdated_services;
 mod pacing;
 mod packet_filters;
@@ -31,7 +31,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
-use k3s::K3sHost;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::Client;
 use kube::api::Api;
@@ -47,8 +46,8 @@ use updates_runtime::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_regi
 use updates_runtime::{ClusterClients, PodContext};
 
 use self::auto_updates::AutoUpdateHold;
-use self::connection::connect;
 use self::node_agent::{NodeAgent, ReportMetrics};
+use self::node_runtime::{K3sHost, connect};
 use self::pacing::Pause;
 use self::recovery::guard_link;
 use self::state_dir::StateDir;

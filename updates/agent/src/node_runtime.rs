@@ -1,9 +1,18 @@
-//! Renews the view of a host whose D-Bus or k3s installation may have changed.
+//! The software that makes this host a node. This is the only module of the update agent that names
+//! the crates `k3s` and `keepalived`.
 
 use std::sync::Arc;
 
-use k3s::K3sHost;
+use config::K3sVersion;
+use kube::Client;
 use system::Result;
+
+pub(crate) use k3s::paths::{data as data_directory, known_units, persistent_directories};
+pub(crate) use k3s::{
+    K3sHost, RenewableCertificates, may_restart_local_member, quorum_needing_local_member,
+    vital_certificates_expiry,
+};
+pub(crate) use keepalived::paths::UNIT as KEEPALIVED_UNIT;
 
 /// Returns the host with a new connection to systemd, and without a k3s installation.
 pub(crate) fn reconnect(host: &K3sHost) -> K3sHost {
@@ -29,4 +38,17 @@ pub(crate) async fn discover_k3s(host: &mut K3sHost) {
         Ok(None) => {}
         Err(e) => tracing::warn!("cannot identify the k3s installation: {}", e.chain()),
     }
+}
+
+/// Returns the version of the host's k3s binary, or `None` if the version is unknown.
+pub(crate) async fn installed_version(host: &K3sHost) -> Option<K3sVersion> {
+    k3s::version_of(host, &k3s::paths::binary(host)).await
+}
+
+/// Returns a Kubernetes client with the credentials of the host's kubelet.
+///
+/// # Errors
+/// Fails if the kubeconfig of the kubelet is missing or invalid.
+pub(crate) async fn kubelet_client(host: &K3sHost) -> Result<Client> {
+    k3s::api_client(host, &k3s::paths::kubelet_kubeconfig(host), None).await
 }

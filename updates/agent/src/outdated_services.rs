@@ -5,14 +5,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use k3s::K3sHost;
 use system::{ActiveState, Error, Machine, Result, Systemd};
 use tokio::time::Instant;
 use updates_api::ServiceName;
 use updates_api::api::HostRules;
 use updates_packages::{RebootStatus, ReplacedFiles};
 
-use super::connection::reconnect;
+use super::node_runtime::{K3sHost, known_units, reconnect};
 use super::processes::process_ids;
 use super::restart_policy::{RestartContext, RestartPolicy, restart_policy};
 use super::vip::ServerAddress;
@@ -64,7 +63,7 @@ impl OutdatedServices {
             services.insert(service.clone(), systemd.is_oneshot(service.as_str()).await?);
         }
 
-        let k3s_units = k3s::paths::known_units(&host.discovered_or_recorded().await);
+        let k3s_units = known_units(&host.discovered_or_recorded().await);
         let context = RestartContext {
             rules,
             k3s_units: &k3s_units,

@@ -3,6 +3,8 @@
 use updates_api::ServiceName;
 use updates_api::api::{HostRules, ServiceRestarts};
 
+use crate::node_runtime::KEEPALIVED_UNIT;
+
 /// The name prefixes of the services that are never restarted or reported as outdated: login
 /// sessions, and services that smartup updates by other means.
 const UNMANAGED: &[&str] = &["getty@", "serial-getty@", "user@", "k3s", "smartup-"];
@@ -104,7 +106,7 @@ pub(super) fn restart_policy(
         return RestartPolicy::Keep;
     }
 
-    let is_idle_keepalived = context.is_vip_backup && name == keepalived::paths::UNIT;
+    let is_idle_keepalived = context.is_vip_backup && name == KEEPALIVED_UNIT;
     if has_prefix(DISRUPTIVE) && !is_idle_keepalived {
         return RestartPolicy::Reboot;
     }

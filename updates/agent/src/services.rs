@@ -1,10 +1,11 @@
 //! The critical host services, which must run after an update if they ran before the update.
 
 use derive_more::Display;
-use k3s::K3sHost;
 use system::ActiveState;
 use updates_api::ServiceName;
 use updates_api::api::HostRules;
+
+use crate::node_runtime::{K3sHost, known_units};
 
 /// The critical services in addition to k3s: container runtimes, keepalived, the node daemon,
 /// SSH, firewalls, time synchronization and D-Bus.
@@ -34,7 +35,7 @@ pub(super) fn critical_services(
     rules: &HostRules,
     storage: &[String],
 ) -> Vec<ServiceName> {
-    let k3s_units = k3s::paths::known_units(k3s);
+    let k3s_units = known_units(k3s);
     let built_in = CRITICAL
         .iter()
         .copied()
@@ -124,7 +125,7 @@ mod tests {
         };
         let k3s = K3sHost::at("/nonexistent");
         let all = critical_services(&k3s, &rules, &["vstorage-mdsd.service".into()]);
-        let built_in = CRITICAL.len() + k3s::paths::known_units(&k3s).len();
+        let built_in = CRITICAL.len() + known_units(&k3s).len();
         assert_eq!(all.len(), built_in + 2, "{all:?}");
     }
 }

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use config::K3sVersion;
 use jiff::Timestamp;
-use k3s::K3sHost;
 use system::{Error, Machine, Result};
 use updates_api::api::RollbackTrigger;
 use updates_api::{K3sUpdate, TransactionId};
@@ -21,6 +20,7 @@ use self::daemons::keep_daemons;
 use self::install::needs_space_check;
 use crate::history;
 use crate::host_command::run_host_command;
+use crate::node_runtime::K3sHost;
 use crate::recovery::{k3s_restart, rollback};
 use crate::state_dir::StateDir;
 use crate::task::{

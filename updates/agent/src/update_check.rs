@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use jiff::{SignedDuration, Timestamp};
-use k3s::K3sHost;
 use system::Machine;
 use updates_api::api::{
     FailureCause, FixBuilds, FixRequest, HostRules, K3sRequest, PackageSelection, Phase,
@@ -21,6 +20,7 @@ use updates_packages::{
     packaged_paths,
 };
 
+use super::node_runtime::K3sHost;
 use super::outdated_services::{loaded_files, replaced_files};
 use super::state_dir::StateDir;
 use super::task::shorten_text;

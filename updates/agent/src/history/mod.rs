@@ -11,17 +11,18 @@ mod tests;
 
 use std::time::Duration;
 
-use k3s::K3sHost;
 use system::{Context as _, Machine, Redactor, Result};
 use updates_api::api::{NodeUpdate, Phase, RecordState, RollbackRecord, UpdateRun};
 use updates_api::{K3sUpdate, PackageId, TransactionId};
 use updates_packages::FindManager;
 
+use super::node_runtime::{K3sHost, installed_version};
+
 pub use self::record::UpdateRecord;
 use self::record::{last_lines, limit_size, mark_rolled_back, settle};
 pub use self::store::StoredHistory;
 use self::store::edit_record;
-use super::connection::reconnect;
+use super::node_runtime::reconnect;
 use super::task::{HostTask, InstallItems, TaskKind, TaskLog, cut_urls};
 
 /// The timeout for listing the installed packages, which normally takes less than a second.
@@ -130,7 +131,7 @@ fn requested_k3s(action: &TaskKind) -> Option<PackageId> {
 /// Returns the release of this host's k3s binary, or `None` if the release is unknown.
 async fn installed_k3s(host: &K3sHost) -> Option<PackageId> {
     let k3s = Box::pin(reconnect(host).rediscover()).await.ok()?;
-    K3sUpdate::release_package(&k3s::version_of(&k3s, &k3s::paths::binary(&k3s)).await?).ok()
+    K3sUpdate::release_package(&installed_version(&k3s).await?).ok()
 }
 
 /// Records the current k3s release of this host if `task` replaces the release.

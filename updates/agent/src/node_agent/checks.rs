@@ -1,7 +1,6 @@
 //! Starts the checks for updates, and records their results.
 
 use jiff::Timestamp;
-use k3s::K3sHost;
 use system::{Context as _, Machine, Result};
 use updates_api::BootId;
 use updates_api::api::{NodeUpdate, UpdateListing, UpdateTransaction};
@@ -9,8 +8,8 @@ use updates_packages::rollback::boot_id;
 
 use super::NodeAgent;
 use super::reading::HostReading;
-use crate::connection::discover_k3s;
 use crate::next_step::{TaskState, TaskUnitSnapshot, listing_outdated_at};
+use crate::node_runtime::{K3sHost, discover_k3s};
 use crate::report::FoundListings;
 use crate::state_dir::StateDir;
 use crate::task::{

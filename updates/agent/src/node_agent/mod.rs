@@ -6,7 +6,6 @@ mod status;
 mod stop;
 
 use jiff::{SignedDuration, Timestamp};
-use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::Api;
 use system::{Machine, Result};
@@ -17,8 +16,8 @@ use updates_packages::rollback::boot_id;
 use updates_runtime::{ClusterClients, PodContext};
 
 use self::reading::{HostCache, HostReading, WorkId, requested_work};
-use crate::connection::connect;
 use crate::next_step::{AgentStep, HostAction, ProgressReport, next};
+use crate::node_runtime::{K3sHost, connect};
 use crate::pacing::{Pause, ReconcileEffect, ReconcileSummary};
 use crate::recovery::guard_link;
 use crate::report::FoundListings;

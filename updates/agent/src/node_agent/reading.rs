@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use jiff::Timestamp;
-use k3s::K3sHost;
 use system::{CacheMode, FileCache, Result};
 use updates_api::api::{NodeUpdate, Phase, StoredSnapshots};
 use updates_api::{BootId, Distribution, TransactionId};
@@ -12,6 +11,7 @@ use updates_runtime::ClusterClients;
 
 use crate::host::{OwnedUnitSnapshot, TaskCache, storage_services};
 use crate::next_step::{Observed, TaskUnitSnapshot, inhibited_reboot, listing_outdated_at};
+use crate::node_runtime::{K3sHost, data_directory, vital_certificates_expiry};
 use crate::recovery::{RecoveryCache, RecoveryState};
 use crate::services::{ServiceState, critical_services};
 use crate::state_dir::{ServicesBefore, StateDir};
@@ -45,11 +45,11 @@ pub(super) struct Inventory {
 impl Inventory {
     /// The fact of an unreadable file is missing until that file changes or the cache expires.
     fn read(host: &K3sHost, cache: &mut FileCache<Self>) -> Result<Self> {
-        let data = k3s::paths::data(host);
+        let data = data_directory(host);
         cache.get(host, CacheMode::Revalidate, |host| {
             Ok(Self {
                 distribution: updates_packages::distribution(host),
-                certificates_expire_at: k3s::vital_certificates_expiry(host, &data),
+                certificates_expire_at: vital_certificates_expiry(host, &data),
                 snapshots: snapshots::stored_snapshots(host),
             })
         })

@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use k3s::K3sHost;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use system::{Context as _, Error, Machine, Result};
@@ -21,9 +20,9 @@ use updates_packages::rollback::boot_id;
 use super::guard_link::{CONTACT_INTERVAL, Contact, GuardOrders, read_stop};
 use super::k3s_restart::{self, RestartCause};
 use super::{kernel, rollback};
-use crate::connection::reconnect;
 use crate::host::{observe_tasks, stop_task};
 use crate::host_command::{REBOOT_TIMEOUT, run_host_command};
+use crate::node_runtime::{K3sHost, kubelet_client, reconnect};
 use crate::state_dir::StateDir;
 use crate::task::{TaskUnit, host_uptime};
 
@@ -345,8 +344,7 @@ impl Guard<'_> {
     }
 
     async fn kubelet_client(&self) -> Result<kube::Client> {
-        let kubeconfig = k3s::paths::kubelet_kubeconfig(&self.k3s);
-        k3s::api_client(&self.k3s, &kubeconfig, None).await
+        kubelet_client(&self.k3s).await
     }
 
     /// Reads the emergency stop while the update agent is silent. Without the API, the last result stays, so the host

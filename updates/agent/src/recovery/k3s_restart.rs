@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use k3s::K3sHost;
 use serde::{Deserialize, Serialize};
 use system::{Context as _, Error, Machine, Result};
 use updates_api::api::RollbackRecord;
@@ -14,7 +13,7 @@ use updates_api::{BootId, TransactionId};
 use updates_packages::rollback::boot_id;
 
 use super::rollback;
-use crate::connection::reconnect;
+use crate::node_runtime::{K3sHost, may_restart_local_member, reconnect};
 use crate::state_dir::StateDir;
 use crate::task::host_uptime;
 
@@ -132,7 +131,7 @@ async fn request_restart(host: &K3sHost, cause: RestartCause) -> Result<()> {
     let Some(installation) = host.installation() else {
         return Err(Error::failed("cannot find the systemd unit of k3s"));
     };
-    if !k3s::may_restart_local_member(&host).await {
+    if !may_restart_local_member(&host).await {
         return Err(Error::refused(
             "cannot restart k3s to restore its rules and routes: etcd might lose quorum",
         ));

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use k3s::K3sHost;
 use system::{Error, Machine, Result};
 use updates_api::api::{
     BootCheck, HostRules, TrialBoot, TrialBootPolicy, TrialBootState, WithheldKernels,
@@ -10,6 +9,7 @@ use updates_api::api::{
 use updates_boot::{Stage, State};
 use updates_packages::{PackageManager, PackageTransaction};
 
+use crate::node_runtime::{K3sHost, persistent_directories, quorum_needing_local_member};
 use crate::state_dir::{StateDir, binary_path};
 use crate::task::{BootTarget, shorten_text};
 
@@ -51,10 +51,10 @@ pub(crate) async fn reboot_blocker(
     let directories = if skipped.contains(&BootCheck::Fstab) {
         Vec::new()
     } else if host.installation().is_some() {
-        k3s::paths::persistent_directories(host)?
+        persistent_directories(host)?
     } else {
         // The discovery fails while D-Bus is broken.
-        k3s::paths::persistent_directories(&host.with_recorded_installation())?
+        persistent_directories(&host.with_recorded_installation())?
     };
 
     updates_packages::reboot_blocker(host, manager, &directories, skipped).await
@@ -62,7 +62,7 @@ pub(crate) async fn reboot_blocker(
 
 /// Returns the reason why a reboot without the controller would cost etcd its quorum.
 pub(super) async fn quorum_obstacle(host: &K3sHost) -> Option<String> {
-    let quorum = k3s::quorum_needing_local_member(host).await?;
+    let quorum = quorum_needing_local_member(host).await?;
     Some(format!(
         "etcd would lose quorum without this server ({quorum})"
     ))

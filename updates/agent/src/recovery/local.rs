@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use k3s::K3sHost;
 use system::{Error, Machine, Result};
 use updates_api::api::{RollbackRecord, RollbackTrigger};
 use updates_api::{BannedPackages, PackageId};
 use updates_packages::{FindManager, RebootStatus, needs_reboot};
 
 use super::rollback;
+use crate::node_runtime::K3sHost;
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::state_dir::StateDir;
 use crate::task::TaskUnit;

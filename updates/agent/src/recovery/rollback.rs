@@ -3,14 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use k3s::K3sHost;
 use system::{Context as _, Error, ErrorKind, HostLock, Machine, Result};
 use updates_api::api::{HostRules, RollbackRecord, RollbackTrigger};
 use updates_api::{BannedPackages, PackageId, TransactionId};
 use updates_packages::FindManager;
 
-use crate::connection::reconnect;
 use crate::history;
+use crate::node_runtime::{K3sHost, KEEPALIVED_UNIT, reconnect};
 use crate::outdated_services::restart_outdated_services;
 use crate::packet_filters::request_reboot_for_filters;
 use crate::state_dir::StateDir;
@@ -143,7 +142,7 @@ async fn start_stopped_services(machine: &Machine, update: &TransactionId) -> Re
     let mut result = Ok(());
     for service in before.iter().flat_map(|before| &before.services) {
         let unit = service.as_str();
-        let is_released = unit == keepalived::paths::UNIT && state_dir.is_vip_released();
+        let is_released = unit == KEEPALIVED_UNIT && state_dir.is_vip_released();
         if !is_released && !machine.systemd.is_running(unit).await? {
             machine.systemd.reset_failed(unit).await?;
             result = result.and(machine.systemd.start_unit(unit).await);

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
-use k3s::K3sHost;
 use system::{Context as _, Result};
 use updates_api::api::{HostRules, RebootNeed, WithheldKernels};
 use updates_api::{FoundUpdate, K3sUpdate, PackageId};
@@ -11,6 +10,7 @@ use updates_packages::{ReadyKernel, RebootSentinel, RebootStatus, needs_reboot};
 
 use super::{K3sTask, TaskRunner};
 use crate::host_command::find_host_command;
+use crate::node_runtime::{K3sHost, RenewableCertificates};
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::recovery::{kernel, rollback};
 use crate::task::{CheckResult, RecoveryOutlook, reboot_need, shorten_text};
@@ -177,7 +177,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
 }
 
 fn certificate_renewal(k3s: &K3sHost) -> Option<FoundUpdate<PackageId>> {
-    let certificates = k3s::RenewableCertificates::read(k3s)
+    let certificates = RenewableCertificates::read(k3s)
         .inspect_err(|e| tracing::warn!("cannot check the k3s certificates: {}", e.chain()))
         .ok()?;
     let first = certificates.due().next()?;

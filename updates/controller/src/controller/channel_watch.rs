@@ -3,14 +3,13 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use k3s::ReleaseChannels;
 use system::Result;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use updates_api::CaBundle;
 
 use super::http_client::http_client;
-use super::k3s_rollout::KnownChannels;
+use super::k3s_rollout::{KnownChannels, ReleaseChannels};
 
 /// The interval between two queries of the release channels. k3s publishes a release every few
 /// weeks.

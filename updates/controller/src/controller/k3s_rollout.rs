@@ -1,17 +1,21 @@
 //! Plans the rollout of a k3s version to all nodes, without any I/O. Servers are upgraded first.
 //! Each intermediate release is installed on all servers before the next release.
+//!
+//! This is the only module of the controller that names the crate `k3s`.
 
 use std::collections::BTreeMap;
 
 use config::{K3sVersion, ReleaseReference, Role};
 use jiff::Timestamp;
-use k3s::{ReleaseChannels, RunningNode, plan_upgrade_path};
+use k3s::{RunningNode, plan_upgrade_path};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{Error, Result};
 use updates_api::api::{K3sRequest, K3sRollout};
 use updates_api::{K3sTarget, check_k3s_release};
 
 use super::observed::{NodeView, ObservedCluster};
+
+pub(super) use k3s::ReleaseChannels;
 
 /// The plan for upgrading the nodes to the target k3s version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

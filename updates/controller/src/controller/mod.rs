@@ -30,7 +30,6 @@ mod upstream_clusters;
 
 use std::sync::Arc;
 
-use k3s::ReleaseChannels;
 use kubernetes::ClusterLease;
 use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
@@ -41,6 +40,7 @@ use updates_runtime::{ClusterClients, PodContext};
 
 use self::channel_watch::ChannelWatch;
 use self::executor::Executor;
+use self::k3s_rollout::ReleaseChannels;
 use self::leader::LeadingController;
 use self::metrics::ControllerMetrics;
 use self::plan_watch::PlanWatch;
