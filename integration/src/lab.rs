@@ -12,7 +12,7 @@ use crate::host::{Host, Probe};
 use crate::layout::{HostPlan, LabLayout, MAX_HOSTS, Plan, Segment};
 use crate::recipe::{self, Variant};
 use crate::sandbox::cgroup::{Hierarchies, runs_in_lab};
-use crate::sandbox::{disk, limits, net};
+use crate::sandbox::{disk, limits, modules, net};
 use crate::template::{Template, save_disk};
 use crate::util::lock::Lock;
 use crate::util::random;
@@ -179,6 +179,7 @@ impl Lab {
             );
         }
         let groups = Hierarchies::of_machine()?;
+        modules::load()?;
         let mut binaries = if spec.k3s == K3s::None {
             Vec::new()
         } else {
