@@ -29,7 +29,7 @@ const REFUSAL_AGE: Duration = Duration::from_secs(15);
 ///
 /// Without this wait, k3s would retry the join every second. Since etcd 3.7, a restarted member
 /// dials every rejected learner ten times per second
-/// (`findings/etcd-refused-learner-is-dialled.sh`).
+/// (`integration/findings/etcd-refused-learner-is-dialled.sh`).
 ///
 /// # Errors
 /// Fails if [`Host::wait_for`] fails, or if the token belongs to another cluster.

@@ -97,7 +97,7 @@ impl Grub {
     /// Returns the reason why the override would be ignored, or would stop the boot.
     pub fn override_obstacle(&self, entries: &[Entry]) -> Option<&'static str> {
         // kernel-install(8) starts an ID with the machine ID. Unlike RHEL's `grub2`, upstream GRUB
-        // misreads it. See findings/grub-default-id-starts-with-digit.sh.
+        // misreads it. See integration/findings/grub-default-id-starts-with-digit.sh.
         let is_misread = |entry: &Entry| entry.id.starts_with(|c: char| c.is_ascii_digit());
 
         if !values(&self.script, "source").any(|file| file.contains("/custom.cfg")) {
