@@ -20,7 +20,7 @@ use crate::version::{self, KeepalivedRelease};
 /// The line that keepalived 2.3.3 writes to iproute2's list of address protocols at its first
 /// start. 18 is the kernel's `RTPROT_KEEPALIVED`. smartup writes the line first, so that `reset`
 /// can remove the line, and because keepalived would create `/etc/iproute2` with mode 0600, which
-/// only root can read.
+/// only root can read (`integration/findings/keepalived-creates-unreadable-etc-iproute2.sh`).
 const ADDRESS_PROTOCOL: &str = "18\tkeepalived\t# added by keepalived\n";
 
 /// Returns two plans that set up keepalived on this host. The first plan writes the files, and the

@@ -27,7 +27,8 @@ impl Mount {
             .context(format_args!("cannot parse {line:?} in {}", Self::TABLE))?;
 
         Ok(Self {
-            // procfs-core does not decode the escapes in this table.
+            // procfs-core does not decode the escapes in this table. See
+            // integration/findings/procfs-mount-point-keeps-escaped-space.sh.
             point: unescape_mount_field(&info.mount_point.to_string_lossy()),
             fs_type: info.fs_type,
             source: unescape_mount_field(&info.mount_source.unwrap_or_default()),

@@ -34,6 +34,8 @@ impl PlanWindow {
         Ok(if opens <= closes {
             days.contains(&today) && (opens..=closes).contains(&time)
         } else {
+            // system-upgrade-controller splits such a window into two periods of the same day. See
+            // integration/findings/kured-night-window-splits.sh.
             days.contains(&today) && time >= opens
                 || days.contains(&today.previous()) && time <= closes
         })

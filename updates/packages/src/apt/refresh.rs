@@ -37,7 +37,9 @@ pub(crate) async fn refresh_repositories(host: &Machine) -> Result<Vec<Unreachab
     Ok(unreachable)
 }
 
-/// Returns the first error of each repository in the stderr of `apt-get update`.
+/// Returns the first error of each repository in the stderr of `apt-get update`. The list can
+/// include a working repository, because apt also skips the other ports of an unreachable host
+/// (`integration/findings/apt-dead-port-takes-host-along.sh`).
 fn parse_unreachable(stderr: &str) -> Vec<UnreachableRepository> {
     let mut failures: Vec<_> = stderr.lines().filter_map(parse_failure).collect();
     failures.dedup_by(|a, b| a.name == b.name);

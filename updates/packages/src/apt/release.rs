@@ -144,7 +144,7 @@ pub(super) fn missing_source(
 }
 
 /// Returns the repositories without any package, which `apt-cache policy` omits. The security archive
-/// of a new release starts empty.
+/// of a new release starts empty. See `integration/findings/apt-policy-omits-empty-repository.sh`.
 fn empty_repositories(host: &Machine) -> Result<Vec<Source>> {
     let mut sources = Vec::new();
     for path in host.fs.entries(LISTS)? {

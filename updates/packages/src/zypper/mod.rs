@@ -228,6 +228,8 @@ fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Advisories>> {
             ids: issues.collect(),
             severity: patch.attribute("severity").and_then(Severity::of_advisory),
         };
+        // The XML output ignores `--category`. See
+        // integration/findings/zypper-xml-ignores-category.sh.
         if advisories.ids.is_empty() && patch.attribute("category") != Some("security") {
             return None;
         }
