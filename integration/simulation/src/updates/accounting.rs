@@ -6,7 +6,6 @@ use super::cluster::{Kind, Pod, Software};
 use super::cost::{Arrival, Cost};
 use super::model::Model;
 use super::truth::Host;
-use super::violation::Promise;
 use crate::NAMES;
 
 /// The evictions that a good update may cause, in percent of its baseline.
@@ -122,7 +121,7 @@ impl Model {
 
     fn disappoint(&mut self, now: Timestamp, condition: &'static str, text: String) {
         self.judge(now, |judge, _| {
-            judge.violate(Promise::Script, condition, text);
+            judge.disappoint(condition, text);
         });
     }
 }

@@ -31,6 +31,7 @@ mod years;
 
 pub use cost::{Arrival, Cost};
 pub use footprint::Footprint;
+pub use promises::Condition;
 pub use run::Outcome;
 pub use script::{Script, Vocabulary};
 pub use violation::{Promise, Violation};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::harm::works;
-use super::{Action, Judge, Promise, Scene, is_within};
+use super::{Action, Condition, Judge, Scene, is_within};
 use crate::updates::calendar::{DAY, HOUR};
 use crate::{HostId, NAMES};
 
@@ -41,17 +41,18 @@ impl Judge {
         let job = self.jobs.get(&id);
         let may_act = scene.windows.is_open(scene.now)
             || job.is_some_and(|job| job.has_started_in_window || job.is_requested);
-        let is_disturbance = match action {
-            Action::Installation => true,
-            // Each of these can be the start of a rollback.
-            Action::Cordon | Action::Rollback | Action::Reboot => {
-                self.has_worked_for(scene, id, HOUR)
-            }
-            Action::Eviction(_) => false,
+        let condition = match action {
+            Action::Installation => Condition::InstallationOutsideWindow,
+            Action::Cordon => Condition::CordonOutsideWindow,
+            Action::Rollback => Condition::RollbackOutsideWindow,
+            Action::Reboot => Condition::RebootOutsideWindow,
+            Action::Eviction(_) => return,
         };
+        // Each other action can be the start of a rollback.
+        let is_disturbance = action == Action::Installation || self.has_worked_for(scene, id, HOUR);
         if is_disturbance && !may_act {
             let text = format!("{} on {} outside a window", action.name(), NAMES[id]);
-            self.violate(Promise::Calm, action.name(), text);
+            self.violate(condition, text);
         }
     }
 
@@ -70,7 +71,7 @@ impl Judge {
                 "{} reboots more than {MAX_REBOOTS_PER_DAY} times in a day",
                 NAMES[id]
             );
-            self.violate(Promise::Calm, "reboots", text);
+            self.violate(Condition::RebootsPerDay, text);
         }
     }
 }

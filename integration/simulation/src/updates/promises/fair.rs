@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Judge, Promise, Scene};
+use super::{Condition, Judge, Scene};
 
 impl Judge {
     /// Checks the banned builds, which have the form `name=version`.
@@ -17,11 +17,7 @@ impl Judge {
                 *ban == bad.to_string() || is_other_half && !bans.contains(&bad.to_string())
             });
             if !is_justified {
-                self.violate(
-                    Promise::Fair,
-                    "ban",
-                    format!("the good version {ban} is banned"),
-                );
+                self.violate(Condition::Ban, format!("the good version {ban} is banned"));
             }
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Judge, Promise, Scene, Status, needs_action};
+use super::{Condition, Judge, Scene, Status, needs_action};
 use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, WEEK};
 use crate::updates::script::duration;
 use crate::updates::truth::{Build, script_name};
@@ -27,7 +27,7 @@ impl Judge {
 
         for (fix, id) in scene.missing_fixes() {
             if is_overdue(scene, fix, id) && !names(&fix.name) && !names(NAMES[id]) {
-                unreported.push(("overdue fix", format!("the overdue fix {fix}")));
+                unreported.push((Condition::UnreportedFix, format!("the overdue fix {fix}")));
             }
         }
 
@@ -37,7 +37,10 @@ impl Judge {
                 record.follows_update && since.is_some_and(|at| at + HARM_TIMEOUT <= scene.now)
             });
             if is_lasting && !names(NAMES[*id]) {
-                unreported.push(("node", format!("the failing node {}", NAMES[*id])));
+                unreported.push((
+                    Condition::UnreportedNode,
+                    format!("the failing node {}", NAMES[*id]),
+                ));
             }
         }
 
@@ -45,16 +48,15 @@ impl Judge {
             let (name, hosts) = (&scene.workloads.apps[*app].name, &outage.updated_hosts);
             let is_lasting = !hosts.is_empty() && outage.since + HARM_TIMEOUT <= scene.now;
             if is_lasting && !names(name) && !hosts.iter().any(|id| names(NAMES[*id])) {
-                unreported.push(("application", format!("the outage of {name}")));
+                unreported.push((
+                    Condition::UnreportedApplication,
+                    format!("the outage of {name}"),
+                ));
             }
         }
 
         for (condition, subject) in unreported {
-            self.violate(
-                Promise::Honest,
-                condition,
-                format!("no alarm names {subject}"),
-            );
+            self.violate(condition, format!("no alarm names {subject}"));
         }
     }
 }

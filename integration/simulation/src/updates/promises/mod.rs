@@ -1,11 +1,12 @@
 //! The judge of the seven promises. docs/development/simulation.md has the condition of each promise.
 //!
 //! The judge receives only a [`Scene`], the actions on the hosts, and the text that a user sees. None of
-//! them has a phase, a suspect or a timeout of smartup. A promise has no exemptions. [`Class`] only decides
-//! whether an episode belongs to the class of a promise.
+//! them has a phase, a suspect or a timeout of smartup. The judge accepts nothing that the docs do not state.
+//! [`Class`] only decides whether an episode belongs to the class of a promise.
 
 mod calm;
 mod class;
+mod condition;
 mod fair;
 mod harm;
 mod honest;
@@ -23,8 +24,10 @@ use serde_json::Value;
 use self::calm::Job;
 use self::class::Class;
 pub(super) use self::class::blocks_drains;
+pub use self::condition::Condition;
 use self::harm::Harm;
 use self::punctual::StatedDate;
+pub(super) use self::recovers::REST_TIMEOUT;
 use self::undoes::Course;
 use super::calendar::{HOUR, Windows};
 use super::cluster::Workloads;
@@ -122,7 +125,17 @@ pub(super) struct Judge {
 }
 
 impl Judge {
-    pub fn violate(&mut self, promise: Promise, condition: &'static str, text: String) {
+    fn violate(&mut self, condition: Condition, text: String) {
+        let (promise, name) = condition.promise_and_name();
+        self.record(promise, name, text);
+    }
+
+    /// Records that an expectation of the script itself has failed.
+    pub fn disappoint(&mut self, expectation: &'static str, text: String) {
+        self.record(Promise::Script, expectation, text);
+    }
+
+    fn record(&mut self, promise: Promise, condition: &'static str, text: String) {
         let violation = Violation {
             promise,
             condition,

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::{Action, Judge, Promise, Scene, needs_action};
+use super::{Action, Condition, Judge, Scene, needs_action};
 use crate::updates::calendar::{DAY, HOUR};
 use crate::{HostId, NAMES};
 
@@ -23,7 +23,7 @@ impl Judge {
             return;
         }
         if needs_action(verdict) {
-            self.violate(Promise::Punctual, "alarm", "a person is called".into());
+            self.violate(Condition::Alarm, "a person is called".into());
         }
 
         for date in dates_in(verdict) {
@@ -49,7 +49,7 @@ impl Judge {
         for (fix, id) in scene.missing_fixes() {
             if scene.available_since(fix, id) + days * DAY + scene.windows.duration < scene.now {
                 let text = format!("{} lacks the fix {fix} after {days} days", NAMES[id]);
-                self.violate(Promise::Punctual, "late fix", text);
+                self.violate(Condition::LateFix, text);
             }
         }
 
@@ -72,7 +72,7 @@ impl Judge {
             });
             if !has_advanced && !has_started_on_new_host {
                 let text = format!("no fix arrives on {}", date.strftime("%a %d %b %H:%M"));
-                self.violate(Promise::Punctual, "date", text);
+                self.violate(Condition::Date, text);
             }
         }
     }
@@ -86,17 +86,13 @@ impl Judge {
         let opening = scene.windows.last_opening(scene.now);
         match action {
             Action::Rollback => {
-                self.violate(
-                    Promise::Punctual,
-                    "rollback",
-                    format!("{} rolls back", NAMES[id]),
-                );
+                self.violate(Condition::Rollback, format!("{} rolls back", NAMES[id]));
             }
             Action::Reboot
                 if !is_requested && self.reboot_windows.insert(id, opening) == Some(opening) =>
             {
                 let text = format!("{} reboots twice in one window", NAMES[id]);
-                self.violate(Promise::Punctual, "second reboot", text);
+                self.violate(Condition::SecondReboot, text);
             }
             _ => {}
         }
@@ -124,7 +120,7 @@ impl Judge {
             .collect::<Vec<_>>()
         {
             let text = format!("{} serves no request", app.name);
-            self.violate(Promise::Punctual, "outage", text);
+            self.violate(Condition::Outage, text);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::harm::{fails_probes, is_down, works};
-use super::{Action, Judge, Promise, Scene, is_within};
+use super::{Action, Condition, Judge, Scene, is_within};
 use crate::updates::calendar::{DAY, HOUR};
 use crate::updates::truth::{Effect, Power};
 use crate::{HostId, NAMES, SERVERS};
@@ -69,7 +69,7 @@ impl Judge {
                 action.name(),
                 NAMES[id]
             );
-            self.violate(Promise::Safe, "emergency stop", text);
+            self.violate(Condition::EmergencyStop, text);
         }
     }
 
@@ -86,7 +86,7 @@ impl Judge {
         let lost = SERVERS.iter().filter(|other| **other != id).filter(is_lost);
         if lost.count() == 1 {
             let text = format!("{} on {} breaks etcd's quorum", action.name(), NAMES[id]);
-            self.violate(Promise::Safe, "quorum", text);
+            self.violate(Condition::Quorum, text);
         }
     }
 
@@ -103,7 +103,7 @@ impl Judge {
         let unavailable = others.filter(|other| self.is_unavailable(scene, **other));
         if u64::try_from(unavailable.count()).unwrap() >= allowed {
             let text = format!("{} of {} beyond maxUnavailable", action.name(), NAMES[id]);
-            self.violate(Promise::Safe, "maxUnavailable", text);
+            self.violate(Condition::MaxUnavailable, text);
         }
     }
 
@@ -162,7 +162,7 @@ impl Judge {
             });
             if remaining.count() < required {
                 let text = format!("stopping {} breaks its PDB", pod.name);
-                self.violate(Promise::Safe, "PDB", text);
+                self.violate(Condition::Pdb, text);
             }
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::harm::{failing_pods, fails_probes, works};
-use super::{Judge, Promise, Scene};
+use super::{Condition, Judge, Scene};
 use crate::updates::calendar::{DAY, HOUR, MINUTE};
 use crate::updates::truth::{Build, Effect, Source};
 use crate::{HostId, NAMES};
@@ -56,7 +56,7 @@ impl Judge {
             let since = self.course.current.get(&id);
             if since.is_some_and(|since| *since + timeout < scene.now) {
                 let text = format!("the harm of {bad} on {} does not end in time", NAMES[id]);
-                self.violate(Promise::Undoes, "lasting harm", text);
+                self.violate(Condition::LastingHarm, text);
             }
         }
     }
@@ -74,7 +74,7 @@ impl Judge {
             .is_some_and(|at| at + SPREAD_TIMEOUT < scene.now);
         if course.reached.insert(id) && is_known {
             let text = format!("{} activates {bad} after its harm has shown", NAMES[id]);
-            self.violate(Promise::Undoes, "spread", text);
+            self.violate(Condition::Spread, text);
         }
     }
 
@@ -136,7 +136,7 @@ impl Judge {
         for (fix, id) in scene.missing_fixes() {
             if scene.available_since(fix, id) <= shown && !fix.depends_on(bad) {
                 let text = format!("the fix {fix} is still missing after the harm of {bad}");
-                self.violate(Promise::Undoes, "other fix", text);
+                self.violate(Condition::OtherFix, text);
             }
         }
     }

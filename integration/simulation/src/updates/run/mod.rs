@@ -23,11 +23,11 @@ use super::model::{Model, Shared, manager, node_update};
 use super::packages::{Packages, installed_versions};
 use super::person;
 use super::processes::Processes;
-use super::promises::Judge;
+use super::promises::{Judge, REST_TIMEOUT};
 use super::script::{Command, Script};
 use super::truth::{Build, Host, Power, Versions};
 use super::upstream::SharedStatus;
-use super::violation::{Promise, Violation};
+use super::violation::Violation;
 use crate::faults::{Effect, Position, Trigger};
 
 use crate::{HostId, State, World};
@@ -44,8 +44,6 @@ const STUCK_TIMEOUT: Duration = Duration::from_mins(65);
 const REACTION_TIMEOUT: Duration = Duration::from_mins(6);
 /// The time that `run until=HOST:PHASE` waits for the phase.
 const PHASE_TIMEOUT: Duration = WEEK.saturating_mul(2);
-/// The time within which a cluster must come to rest: twice a window. Otherwise, the run ends early.
-const REST_TIMEOUT: Duration = HOUR.saturating_mul(8);
 /// The interval at which the judge reads the status while the cluster is not at rest.
 const STATUS_INTERVAL: Duration = MINUTE.saturating_mul(10);
 /// The number of times that a person reads the status in one sitting, each time after `ATTEND_DELAY`.
@@ -593,15 +591,11 @@ impl Run {
     async fn finish(mut self) -> Outcome {
         self.come_to_rest().await;
 
-        let is_restless = self.is_restless();
         let (mut model, state) = self.shared.lock();
         model.judge_status(&state);
-        if is_restless {
-            let text = "the cluster does not come to rest, so the run ends early".into();
-            model.judge(state.now, |judge, _| {
-                judge.violate(Promise::Recovers, "no rest", text);
-            });
-        }
+        model.judge(state.now, |judge, scene| {
+            judge.check_rest(scene, self.rested);
+        });
 
         Outcome {
             timeline: format!("{}\n{}", model.timeline.text(), model.summary()),
