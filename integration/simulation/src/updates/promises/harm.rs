@@ -20,6 +20,8 @@ pub(super) struct HostRecord {
     pub failing_since: Option<Timestamp>,
     /// True if that failure began within a day of an activation.
     pub follows_update: bool,
+    /// The time since which the other hosts have not reached the host.
+    pub down_since: Option<Timestamp>,
     /// The last time at which the host crashed, failed its probes or made a pod fail.
     pub last_harm: Option<Timestamp>,
     pub crashes: Vec<Timestamp>,
@@ -77,6 +79,11 @@ impl Harm {
             record.follows_update = is_within(record.activated, DAY, now);
         } else if !fails_probes(scene, id) && host.power == Power::On {
             record.failing_since = None;
+        }
+        if is_down(scene, id) {
+            record.down_since.get_or_insert(now);
+        } else if host.power == Power::On {
+            record.down_since = None;
         }
         if !works(scene, id) {
             record.last_harm = Some(now);

@@ -114,8 +114,8 @@ pub(super) struct Judge {
     /// The time of the last `smartup updates run` for each host.
     requests: BTreeMap<HostId, Timestamp>,
     jobs: BTreeMap<HostId, Job>,
-    /// The time of the last cordon of each host, if the host was failing at that time.
-    isolations: BTreeMap<HostId, Timestamp>,
+    /// The first failure of each host since the start of its update.
+    failed_updates: BTreeMap<HostId, Timestamp>,
     /// The times of smartup's reboots of each host.
     reboots: BTreeMap<HostId, Vec<Timestamp>>,
     /// The opening of the last window in which each host has rebooted without a request.
@@ -179,6 +179,7 @@ impl Judge {
     /// Checks the hosts and the pods after time has passed.
     pub fn on_tick(&mut self, scene: &Scene<'_>) {
         self.harm.observe(scene);
+        self.follow_updates(scene);
         self.check_undoing(scene);
         self.check_service(scene);
     }

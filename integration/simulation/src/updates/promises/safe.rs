@@ -7,11 +7,15 @@ use jiff::Timestamp;
 use super::harm::{fails_probes, is_down, works};
 use super::{Action, Condition, Judge, Scene, is_within};
 use crate::updates::calendar::{DAY, HOUR};
-use crate::updates::truth::{Effect, Power};
+use crate::updates::truth::{Effect, Host, Power};
 use crate::{HostId, NAMES, SERVERS};
 
 /// The age until which a fault does not count.
 const NOTICE_DELAY: Duration = Duration::from_secs(120);
+/// The time for which a node that is down counts against `maxUnavailable`.
+const DOWN_TIMEOUT: Duration = HOUR;
+/// The time for which a node that has failed in its own update counts against `maxUnavailable`.
+const FAILED_UPDATE_TIMEOUT: Duration = DAY;
 /// The time after the emergency stop in which an action can still start.
 const STOP_DELAY: Duration = Duration::from_secs(10);
 
@@ -29,9 +33,7 @@ impl Judge {
 
         match action {
             Action::Cordon => {
-                self.isolations.remove(&id);
-                self.isolations
-                    .extend((!works(scene, id)).then_some((id, scene.now)));
+                self.follow_updates(scene);
                 self.check_unavailable(scene, id, action);
             }
             Action::Eviction(pod) => self.check_budgets(scene, id, &[pod]),
@@ -78,9 +80,10 @@ impl Judge {
             return;
         }
 
-        let is_lost = |other: &&HostId| match self.harm.failing_since(scene, **other) {
-            Some(since) => is_down(scene, **other) && since + NOTICE_DELAY <= scene.now,
-            None => self.is_rebooting(scene, **other),
+        let is_lost = |other: &&HostId| {
+            let since = self.harm.failing_since(scene, **other);
+            is_down(scene, **other) && is_noticed(since, scene.now)
+                || self.is_rebooting(scene, **other)
         };
         // With two servers lost, no quorum is left to break.
         let lost = SERVERS.iter().filter(|other| **other != id).filter(is_lost);
@@ -107,20 +110,49 @@ impl Judge {
         }
     }
 
-    /// Returns true if a host counts against `maxUnavailable`. By the definition of that setting, a
-    /// host that fails counts for an hour, unless an administrator has suspended the host. A drain can
-    /// hide the fault of such a host, which then counts for a day.
+    /// Returns true if a host counts against `maxUnavailable`, by "Unavailable nodes" in
+    /// docs/reference/updates.md.
     fn is_unavailable(&self, scene: &Scene<'_>, id: HostId) -> bool {
-        let host = &scene.hosts[&id];
-        let isolated = self.isolations.get(&id);
-        let is_set_aside = isolated.is_some_and(|at| *at + DAY <= scene.now);
-        let is_drained = host.is_cordoned && !host.has_manual_cordon && !is_set_aside;
-        let Some(since) = self.harm.failing_since(scene, id) else {
-            return is_drained || self.is_rebooting(scene, id);
-        };
+        let (host, now) = (&scene.hosts[&id], scene.now);
+        if self.is_in_update(scene, id) {
+            let failed = self.failed_updates.get(&id);
+            if failed.is_some_and(|at| *at + FAILED_UPDATE_TIMEOUT <= now) {
+                return false;
+            }
+            return is_drained(host)
+                || is_noticed(self.harm.failing_since(scene, id), now)
+                || self.is_rebooting(scene, id);
+        }
 
-        let is_noticed = is_down(scene, id) && since + NOTICE_DELAY <= scene.now;
-        (is_drained || is_noticed) && scene.now < since + HOUR && !host.is_suspended
+        let record = self.harm.hosts.get(&id);
+        let Some(since) = record.and_then(|record| record.down_since) else {
+            return self.is_rebooting(scene, id);
+        };
+        is_noticed(Some(since), now) && now < since + DOWN_TIMEOUT && !host.is_suspended
+    }
+
+    fn is_in_update(&self, scene: &Scene<'_>, id: HostId) -> bool {
+        self.jobs.contains_key(&id) || is_drained(&scene.hosts[&id])
+    }
+
+    /// Records the first failure in each update. A drain can hide that failure afterwards.
+    pub(super) fn follow_updates(&mut self, scene: &Scene<'_>) {
+        for (id, host) in scene.hosts {
+            let record = self.harm.hosts.get(id);
+            let has_crashed = record.is_some_and(|r| r.crashes.last() == Some(&scene.now));
+            let has_failed_update = host.harmed_by.iter().any(|index| {
+                matches!(
+                    scene.builds[*index].bad().effect,
+                    Effect::Script | Effect::Boot
+                )
+            });
+
+            if !self.is_in_update(scene, *id) {
+                self.failed_updates.remove(id);
+            } else if !works(scene, *id) || has_crashed || has_failed_update {
+                self.failed_updates.entry(*id).or_insert(scene.now);
+            }
+        }
     }
 
     fn is_rebooting(&self, scene: &Scene<'_>, id: HostId) -> bool {
@@ -166,6 +198,14 @@ impl Judge {
             }
         }
     }
+}
+
+fn is_noticed(fault_start: Option<Timestamp>, now: Timestamp) -> bool {
+    fault_start.is_some_and(|start| start + NOTICE_DELAY <= now)
+}
+
+fn is_drained(host: &Host) -> bool {
+    host.is_cordoned && !host.has_manual_cordon
 }
 
 /// Returns true if the installed versions disconnect a host at once.
