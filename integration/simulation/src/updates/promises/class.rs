@@ -4,6 +4,7 @@
 use serde_json::Value;
 
 use super::Scene;
+use super::retry::disables_host;
 use crate::updates::calendar::{HOUR, Windows};
 use crate::updates::cluster::{App, Behavior, Provider, Storage};
 use crate::updates::script::Command;
@@ -85,14 +86,15 @@ impl Class {
         !self.has_host_fault
     }
 
-    /// Returns the bad version with its index in the class of "Undoes".
+    /// Returns the bad version with its index in the class of "Undoes". A version that disables its host
+    /// need not be reversible, because only its spread is judged.
     pub fn only_bad_version<'a>(&self, scene: &Scene<'a>) -> Option<(usize, &'a Build)> {
         if self.has_other_fault || self.has_custom_settings || self.bad_versions != 1 {
             return None;
         }
 
         let mut builds = scene.builds.iter().enumerate();
-        builds.find(|(_, build)| build.is_bad() && build.is_reversible())
+        builds.find(|(_, build)| disables_host(build) || build.is_bad() && build.is_reversible())
     }
 }
 

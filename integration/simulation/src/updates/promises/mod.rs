@@ -12,6 +12,7 @@ mod harm;
 mod honest;
 mod punctual;
 mod recovers;
+mod retry;
 mod safe;
 mod undoes;
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::harm::{failing_pods, fails_probes, works};
-use super::{Condition, Judge, Scene};
+use super::retry::{Retry, disables_host};
+use super::{Condition, Judge, Scene, is_within};
 use crate::updates::calendar::{DAY, HOUR, MINUTE};
 use crate::updates::truth::{Build, Effect, Source};
 use crate::{HostId, NAMES};
@@ -30,6 +31,7 @@ pub(super) struct Course {
     harmed: BTreeSet<HostId>,
     /// The time at which each current harm has shown.
     current: BTreeMap<HostId, Timestamp>,
+    retry: Retry,
 }
 
 impl Course {
@@ -49,6 +51,10 @@ impl Judge {
             .retain(|id, _| scene.hosts.contains_key(id));
         for id in scene.hosts.keys().copied() {
             self.check_spread(scene, bad, id);
+            if disables_host(bad) {
+                self.follow_disabled_host(scene, index, id);
+                continue;
+            }
             self.follow_harm(scene, index, id);
 
             let others = u32::try_from(self.course.harmed.len().saturating_sub(1)).unwrap();
@@ -72,9 +78,25 @@ impl Judge {
         let is_known = course
             .shown
             .is_some_and(|at| at + SPREAD_TIMEOUT < scene.now);
-        if course.reached.insert(id) && is_known {
+        if course.reached.insert(id)
+            && is_known
+            && !course.retry.admit(bad, id, SPREAD_TIMEOUT, scene.now)
+        {
             let text = format!("{} activates {bad} after its harm has shown", NAMES[id]);
             self.violate(Condition::Spread, text);
+        }
+    }
+
+    /// Only the spread of such a failure is judged, because its end can need the host's guard or a person.
+    fn follow_disabled_host(&mut self, scene: &Scene<'_>, bad: usize, id: HostId) {
+        let (course, now) = (&mut self.course, scene.now);
+        if !scene.hosts[&id].harmed_by.contains(&bad) {
+            course.retry.record_return(id);
+        } else if is_within(course.active.get(&id).copied(), DAY, now) {
+            course.shown.get_or_insert(now);
+            course
+                .retry
+                .record_failure(id, self.jobs.contains_key(&id), now);
         }
     }
 
