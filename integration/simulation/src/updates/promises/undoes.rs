@@ -150,13 +150,14 @@ impl Judge {
         else {
             return;
         };
-        let windows = if scene.windows.is_weekly() { 2 } else { 4 };
-        if !self.course.is_prompt || scene.now < scene.windows.closing_after(shown, windows) {
+        if !self.course.is_prompt {
             return;
         }
 
+        let windows = if scene.windows.is_weekly() { 2 } else { 4 };
         for (fix, id) in scene.missing_fixes() {
-            if scene.available_since(fix, id) <= shown && !fix.depends_on(bad) {
+            let start = scene.available_since(fix, id).max(shown);
+            if scene.windows.closing_after(start, windows) <= scene.now && !fix.depends_on(bad) {
                 let text = format!("the fix {fix} is still missing after the harm of {bad}");
                 self.violate(Condition::OtherFix, text);
             }
