@@ -79,6 +79,8 @@ pub(super) struct Model {
     pub upstream_status: SharedStatus,
     pub windows: Windows,
     pub forbids_rebuilds: bool,
+    /// True after the command `recover`.
+    pub is_repaired: bool,
     /// The last time at which a watch has created a probe pod.
     pub last_sample: Timestamp,
     /// The banned builds, in the form `name=version`.

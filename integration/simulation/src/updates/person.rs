@@ -82,9 +82,7 @@ impl Model {
             ["kubectl", "uncordon", name] => host(name).map(Command::Uncordon),
             ["smartup", "updates", "unban", version] => {
                 let name = script_name(version);
-                let mut bad = self.builds.iter().filter(|build| build.is_bad());
-                let is_risky = self.bans.contains(&name)
-                    && bad.any(|b| b.to_string() == name || b.partner().as_ref() == Some(&name));
+                let is_risky = self.bans.contains(&name) && !self.lacks_correction(&name);
                 (!is_risky).then(|| Command::Release((*version).to_owned()))
             }
 
@@ -95,6 +93,14 @@ impl Model {
             ["smartup" | "kubectl", ..] => panic!("no model handles the printed command `{text}`"),
             _ => None,
         }
+    }
+
+    /// Returns true if the repair is over, and the repository still has no successor of `name=version`.
+    /// Only then does a person lift a ban, without knowing whether the version is bad.
+    fn lacks_correction(&self, banned: &str) -> bool {
+        let (name, _) = banned.split_once('=').unwrap();
+        let newest = self.builds.iter().rfind(|build| build.name == name);
+        self.is_repaired && newest.is_some_and(|build| build.to_string() == banned)
     }
 
     /// Applies a merge patch to the spec of the `UpdateManager`.
@@ -168,7 +174,7 @@ impl Model {
 
     /// Ends the faults of the hosts, the applications and the controller, and restores the default settings.
     pub(super) fn end_faults(&mut self, state: &mut State) {
-        self.lacks_controller = false;
+        (self.is_repaired, self.lacks_controller) = (true, false);
         for host in self.hosts.values_mut() {
             (host.own_fault, host.is_partitioned) = (None, false);
         }
