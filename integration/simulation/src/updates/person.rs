@@ -114,8 +114,7 @@ impl Model {
 
     /// Does what `smartup updates suspend --abort` does. The judge reads the stop from the settings.
     pub(super) fn stop_updates(&mut self, state: &mut State) {
-        let settings = json!({ "suspend": true, "suspension": { "abort": true } });
-        apply_merge_patch(&mut self.settings, &settings);
+        apply_merge_patch(&mut self.settings, &stop_settings());
         edit_manager(state, ManagerEdit::SuspendAndAbort);
     }
 
@@ -203,6 +202,11 @@ impl Model {
         }
         self.resume_updates(state);
     }
+}
+
+/// Returns the settings that have the effect of the emergency stop.
+pub(super) fn stop_settings() -> Value {
+    json!({ "suspend": true, "suspension": { "abort": true } })
 }
 
 /// Does what `smartup updates run HOST` does.

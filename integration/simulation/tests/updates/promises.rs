@@ -1,5 +1,6 @@
-//! Shows that each promise can fail. In these scripts, an administrator or a repository causes the violation,
-//! so that no improvement of smartup changes the result.
+//! Shows that a whole run reports its violations to the judge. In these scripts, an administrator or a
+//! repository causes the violation, so that no improvement of smartup changes the result. The scenes in
+//! `src/updates/promises/tests/` violate each single condition.
 
 use integration_simulation::updates::Script;
 use integration_simulation::updates::Violation;

@@ -1,4 +1,5 @@
-//! Issues the emergency stop at each tick of a good and of a bad update. The judge checks "Safe".
+//! Issues the emergency stop at each tick of a good and of a bad update. The judge checks "Safe", and its
+//! own scenes show that an action after the stop is a violation.
 
 use integration_simulation::updates::Script;
 

@@ -14,6 +14,8 @@ mod punctual;
 mod recovers;
 mod retry;
 mod safe;
+#[cfg(test)]
+mod tests;
 mod undoes;
 
 use std::collections::{BTreeMap, BTreeSet};
