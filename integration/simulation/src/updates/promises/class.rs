@@ -78,7 +78,11 @@ impl Class {
 
     /// Returns true in the class of "Punctual".
     pub fn is_ordinary(&self) -> bool {
-        !self.has_other_fault && self.bad_versions == 0 && !self.has_delay
+        !self.has_fault() && !self.has_delay
+    }
+
+    pub fn has_fault(&self) -> bool {
+        self.has_other_fault || self.bad_versions > 0
     }
 
     /// Returns true in the class of "Fair".

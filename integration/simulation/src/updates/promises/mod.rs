@@ -211,6 +211,11 @@ impl Judge {
         self.harm.shown_builds.len()
     }
 
+    /// Returns true if the run has had a bad version or another fault.
+    pub fn has_fault(&self) -> bool {
+        self.class.has_fault()
+    }
+
     /// Returns true if "Punctual" has applied to the whole run.
     pub fn is_ordinary(&self) -> bool {
         self.class.is_ordinary()

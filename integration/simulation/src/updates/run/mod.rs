@@ -60,6 +60,8 @@ pub struct Outcome {
     pub harmful_builds: usize,
     /// True if "Punctual" has applied to the whole run.
     pub is_ordinary: bool,
+    /// True if the run has had a bad version or another fault.
+    pub has_fault: bool,
     pub cost: Cost,
     /// The number of times that smartup has called for a person.
     pub calls: usize,
@@ -602,6 +604,7 @@ impl Run {
             violations: model.judge.violations.clone(),
             harmful_builds: model.judge.harmful_builds(),
             is_ordinary: model.judge.is_ordinary(),
+            has_fault: model.judge.has_fault(),
             cost: model.ledger.cost.clone(),
             calls: model.ledger.calls,
             has_rolled_back: model.ledger.has_rolled_back,

@@ -11,7 +11,7 @@ use proptest::sample::select;
 use super::plot::{BadBuild, Cluster, DAY, Episode, HOUR, Incident, Placed, Release};
 
 /// The faults that an episode can have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// No fault, and no setting that delays a fix. "Punctual" applies.
     Ordinary,

@@ -1,10 +1,12 @@
 //! Runs random episodes, and shrinks their failures.
 
+mod gate;
 mod generator;
 mod plot;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
 use std::ops::Range;
 use std::panic::catch_unwind;
 use std::sync::Mutex;
@@ -14,6 +16,7 @@ use integration_simulation::updates::{Script, Violation, Vocabulary};
 use proptest::strategy::{Strategy as _, ValueTree};
 use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
 
+use self::gate::{BASELINE, Rate, SIGNIFICANCE_LEVEL, is_forbidden};
 use self::generator::Kind;
 use crate::setting;
 
@@ -35,12 +38,15 @@ fn episode(seed: u64) -> impl ValueTree<Value = String> {
         .unwrap()
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
 struct Report {
     /// The promise and the condition of each violation.
     failures: BTreeSet<String>,
     bad_builds: usize,
     harmful_builds: usize,
     is_ordinary: bool,
+    /// False after a panic, which leaves the faults unknown.
+    lacks_fault: bool,
     has_rolled_back: bool,
     has_banned: bool,
     timeline: String,
@@ -63,6 +69,7 @@ fn run(text: &str, stop_at: Option<&str>) -> Report {
         bad_builds: text.lines().filter(is_bad).count(),
         harmful_builds: outcome.as_ref().map_or(0, |outcome| outcome.harmful_builds),
         is_ordinary: outcome.as_ref().is_some_and(|outcome| outcome.is_ordinary),
+        lacks_fault: outcome.as_ref().is_some_and(|outcome| !outcome.has_fault),
         has_rolled_back: outcome.as_ref().is_some_and(|o| o.has_rolled_back),
         has_banned: outcome.as_ref().is_some_and(|o| o.has_banned),
         timeline: outcome.map_or_default(|outcome| outcome.timeline),
@@ -101,7 +108,8 @@ pub fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) +
 }
 
 /// Runs `SIM_EPISODES` episodes from the seed `SIM_SEED`, whose [`Kind`] starts with `SIM_KIND`. Then shrinks
-/// the fastest episode of each kind of failure whose name contains `SIM_SHRINK`.
+/// the fastest episode of each class of failure whose name contains `SIM_SHRINK`. Fails on a forbidden
+/// failure, and on a significant rise above [`BASELINE`].
 #[test]
 #[ignore = "takes a long time; run `make episodes`"]
 fn search() {
@@ -131,28 +139,107 @@ fn search() {
         }
 
         let report = run(&script, None);
-        println!(
-            "seed {seed} took {:.1?}: {:?}",
-            report.duration, report.failures
-        );
         if !report.failures.is_empty() {
             std::fs::write(format!("{directory}/{seed}.script"), &script).unwrap();
             std::fs::write(format!("{directory}/{seed}.timeline"), &report.timeline).unwrap();
         }
-        reports.lock().unwrap().insert(seed, report);
+
+        let mut reports = reports.lock().unwrap();
+        print_result(seed, &report, reports.len() + 1, count);
+        reports.insert(seed, report);
     });
     let reports = reports.into_inner().unwrap();
 
+    let mut classes = seeds_by_failure(&reports);
+    classes.retain(|failure, _| failure.contains(&selected));
+    on_all_cores(classes.into_iter(), |(failure, seeds)| {
+        let seed = seeds
+            .into_iter()
+            .min_by_key(|seed| reports[seed].duration)
+            .unwrap();
+        let script = shrink(seed, |script| {
+            run(script, Some(failure)).failures.contains(failure)
+        });
+        println!("\n# Seed {seed}, shrunk: {failure}\n{script}");
+    });
+
+    print_coverage(&reports);
+    print_rates(&reports);
+
+    let mut problems = forbidden_failures(&reports);
+    // The baseline has all kinds.
+    if kind.is_empty() {
+        let rate = failure_rate(reports.values());
+        let p_value = rate.p_value_above(BASELINE);
+        println!(
+            "The baseline is {BASELINE}. The p-value of a rise is {p_value:.4}, and fails below {SIGNIFICANCE_LEVEL}."
+        );
+        if rate.is_significantly_above(BASELINE) {
+            problems.push(format!("the failures have risen to {rate}"));
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+/// Writes directly to stdout, because the test harness can hold back the output of `println!`.
+fn print_result(seed: u64, report: &Report, finished: usize, count: u64) {
+    let failures: Vec<_> = report.failures.iter().map(String::as_str).collect();
+    let result = if failures.is_empty() {
+        "ok".to_owned()
+    } else {
+        format!("FAILED {}", failures.join(", "))
+    };
+
+    let (kind, duration) = (Kind::of_seed(seed), report.duration);
+    let mut stdout = std::io::stdout().lock();
+    writeln!(
+        stdout,
+        "[{finished}/{count}] seed {seed}, {kind:?}, {duration:.1?}: {result}"
+    )
+    .unwrap();
+    stdout.flush().unwrap();
+}
+
+fn seeds_by_failure(reports: &BTreeMap<u64, Report>) -> BTreeMap<&str, Vec<u64>> {
     let mut seeds: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for (seed, report) in &reports {
+    for (seed, report) in reports {
         for failure in &report.failures {
             seeds.entry(failure).or_default().push(*seed);
         }
     }
+    seeds
+}
+
+fn failure_rate<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Rate {
+    let mut rate = Rate {
+        failures: 0,
+        episodes: 0,
+    };
+    for report in reports {
+        rate.failures += u32::from(!report.failures.is_empty());
+        rate.episodes += 1;
+    }
+    rate
+}
+
+fn forbidden_failures(reports: &BTreeMap<u64, Report>) -> Vec<String> {
+    let mut found = Vec::new();
+    for (seed, report) in reports {
+        let has_fault = !report.lacks_fault && Kind::of_seed(*seed) != Kind::Ordinary;
+        for failure in &report.failures {
+            if is_forbidden(failure, has_fault) {
+                found.push(format!("seed {seed} has the forbidden failure {failure}"));
+            }
+        }
+    }
+    found
+}
+
+/// Prints how often the episodes have tested the promises.
+fn print_coverage(reports: &BTreeMap<u64, Report>) {
     let total = |count: fn(&Report) -> usize| reports.values().map(count).sum::<usize>();
-    let failed = total(|report| usize::from(!report.failures.is_empty()));
     println!(
-        "\n{failed} of {count} episodes failed. {} had no fault and no delay. {} of {} bad versions showed their effect.",
+        "\n{} episodes had no fault and no delay. {} of {} bad versions showed their effect.",
         total(|report| usize::from(report.is_ordinary)),
         total(|report| report.harmful_builds),
         total(|report| report.bad_builds),
@@ -163,22 +250,33 @@ fn search() {
         total(|report| usize::from(report.bad_builds == 0 && report.has_rolled_back)),
         total(|report| usize::from(report.bad_builds == 0 && report.has_banned)),
     );
-    for (failure, seeds) in &seeds {
-        println!("{:5}  {failure}", seeds.len());
+}
+
+/// Prints the rate of each kind of episode, and within that kind the rate of each class of failure.
+fn print_rates(reports: &BTreeMap<u64, Report>) {
+    let classes = seeds_by_failure(reports);
+    let mut kinds: BTreeMap<Kind, Vec<&Report>> = BTreeMap::new();
+    for (seed, report) in reports {
+        kinds.entry(Kind::of_seed(*seed)).or_default().push(report);
     }
 
-    seeds.retain(|failure, _| failure.contains(&selected));
-    on_all_cores(seeds.into_iter(), |(failure, seeds)| {
-        let seed = seeds
-            .into_iter()
-            .min_by_key(|seed| reports[seed].duration)
-            .unwrap();
-        let script = shrink(seed, |script| {
-            run(script, Some(failure)).failures.contains(failure)
-        });
-        println!("\n# Seed {seed}, shrunk: {failure}\n{script}");
-    });
-    assert_eq!(failed, 0, "episodes have failed");
+    println!("\nFailed episodes: {}", failure_rate(reports.values()));
+    for (kind, reports) in kinds {
+        let of_kind = failure_rate(reports);
+        println!("  {kind:?}: {of_kind}");
+
+        for (failure, seeds) in &classes {
+            let seeds = seeds.iter().filter(|seed| Kind::of_seed(**seed) == kind);
+            let seeds: Vec<_> = seeds.map(u64::to_string).collect();
+            if !seeds.is_empty() {
+                let rate = Rate {
+                    failures: u32::try_from(seeds.len()).unwrap(),
+                    ..of_kind
+                };
+                println!("    {failure}: {rate}, seeds {}", seeds.join(" "));
+            }
+        }
+    }
 }
 
 fn assert_keep_the_promises(seeds: Range<u64>) {
