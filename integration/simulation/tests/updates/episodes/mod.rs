@@ -3,11 +3,11 @@
 mod gate;
 mod generator;
 mod plot;
+mod stored;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
-use std::ops::Range;
 use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -276,29 +276,6 @@ fn print_rates(reports: &BTreeMap<u64, Report>) {
                 println!("    {failure}: {rate}, seeds {}", seeds.join(" "));
             }
         }
-    }
-}
-
-fn assert_keep_the_promises(seeds: Range<u64>) {
-    on_all_cores(seeds, |seed| {
-        let failures = run(&episode(seed).current(), None).failures;
-        assert!(
-            failures.is_empty(),
-            "{failures:?}; run `make episodes EPISODES=1 SEED={seed}`"
-        );
-    });
-}
-
-#[test]
-fn a_short_episode_keeps_the_promises() {
-    assert_keep_the_promises(8..9);
-}
-
-mod edge_cases {
-    /// Takes about five minutes on two cores.
-    #[test]
-    fn a_fixed_set_keeps_the_promises() {
-        super::assert_keep_the_promises(500..532);
     }
 }
 
