@@ -10,9 +10,8 @@ use crate::commands::tests::smartup_invocations;
 use crate::commands::usage_tip::parse_command_line;
 
 /// The files and directories whose text no user sees.
-const SKIPPED: [&str; 7] = [
+const SKIPPED: [&str; 6] = [
     "docs_tests",
-    "findings",
     "integration",
     "node_modules",
     "target",
