@@ -111,4 +111,36 @@ mod tests {
         let hint = problems.0[0].hint.as_deref().unwrap();
         assert!(hint.contains("`updates.host.packages`"), "{hint}");
     }
+
+    #[test]
+    fn the_removed_keys_are_dropped_with_a_warning() {
+        let text = "
+vip: 10.0.0.10
+hosts: [{host: a, role: server}]
+updates:
+  anyTime: true
+  drain: {ignoreDaemonSets: false, force: true}
+  rollout: {download: {maxConcurrent: 5, outsideWindow: true}}
+  timeouts: {check: 9m, download: 1h}
+";
+        let cluster = ClusterSpec::parse_with_updates(text, |_| None, updates_rules()).unwrap();
+
+        insta::assert_snapshot!(cluster.warnings().join("\n"), @"
+        ignoring the removed key `updates.drain.ignoreDaemonSets`: DaemonSet pods always stay on the node, and never block a drain; delete the key from the file
+        ignoring the removed key `updates.rollout.download`: nodes download during a maintenance window, three at a time, or `maxUnavailable` at a time if that number is higher; delete the key from the file
+        ignoring the removed key `updates.timeouts.check`: the checks before an update always time out after 5 minutes; delete the key from the file
+        ");
+        let expected = json!({
+            "maintenanceWindows": [],
+            "drain": { "force": true },
+            "rollout": {},
+            "timeouts": { "download": "1h" },
+        });
+        assert_eq!(cluster.updates, Some(expected));
+    }
+
+    #[test]
+    fn a_removed_key_is_unknown_in_another_section() {
+        assert!(parse("updates: {anyTime: true, drain: {check: 9m}}").is_err());
+    }
 }

@@ -14,6 +14,7 @@ use super::host_spec::{
 use super::k3s_settings::{Roles, Scope};
 use super::keys::{Flatten, config_keys, mapping_schema, optional, read_mapping, required};
 use super::problem::{FileProblems, TextSpan};
+use super::removed_keys::RemovedKey;
 use super::snapshots::Snapshots;
 use super::table::{Located, ValueReader};
 use super::tree::{self, YamlNode};
@@ -191,6 +192,8 @@ pub struct ClusterSpec {
     /// The fields of the `UpdateManager` spec that the config sets. `None` if the config does not
     /// manage the operator.
     pub updates: Option<Value>,
+    /// The keys of an earlier version that the config still sets. [`Self::updates`] omits these keys.
+    pub removed_keys: Vec<&'static RemovedKey>,
     /// The file that contains the URL of the webhook for notifications. If `None`, the cluster keeps
     /// its URL.
     pub notify_url_file: Option<PathBuf>,
@@ -247,9 +250,14 @@ impl ClusterSpec {
         HostSpec::with_defaults(host, role, self.ssh.clone())
     }
 
-    /// Returns at most one warning about a number of servers that is valid but probably unintended:
-    /// a single API server with witnesses, or an even number of etcd members.
+    /// Returns the warnings about removed keys, and about a valid but unusual number of servers.
     pub fn warnings(&self) -> Vec<String> {
+        let removed = self.removed_keys.iter().map(|key| key.warning("updates"));
+        removed.chain(self.servers_warning()).collect()
+    }
+
+    /// Warns about a single API server with witnesses, or about an even number of etcd members.
+    fn servers_warning(&self) -> Option<String> {
         let servers = self.servers().count();
         let warning = if self.api_servers().count() == 1 && servers > 1 {
             "only one server runs the Kubernetes API, so the API is not highly available; add a \
@@ -266,9 +274,9 @@ impl ClusterSpec {
                 servers - 1
             )
         } else {
-            return Vec::new();
+            return None;
         };
-        vec![warning]
+        Some(warning)
     }
 }
 
@@ -314,11 +322,10 @@ fn read_root(
 ) -> Option<ClusterSpec> {
     let mut keys: ClusterKeys = read_mapping(reader, root, "the config", "`vip: 10.0.0.10`")?;
 
-    let (updates, notify_url_file) = keys
+    let updates = keys
         .updates
         .zip(rules)
-        .map(|(table, rules)| read_updates(reader, table.0, rules))
-        .unzip();
+        .map_or_default(|(table, rules)| read_updates(reader, table.0, rules));
     let level = keys.inherited.take_level(reader, Scope::Shared);
     let shared = SharedSettings {
         api: keys.api.address,
@@ -363,8 +370,9 @@ fn read_root(
         availability: keys.availability,
         snapshot_recipients: keys.snapshots.recipients,
         snapshot_schedule: keys.snapshots.schedule,
-        updates,
-        notify_url_file: notify_url_file.flatten(),
+        updates: updates.spec,
+        removed_keys: updates.removed,
+        notify_url_file: updates.url_file,
         manifests: keys.manifests,
         unicast: peers,
         ssh: shared.all.ssh,

@@ -18,6 +18,7 @@ mod keys;
 mod node_ip;
 mod problem;
 mod registries;
+mod removed_keys;
 mod snapshots;
 mod table;
 #[cfg(test)]
@@ -34,6 +35,7 @@ pub use host_spec::{HostSpec, SshSpec};
 pub use keys::Merge;
 pub use problem::{FileProblem, FileProblems};
 pub use registries::RegistriesConfig;
+pub use removed_keys::RemovedKey;
 pub use updates::UpdatesRules;
 
 /// The only supported value of `apiVersion`.

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use serde_json::{Map, Value, json};
 
 use super::problem::TextSpan;
+use super::removed_keys::RemovedKey;
 use super::table::{ValueReader, YamlTable, parse_flag};
 use super::tree::{YamlKey, YamlNode, YamlValue};
 use super::value::{ConfigValue, text_schema};
@@ -95,21 +96,31 @@ fn forbid_unknown_keys(schema: &mut Value) {
     }
 }
 
-/// Converts the mapping `updates` to an `UpdateManager` spec with only the fields that the config
-/// sets. `anyTime: true` becomes an empty list of maintenance windows. Also returns the value of
-/// `notify.urlFile`.
+/// The content of the mapping `updates` in cluster.yaml.
+#[derive(Default)]
+pub(super) struct UpdatesKeys {
+    /// An `UpdateManager` spec with only the fields that the config sets. `anyTime: true` becomes an
+    /// empty list of maintenance windows. `None` if the config has no such mapping.
+    pub spec: Option<Value>,
+    /// The value of `notify.urlFile`.
+    pub url_file: Option<PathBuf>,
+    pub removed: Vec<&'static RemovedKey>,
+}
+
 pub(super) fn read_updates(
     reader: &mut ValueReader<'_>,
     table: YamlTable,
     rules: &UpdatesRules,
-) -> (Value, Option<PathBuf>) {
+) -> UpdatesKeys {
     let at = table.at;
     let schema = rules.key_schema();
     let problems_before = reader.problems.len();
     let mut spec = Map::new();
     let mut url_file = None;
 
-    for (key, node) in table.into_entries() {
+    let mut entries = table.into_entries();
+    let removed = RemovedKey::drop_from_config(&mut entries);
+    for (key, node) in entries {
         let problems = reader.problems.len();
         let Some(mut value) = read_field(reader, &key, &node, &schema, "updates") else {
             continue;
@@ -151,7 +162,11 @@ pub(super) fn read_updates(
         );
     }
 
-    (Value::Object(spec), url_file)
+    UpdatesKeys {
+        spec: Some(Value::Object(spec)),
+        url_file,
+        removed,
+    }
 }
 
 /// Converts one entry of the YAML mapping at `path` to JSON. `schema` is the schema of the mapping.

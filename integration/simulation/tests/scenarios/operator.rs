@@ -168,6 +168,49 @@ async fn a_named_cluster_reports_a_changed_spec_and_then_previews_no_change() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_removed_keys_of_a_manifest_do_not_reach_the_api() {
+    let api = operator_api();
+    let waiter = Waiter {
+        machine: Machine::local(),
+        reporter: EventReporter::default(),
+        stop: CancellationToken::new(),
+        deadline: Instant::now() + Duration::from_secs(600),
+    };
+    let manager = json!({
+        "apiVersion": format!("{GROUP}/v1"), "kind": "UpdateManager",
+        "metadata": { "name": "default", "namespace": NAMESPACE },
+        "spec": {
+            "drain": { "ignoreDaemonSets": false, "force": true },
+            "rollout": { "download": { "maxConcurrent": 5 } },
+            "timeouts": { "check": "9m" },
+        },
+    });
+    let request = EnableRequest {
+        update_manager: Some(manager.to_string()),
+        ..named_request("never")
+    };
+
+    let preview = Box::pin(preview_updates(api.client(), &waiter, &request))
+        .await
+        .unwrap();
+    let enable = enable_updates(api.client(), None, &waiter, &request, false, true);
+    Box::pin(enable).await.unwrap();
+
+    for key in [
+        "drain.ignoreDaemonSets",
+        "rollout.download",
+        "timeouts.check",
+    ] {
+        assert_contains(&preview.warnings.join("\n"), &format!("`spec.{key}`"));
+    }
+    let path = format!("/apis/{GROUP}/v1/namespaces/{NAMESPACE}/updatemanagers/default");
+    let spec = &api.get(&path).unwrap()["spec"];
+    assert_eq!(spec["drain"], json!({ "force": true }));
+    assert_eq!(spec["rollout"], json!({}));
+    assert_eq!(spec["timeouts"], json!({}));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unsupported_kubernetes_version_is_refused_before_any_change() {
     let api = operator_api();
     api.put("/version", json!({ "gitVersion": "v1.29.15+k3s1" }));

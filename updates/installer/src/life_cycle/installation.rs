@@ -119,6 +119,8 @@ pub(super) struct Installation {
     pub options: ManifestOptions,
     /// The manifest of the `UpdateManager`, from the request or from the server.
     pub manager: Option<OperatorManifest>,
+    /// The warnings about the fields that were dropped from `manager`.
+    manager_warnings: Vec<String>,
     /// The windows that replace those of the `UpdateManager`, from the request or by default.
     pub windows: Option<Vec<MaintenanceWindow>>,
     /// The value of `pilotNodes` after the installation, or `None` if the field stays unset.
@@ -155,10 +157,13 @@ impl Installation {
         }
 
         let custom_manager = request.update_manager.as_deref();
-        let manager =
+        let mut manager =
             read_custom_manifest(objects.host, custom_manager, names::UPDATE_MANAGER_MANIFEST)?
                 .map(|text| OperatorManifest::parse(&text))
                 .transpose()?;
+        let mut manager_warnings = manager
+            .as_mut()
+            .map_or_default(OperatorManifest::drop_removed_keys);
 
         let desired = manager
             .as_ref()
@@ -172,6 +177,7 @@ impl Installation {
         let desired = if custom_manager.is_some() || current.is_none() {
             desired
         } else {
+            manager_warnings.clear();
             None
         };
 
@@ -225,6 +231,7 @@ impl Installation {
             manifest,
             options,
             manager,
+            manager_warnings,
             windows,
             pilot_nodes,
             notify_secret: notify_url.map(|url| secret_object(Some(url))),
@@ -394,6 +401,7 @@ pub(super) async fn compare_with_cluster(
         .filter(|kured| kured.conflicts(is_pilot))
         .map(|kured| kured.warning(is_pilot))
         .collect();
+    warnings.extend_from_slice(&installation.manager_warnings);
 
     // Only smartup's own operator reads the Secret.
     let is_own = applied.iter().any(|o| o.name == names::AGENT_DAEMON_SET);

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use config::file::RemovedKey;
 use config::json::{lenient, lenient_list, spec_of};
 use derive_more::Display;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
@@ -164,6 +165,17 @@ impl OperatorManifest {
             let annotations = object.value.metadata.annotations.get_or_insert_default();
             annotations.insert(CUSTOM_ANNOTATION.into(), "true".into());
         }
+    }
+
+    /// Deletes the fields that an `UpdateManager` no longer has, and returns a warning for each.
+    pub(super) fn drop_removed_keys(&mut self) -> Vec<String> {
+        self.0
+            .iter_mut()
+            .filter(|object| object.is_kind(names::GROUP, "UpdateManager"))
+            .filter_map(|manager| manager.value.data.get_mut("spec"))
+            .flat_map(RemovedKey::drop_from_spec)
+            .map(|key| format!("UpdateManager manifest: {}", key.warning("spec")))
+            .collect()
     }
 
     /// Returns the objects in the order in which to apply them. Namespaces and CRDs come first,
