@@ -166,4 +166,12 @@ mod tests {
             (StatusCode::SERVICE_UNAVAILABLE, StatusCode::OK)
         );
     }
+
+    #[tokio::test]
+    async fn the_public_names_of_the_metrics() {
+        let heartbeat = Heartbeat::new(metrics_registry(), "0.1.0");
+        let (_, text) = heartbeat.respond("/metrics", Instant::now());
+        let names = integration_formats::metric_names(&text);
+        integration_formats::check_names("metrics-pods", names);
+    }
 }

@@ -1,6 +1,7 @@
 //! Tests that check that the documentation matches the code.
 
 mod printed_commands;
+mod public_names;
 mod reference;
 
 use std::fs;

@@ -220,3 +220,19 @@ fn status_patch(object: &NodeUpdate, status: &NodeUpdateStatus) -> Result<Value>
     let after = serde_json::to_value(status).context("cannot serialize the NodeUpdate status")?;
     Ok(json!({ "status": diff_patch(&before, &after).unwrap_or_else(|| json!({})) }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_public_names_of_the_metrics() {
+        let mut registry = updates_runtime::health_server::metrics_registry();
+        ReportMetrics::register(&mut registry);
+
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        let names = integration_formats::metric_names(&text);
+        integration_formats::check_names("metrics-agent", names);
+    }
+}

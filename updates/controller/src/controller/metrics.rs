@@ -19,34 +19,34 @@ use updates_runtime::health_server::time_metric;
 use super::executor::NodeDecisions;
 use super::observed::ObservedCluster;
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StageLabel {
     stage: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StatusLabel {
     kind: &'static str,
     status: String,
     reason: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct NodeLabel {
     node: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PhaseLabel {
     phase: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct EventLabel {
     event: &'static str,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct SuspectLabel {
     node: String,
     versions: String,
@@ -380,5 +380,58 @@ mod tests {
 
         metrics.unfixed_nodes.set(0);
         assert!(reports_zero());
+    }
+
+    fn add_sample<L: Clone + Default + Eq + std::hash::Hash, M>(family: &Family<L, M>) {
+        drop(family.get_or_create(&L::default()));
+    }
+
+    #[test]
+    fn the_public_names_of_the_metrics() {
+        let mut registry = updates_runtime::health_server::metrics_registry();
+        // A metric without a sample has no line, so this pattern must name each new field.
+        let ControllerMetrics {
+            is_leader: _leader,
+            passes: _passes,
+            writes: _writes,
+            failures: _failures,
+            oldest_fix: _oldest_fix,
+            stages,
+            node_status,
+            reboots,
+            phases,
+            updates,
+            bans,
+            suspects,
+            certificates,
+            snapshots_overdue,
+            unfixed_nodes,
+            unchecked_nodes,
+            webhook_failing,
+            failed_nodes,
+        } = ControllerMetrics::new(&mut registry);
+
+        add_sample(&stages);
+        add_sample(&node_status);
+        add_sample(&reboots);
+        add_sample(&phases);
+        add_sample(&updates);
+        add_sample(&suspects);
+        add_sample(&certificates);
+        for gauge in [
+            bans,
+            snapshots_overdue,
+            unfixed_nodes,
+            unchecked_nodes,
+            webhook_failing,
+            failed_nodes,
+        ] {
+            gauge.set(0);
+        }
+
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        let names = integration_formats::metric_names(&text);
+        integration_formats::check_names("metrics-controller", names);
     }
 }
