@@ -5,6 +5,8 @@ mod age_recipient;
 mod check;
 mod cluster_name;
 pub mod file;
+#[cfg(test)]
+mod format_tests;
 mod host_options;
 mod join_credentials;
 pub mod json;

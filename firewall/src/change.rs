@@ -110,3 +110,15 @@ pub(crate) struct ZoneFiles {
     pub current: Option<FileState>,
     pub backup: Option<FileState>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stored_journal_entry_loads_whole() {
+        for (sample, data) in integration_formats::journal_data("firewall") {
+            sample.assert_part_whole(&data, &FirewallChange::from_data(&data).unwrap());
+        }
+    }
+}

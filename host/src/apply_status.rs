@@ -90,4 +90,15 @@ mod tests {
         );
         assert!(parse_status(BTreeMap::new()).is_err());
     }
+
+    #[test]
+    fn each_stored_status_loads_whole() {
+        for sample in integration_formats::samples("apply-status") {
+            let map: ConfigMap = serde_json::from_value(sample.json()).unwrap();
+            assert_eq!(map.metadata.name.as_deref(), Some(NAME));
+
+            let loaded = parse_status(map.data.unwrap()).unwrap();
+            sample.assert_part_whole(&sample.json()["data"], &loaded);
+        }
+    }
 }

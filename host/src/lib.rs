@@ -12,6 +12,8 @@ pub mod disruption;
 pub mod doctor;
 pub mod drill;
 mod error_log;
+#[cfg(test)]
+mod format_tests;
 mod health;
 pub mod job;
 mod lock;

@@ -1,6 +1,8 @@
 //! Saves and lists the etcd snapshots on this host, and uploads them to the backup targets.
 
 mod backup;
+#[cfg(test)]
+mod format_tests;
 mod report;
 pub(crate) mod schedule;
 mod sealed_archive;

@@ -8,6 +8,8 @@ mod config;
 mod config_plan;
 mod etcd;
 mod fixed_paths;
+#[cfg(test)]
+mod format_tests;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod host_ports;

@@ -204,6 +204,9 @@ fn has_taint(node: &Node, taint: &Taint) -> bool {
 }
 
 #[cfg(test)]
+mod format_tests;
+
+#[cfg(test)]
 mod tests {
     use kubernetes_fake_api::FakeApi;
 

@@ -181,3 +181,18 @@ fn diffs_hide_passwords() {
         "{shown}"
     );
 }
+
+#[tokio::test]
+async fn each_stored_inventory_loads_whole() {
+    for sample in integration_formats::samples("manifest-inventory") {
+        let (api, map) = (FakeApi::default(), sample.json());
+        let stored = map["data"]["objects"].as_str().unwrap().parse().unwrap();
+        api.put(
+            "/api/v1/namespaces/kube-system/configmaps/smartup-manifests",
+            map,
+        );
+
+        let loaded = Inventory::read(&api.client()).await.unwrap();
+        sample.assert_part_whole(&stored, &loaded.objects);
+    }
+}

@@ -451,4 +451,23 @@ mod tests {
             assert_eq!(result.is_ok(), is_imported, "{result:?}");
         }
     }
+
+    #[test]
+    fn each_stored_journal_entry_loads_whole() {
+        for (sample, data) in integration_formats::journal_data(JOURNAL_COMPONENT) {
+            let loaded: ImportRecord = serde_json::from_value(data.clone()).unwrap();
+            loaded.image.parse::<ImageReference>().unwrap();
+            sample.assert_part_whole(&data, &loaded);
+        }
+    }
+
+    #[test]
+    fn each_stored_agent_version_names_its_archive() {
+        for sample in integration_formats::samples("agent-version") {
+            let root = sample.on_host("/var/lib/smartup/updates/agent-version.json");
+            let k3s = K3sHost::at(root.path());
+            let expected = archive_path(&k3s, sample.json().as_str().unwrap());
+            assert_eq!(archive_in_use(&k3s).unwrap(), Some(expected));
+        }
+    }
 }

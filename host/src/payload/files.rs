@@ -12,6 +12,20 @@ use super::{MAX_DIFF_INPUT, env};
 /// The time limit for looking up a user or a group, which can involve a directory service.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
+fn index_path() -> PathBuf {
+    Path::new(Host::STATE).join("files.json")
+}
+
+/// Returns the delivered paths, or `None` if the host has no index.
+fn read_index(machine: &Machine) -> Result<Option<Vec<PathBuf>>> {
+    machine
+        .fs
+        .read_optional(index_path())?
+        .map(|file| serde_json::from_slice(&file.content))
+        .transpose()
+        .context(format!("cannot parse {}", index_path().display()))
+}
+
 /// Returns the steps that write `files` and restore the files that are no longer listed.
 ///
 /// An index lists the delivered paths. The index is updated between the two phases, so that an
@@ -21,10 +35,8 @@ pub(super) async fn plan(
     installation: &Installation,
     files: &[HostFile],
 ) -> Result<StepPlan> {
-    let index = Path::new(Host::STATE).join("files.json");
-    let delivered: Vec<PathBuf> = match machine.fs.read_optional(&index)? {
-        Some(file) => serde_json::from_slice(&file.content)
-            .context(format!("cannot parse {}", index.display()))?,
+    let delivered = match read_index(machine)? {
+        Some(paths) => paths,
         None if files.is_empty() => return Ok(StepPlan::default()),
         None => Vec::new(),
     };
@@ -41,7 +53,7 @@ pub(super) async fn plan(
     }
 
     let text = serde_json::to_string(&listed).context("cannot serialize the list of files")?;
-    let index_step = FileStep::new(index, text + "\n");
+    let index_step = FileStep::new(index_path(), text + "\n");
     plan.push(index_step.with_mode(0o600).with_hidden_diff());
 
     for file in files {
@@ -200,5 +212,13 @@ mod tests {
         assert_eq!(user("54321").await.unwrap(), 54321);
         let error = user("no-such-user").await.unwrap_err();
         assert_eq!(error.kind, system::ErrorKind::Invalid);
+    }
+
+    #[test]
+    fn each_stored_index_loads_whole() {
+        for sample in integration_formats::samples("files") {
+            let root = sample.on_host("/var/lib/smartup/files.json");
+            sample.assert_whole(&read_index(&Machine::at(root.path())).unwrap());
+        }
     }
 }

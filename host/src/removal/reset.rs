@@ -172,6 +172,14 @@ fn removal_marker() -> PathBuf {
     Path::new(Host::STATE).join("removal.json")
 }
 
+/// Returns the tokens in the [`removal_marker`], or `None` if the host has no marker.
+fn read_removal_marker(fs: &system::FileSystem) -> Result<Option<BTreeSet<String>>> {
+    fs.read_optional(removal_marker())?
+        .map(|marker| serde_json::from_slice(&marker.content))
+        .transpose()
+        .context(format!("cannot parse {}", removal_marker().display()))
+}
+
 /// Records that this host is no longer a member. Every later reset completes the removal, also
 /// after an interruption.
 pub(crate) fn record_removal(k3s: &K3sHost, host: &Host) -> Result<()> {
@@ -288,7 +296,7 @@ pub(crate) async fn undo_changes(
     host.fs.remove_tree(Host::BIN_DIR)?;
     host.fs.remove_file(pending_tokens_path())?;
 
-    let Some(marker) = host.fs.read_optional(removal_marker())? else {
+    let Some(tokens) = read_removal_marker(&host.fs)? else {
         let deletes_k3s = k3s::owns_data(host);
         let mut undone = undo_and_restore_k3s(k3s, host, packages).await?;
         if deletes_k3s {
@@ -296,9 +304,6 @@ pub(crate) async fn undo_changes(
         }
         return Ok(undone);
     };
-
-    let tokens: BTreeSet<String> = serde_json::from_slice(&marker.content)
-        .context(format!("cannot parse {}", removal_marker().display()))?;
 
     k3s::stop_all_units(k3s, host).await?;
     let mut undone = undo_journal(k3s, host, undo_options(packages, None)).await?;
@@ -518,5 +523,25 @@ mod tests {
         let all = describe_reverts(records.iter(), true);
         assert_eq!(all.len(), 2);
         assert!(all[0].contains("keepalived"), "{all:?}");
+    }
+
+    #[test]
+    fn each_stored_removal_marker_loads_whole() {
+        for sample in integration_formats::samples("removal") {
+            let root = sample.on_host("/var/lib/smartup/removal.json");
+            sample
+                .assert_whole(&read_removal_marker(&system::FileSystem::at(root.path())).unwrap());
+        }
+    }
+
+    #[test]
+    fn each_stored_journal_has_only_known_components() {
+        for sample in integration_formats::samples("journal") {
+            for entry in sample.json_lines() {
+                if let Some(component) = entry["component"].as_str() {
+                    assert!(COMPONENTS.contains(&component), "{component} in {sample:?}");
+                }
+            }
+        }
     }
 }

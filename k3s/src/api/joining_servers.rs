@@ -152,6 +152,9 @@ fn watch_admissions(client: Client) -> impl Stream<Item = Admissions> {
 }
 
 #[cfg(test)]
+mod format_tests;
+
+#[cfg(test)]
 mod tests {
     use kubernetes_fake_api::FakeApi;
     use serde_json::json;

@@ -2,6 +2,8 @@
 
 pub(crate) mod audit_log;
 pub(crate) mod checkpoint;
+#[cfg(test)]
+mod format_tests;
 pub(crate) mod journal;
 pub(crate) mod undo_timer;
 pub(crate) mod undone_change;

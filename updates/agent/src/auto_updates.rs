@@ -357,4 +357,12 @@ mod tests {
         unattended-upgrades, ignoring its policy (blacklist: nvidia-)
         ");
     }
+
+    #[test]
+    fn each_stored_journal_entry_loads_whole() {
+        for (sample, data) in integration_formats::journal_data("automatic updates") {
+            let loaded: HeldRecord = serde_json::from_value(data.clone()).unwrap();
+            sample.assert_part_whole(&data, &loaded);
+        }
+    }
 }

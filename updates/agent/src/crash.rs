@@ -90,4 +90,13 @@ mod tests {
         assert_eq!(record_run(&host, true), None);
         assert!(record_run(&booted(root.path(), 2), true).is_some());
     }
+
+    #[test]
+    fn each_stored_run_loads_whole() {
+        for sample in integration_formats::samples("last-run") {
+            let root = sample.on_host("/var/lib/smartup/updates/last-run.json");
+            let state_dir = StateDir::of(&Machine::at(root.path()));
+            sample.assert_whole(&state_dir.read_or_quarantine::<LastRun>(FILE).unwrap());
+        }
+    }
 }

@@ -33,3 +33,18 @@ fn newest_snapshot_time(host: &Machine) -> Option<Timestamp> {
         .ok()?;
     Timestamp::from_second(recorded.as_second()).ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_time_of_the_newest_backup_loads() {
+        for sample in integration_formats::samples("backup-newest") {
+            let root = sample.on_host("/run/smartup-snapshot.newest");
+            let loaded = newest_snapshot_time(&Machine::at(root.path())).unwrap();
+            let stored: Timestamp = sample.text().parse().unwrap();
+            assert_eq!(loaded.as_second(), stored.as_second());
+        }
+    }
+}

@@ -264,4 +264,6 @@ impl StateDir {
 }
 
 #[cfg(test)]
+mod format_tests;
+#[cfg(test)]
 mod tests;

@@ -8,6 +8,8 @@ mod builds;
 mod dates;
 mod drain;
 pub mod edit;
+#[cfg(test)]
+mod format_tests;
 mod health_result;
 mod maintenance_window;
 mod merge_patch;

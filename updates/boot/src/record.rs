@@ -177,3 +177,16 @@ pub fn state(machine: &Machine) -> Result<State> {
         _ => State::Protected,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stored_record_loads_whole() {
+        for sample in integration_formats::samples("boot-state") {
+            let root = sample.on_host("/var/lib/smartup/boot/state.json");
+            sample.assert_whole(&Record::load(&Machine::at(root.path())).unwrap());
+        }
+    }
+}

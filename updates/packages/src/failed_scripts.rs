@@ -68,3 +68,16 @@ pub(crate) async fn still_installed(
     }
     Ok(builds)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stored_record_loads_whole() {
+        for sample in integration_formats::samples("failed-scripts") {
+            let root = sample.on_host("/var/lib/smartup/package-rollback/failed-scripts.json");
+            sample.assert_whole(&read(&Machine::at(root.path())).unwrap());
+        }
+    }
+}

@@ -105,3 +105,18 @@ async fn a_failed_upgrade_keeps_the_baseline_only_if_the_host_changed() {
         assert_eq!(api.get(BASELINE).is_some(), is_kept);
     }
 }
+
+#[tokio::test]
+async fn each_stored_baseline_loads_whole() {
+    for sample in integration_formats::samples("upgrade-baseline") {
+        let (api, map) = (cluster(), sample.json());
+        let name = map["metadata"]["name"].as_str().unwrap();
+        let path = format!("/api/v1/namespaces/kube-system/configmaps/{name}");
+        api.put(&path, map.clone());
+
+        let node = name.strip_prefix("smartup-upgrade-").unwrap();
+        let loaded = new_run(&api).await.stored_baseline(node).unwrap();
+        let stored = map["data"]["baseline"].as_str().unwrap().parse().unwrap();
+        sample.assert_part_whole(&stored, &loaded);
+    }
+}

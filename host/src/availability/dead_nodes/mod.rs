@@ -292,3 +292,21 @@ fn addresses_of(nodes: &Nodes, names: &BTreeSet<String>) -> Vec<IpAddr> {
         .flat_map(|node| k3s::node_addresses(node))
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stored_report_loads_whole() {
+        for sample in integration_formats::samples("silent-nodes") {
+            let map: ConfigMap = serde_json::from_value(sample.json()).unwrap();
+            assert_eq!(map.name_any(), REPORTS);
+
+            for text in map.data.unwrap().into_values() {
+                let loaded: Report = serde_json::from_str(&text).unwrap();
+                sample.assert_part_whole(&text.parse().unwrap(), &loaded);
+            }
+        }
+    }
+}

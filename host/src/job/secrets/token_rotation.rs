@@ -324,3 +324,16 @@ impl Job for FinishRotation {
         context.k3s.fs.remove_file(pending_tokens_path())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stored_rotation_loads_whole() {
+        for sample in integration_formats::samples("token-rotation") {
+            let root = sample.on_host("/var/lib/smartup/token-rotation");
+            sample.assert_whole(&PendingTokens::load(&K3sHost::at(root.path())).unwrap());
+        }
+    }
+}

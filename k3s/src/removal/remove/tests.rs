@@ -443,3 +443,10 @@ fn finds_only_the_pod_processes_of_k3s() {
     found.sort_unstable();
     assert_eq!(found, [10, 11, 12, 13]);
 }
+
+#[test]
+fn each_stored_journal_entry_loads_whole() {
+    for (sample, data) in integration_formats::journal_data("k3s") {
+        sample.assert_part_whole(&data, &SetupRecord::parse(&data).unwrap());
+    }
+}

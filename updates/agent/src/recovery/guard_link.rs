@@ -365,4 +365,22 @@ mod tests {
         assert!(machine.fs.entries(WANTS_DIRECTORY).unwrap().is_empty());
         assert!(!machine.fs.exists(UNIT_FILE).unwrap() && !is_armed(&machine));
     }
+
+    #[test]
+    fn the_stored_orders_load_whole() {
+        for sample in integration_formats::samples("guard") {
+            let root = sample.on_host("/var/lib/smartup/updates/guard.json");
+            let state_dir = StateDir::of(&Machine::at(root.path()));
+            sample.assert_whole(&GuardOrders::read(&state_dir).unwrap());
+        }
+    }
+
+    #[test]
+    fn each_stored_contact_loads_whole() {
+        for sample in integration_formats::samples("contact") {
+            let root = sample.on_host("/run/smartup/contact.json");
+            let state_dir = StateDir::of(&Machine::at(root.path()));
+            sample.assert_whole(&Contact::read(&state_dir).unwrap());
+        }
+    }
 }

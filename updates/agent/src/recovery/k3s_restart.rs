@@ -232,4 +232,13 @@ mod tests {
             assert_eq!(has_pod_routes(&host), Some(expected));
         }
     }
+
+    #[test]
+    fn each_stored_restart_loads_whole() {
+        for sample in integration_formats::samples("k3s-restart") {
+            let root = sample.on_host("/run/smartup/k3s-restart.json");
+            let state_dir = StateDir::of(&Machine::at(root.path()));
+            sample.assert_whole(&state_dir.read_volatile::<Restart>(RESTART_FILE).unwrap());
+        }
+    }
 }

@@ -185,3 +185,29 @@ pub(crate) async fn select(
     );
     updates_boot::arm(machine, kernel, timeout, &extend).await
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stored_api_failure_loads_whole() {
+        for sample in integration_formats::samples("trial-boot-api-failed") {
+            let root = sample.on_host("/var/lib/smartup/updates/trial-boot-api-failed.json");
+            sample.assert_whole(&has_api_failed(&Machine::at(root.path())).unwrap());
+        }
+    }
+
+    #[test]
+    fn each_stored_postponement_loads_whole() {
+        for sample in integration_formats::samples("trial-boot-postponed") {
+            let root = sample.on_host("/run/smartup/trial-boot-postponed.json");
+            let state_dir = StateDir::of(&Machine::at(root.path()));
+            sample.assert_whole(
+                &state_dir
+                    .read_volatile::<String>(POSTPONEMENT_FILE)
+                    .unwrap(),
+            );
+        }
+    }
+}

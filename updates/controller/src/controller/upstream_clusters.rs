@@ -259,4 +259,16 @@ users: [{name: a, user: {token: t}}]";
                 .is_none()
         );
     }
+
+    #[test]
+    fn each_stored_status_loads_whole() {
+        for sample in integration_formats::samples("rollout-status") {
+            let map: ConfigMap = serde_json::from_value(sample.json()).unwrap();
+            let text = &map.data.as_ref().unwrap()[STATUS_KEY];
+            let stored: serde_json::Value = text.parse().unwrap();
+
+            let written_at = stored["at"].as_str().unwrap().parse().unwrap();
+            sample.assert_part_whole(&stored["cluster"], &parse_status(&map, written_at).unwrap());
+        }
+    }
 }

@@ -313,3 +313,16 @@ pub(super) fn describe_kept(kept: &BTreeSet<PackageId>) -> Option<String> {
 pub(super) fn shorten(message: &str) -> String {
     message.chars().take(MAX_MESSAGE).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_records_load_whole() {
+        for sample in integration_formats::samples("rollback-records") {
+            let root = sample.on_host("/var/lib/smartup/package-rollback/records.json");
+            sample.assert_whole(&Records::read(&Machine::at(root.path())).unwrap());
+        }
+    }
+}
