@@ -1,7 +1,7 @@
 //! Loads the files and the objects of earlier releases.
 
 use integration_formats::samples;
-use k3s_fake_api::FakeApi;
+use kubernetes_fake_api::FakeApi;
 use system::Machine;
 
 use crate::Membership;
