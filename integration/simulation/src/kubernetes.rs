@@ -1,4 +1,4 @@
-//! The Kubernetes API: the object store of `k3s_fake_api`, evictions, and the user's workloads.
+//! The Kubernetes API: the object store of `kubernetes_fake_api`, evictions, and the user's workloads.
 
 use kubernetes_fake_api::{ApiRequest, status};
 use serde_json::{Value, json};

@@ -13,6 +13,7 @@ mod format_tests;
 mod health_result;
 mod maintenance_window;
 mod merge_patch;
+pub mod migration;
 pub mod names;
 mod node_request;
 mod notice;

@@ -1,4 +1,6 @@
-//! JSON schemas for built-in Kubernetes types.
+//! JSON schemas for built-in Kubernetes types, and adjustments of the generated CRDs.
+
+pub(crate) mod fields;
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,

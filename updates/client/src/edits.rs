@@ -2,10 +2,10 @@
 
 use config::MAX_NODES_IN_HINT;
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 use system::{Error, Result};
 use updates_api::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_labels};
-use updates_api::names::INSTANCE;
+use updates_api::names::{INSTANCE, NAMESPACE};
 
 use super::objects::UpdateObjects;
 
@@ -30,6 +30,7 @@ pub async fn patch_manager(
             apply_edits(&before, edits, Timestamp::now()).map_err(|e| refusal_error(&e))?;
 
         if let Some(patch) = &edited.patch {
+            ensure_operator_obeys(&before, patch)?;
             let patched = objects.patch(&objects.managers, INSTANCE, patch).await?;
             if patched.is_none() {
                 continue;
@@ -43,6 +44,26 @@ pub async fn patch_manager(
         "cannot update the UpdateManager: {MAX_ATTEMPTS} attempts conflicted with concurrent changes"
     ))
     .hint("run the same command again"))
+}
+
+/// Refuses a `patch` that stores a ban or a suspension in an annotation, which the operator of format 1 ignores.
+fn ensure_operator_obeys(manager: &Value, patch: &Value) -> Result<()> {
+    // The CRD of format 1 gives this field a default, and every later CRD prunes the field.
+    let is_format_1 = !manager["spec"]["timeouts"]["check"].is_null();
+    let annotations = patch["metadata"]["annotations"].as_object();
+    let restricts = annotations.is_some_and(|all| all.values().any(|value| !value.is_null()));
+    if !is_format_1 || !restricts {
+        return Ok(());
+    }
+
+    Err(Error::refused(
+        "the operator or its CRDs are of an earlier release, which ignores the bans and suspensions of this binary",
+    )
+    .hint(format!(
+        "upgrade the operator and its CRDs, or use the smartup binary that has installed the operator. To \
+         stop updates now, run `kubectl -n {NAMESPACE} patch updatemanager {INSTANCE} --type=merge -p \
+         '{{\"spec\":{{\"suspend\":true,\"suspension\":{{\"abort\":true}}}}}}'`"
+    )))
 }
 
 /// Applies `edit` to the labels of the named nodes. Validates all names before changing any node.
@@ -116,6 +137,25 @@ pub(super) fn no_such_node(name: &str, known: &[&str]) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_ban_or_stop_is_stored_where_the_operator_ignores_it() {
+        let ban = ManagerEdit::Ban("unlisted=1".parse().unwrap());
+        let approval = ManagerEdit::Approve("unlisted=1".parse().unwrap());
+        for sample in integration_formats::samples("update-manager") {
+            let manager = sample.json();
+            let is_accepted = |edit: &ManagerEdit| {
+                let edits = std::slice::from_ref(edit);
+                let edited = apply_edits(&manager, edits, Timestamp::UNIX_EPOCH).unwrap();
+                ensure_operator_obeys(&manager, &edited.patch.unwrap()).is_ok()
+            };
+
+            for edit in [&ban, &ManagerEdit::SuspendAndAbort] {
+                assert_eq!(is_accepted(edit), sample.format > 1, "{sample:?}");
+            }
+            assert!(is_accepted(&approval), "{sample:?}");
+        }
+    }
 
     #[test]
     fn the_hint_suggests_the_most_similar_node() {

@@ -1,6 +1,7 @@
 //! The `UpdateManager` and the `NodeUpdate` objects as the API server stores them. An invalid part
 //! affects only the commands and the nodes that need that part.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use config::json::metadata_of;
@@ -10,8 +11,8 @@ use kube::core::DeserializeGuard;
 use serde::Deserialize;
 use serde_json::Value;
 use system::{Error, Result};
-use updates_api::StoredSpec;
 use updates_api::api::{BlockedUpdate, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+use updates_api::{StoredSpec, migration};
 
 /// The cluster's `UpdateManager`, whose spec or status can be invalid.
 #[derive(Debug)]
@@ -26,7 +27,13 @@ pub struct StoredManager {
 
 impl StoredManager {
     pub(super) fn parse(json: Value) -> Self {
-        let status = Option::deserialize(&json["status"]).map_err(|e| {
+        // The operator can be of an earlier release.
+        let mut status = Cow::Borrowed(&json["status"]);
+        if let Some(mut patch) = migration::manager_status_patch(&status) {
+            status.to_mut()["diagnosis"] = patch["diagnosis"].take();
+        }
+
+        let status = Option::deserialize(status.as_ref()).map_err(|e| {
             Error::failed("cannot parse the status of the UpdateManager")
                 .because(e)
                 .hint(

@@ -95,12 +95,6 @@ impl<'a> EarlierDrains<'a> {
         self
     }
 
-    /// Returns the health of the resources before the last drain.
-    fn resource_health(&self) -> &ResourceHealth {
-        static NONE: ResourceHealth = ResourceHealth::new();
-        self.measurement.map_or(&NONE, |entry| &entry.health)
-    }
-
     /// Returns the highest number of ready pods that a drain has recorded for `workload`.
     pub(crate) fn recorded_pods(&self, workload: &Workload) -> Option<usize> {
         self.recorded
@@ -236,7 +230,7 @@ impl RecoveryCheck<'_> {
             return None;
         }
 
-        Some(match found.recovered_from(earlier.resource_health()) {
+        Some(match found.recovered_since(earlier.measurement) {
             Ok(_) => ResourceState::Recovered,
             Err(message) => ResourceState::Recovering(message),
         })
@@ -249,7 +243,7 @@ impl RecoveryCheck<'_> {
     pub async fn measure(self, earlier: &EarlierDrains<'_>) -> Result<ResourceHealth, String> {
         Resources::query(self.client, self.spec)
             .await
-            .recovered_from(earlier.resource_health())
+            .recovered_since(earlier.measurement)
     }
 
     /// Returns `before` with the waits that the end of `transaction` leaves for later drains.
@@ -271,7 +265,8 @@ impl RecoveryCheck<'_> {
             after.resources = Some(DisruptedResources {
                 transaction: transaction.id.clone(),
                 at: last.map_or(Time(self.now), |last| last.at.clone()),
-                health: earlier.resource_health().clone(),
+                health: last.map_or_default(|last| last.health.clone()),
+                faults: last.and_then(|last| last.faults.clone()),
                 wait: Some(self.continued(None, &message)),
             });
         }
@@ -315,7 +310,7 @@ impl RecoveryCheck<'_> {
             && let Some(wait) = entry.wait.take()
         {
             let found = Resources::query(self.client, self.spec).await;
-            let message = found.recovered_from(&entry.health).err();
+            let message = found.recovered_since(Some(entry)).err();
             entry.wait = message.map(|message| self.continued(Some(wait), &message));
         }
         after

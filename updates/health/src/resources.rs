@@ -5,8 +5,8 @@ mod tests;
 
 use kube::Client;
 use kube::api::{DynamicObject, ListParams};
-use updates_api::ResourceHealth;
 use updates_api::api::{ResourceCheck, UpdateManagerSpec};
+use updates_api::{DisruptedResources, ResourceHealth};
 
 use crate::longhorn::{self, Replicas};
 use crate::pages::{describe_list_error, object_check, visit_objects};
@@ -66,10 +66,21 @@ impl Resources {
     /// # Errors
     /// Returns a description of the objects that are rebuilding, unknown, or less healthy than `before`.
     pub fn recovered_from(self, before: &ResourceHealth) -> Result<ResourceHealth, String> {
+        self.recovered(|name| before.get(name).copied().unwrap_or(0))
+    }
+
+    /// Like [`Self::recovered_from`], for the measurement before the `last` drain, if any.
+    pub(crate) fn recovered_since(
+        self,
+        last: Option<&DisruptedResources>,
+    ) -> Result<ResourceHealth, String> {
+        self.recovered(|name| last.map_or(0, |last| last.health_of(name)))
+    }
+
+    fn recovered(self, required: impl Fn(&str) -> usize) -> Result<ResourceHealth, String> {
         let (mut health, mut waits) = (ResourceHealth::new(), Vec::new());
         for (name, finding) in self.0 {
-            let required = before.get(&name).copied().unwrap_or(0);
-            match finding.health(required) {
+            match finding.health(required(&name)) {
                 Ok(0) => {}
                 Ok(count) => health.extend([(name, count)]),
                 Err(detail) => waits.push(format!("{name}: {detail}")),

@@ -86,11 +86,28 @@ pub struct DisruptedResources {
     pub at: Time,
     /// Number of healthy replicas of each attached volume, and 1 for each other healthy object. A key has
     /// the form `CHECK/NAMESPACE/NAME`.
+    #[serde(default)]
     pub health: ResourceHealth,
+    /// Objects that were unhealthy, if an earlier release has taken the measurement. Such a release did not
+    /// record `health`, and all other objects count as completely healthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<String>")]
+    pub faults: Option<Vec<String>>,
     /// Wait for the recovery. Unset during the update, and after the recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "RecoveryWait")]
     pub wait: Option<RecoveryWait>,
+}
+
+impl DisruptedResources {
+    /// Returns the health that the object `name` must regain. [`usize::MAX`] stands for all replicas.
+    pub fn health_of(&self, name: &str) -> usize {
+        match &self.faults {
+            Some(faults) if faults.iter().any(|fault| fault == name) => 0,
+            Some(_) => usize::MAX,
+            None => self.health.get(name).copied().unwrap_or(0),
+        }
+    }
 }
 
 /// See [`DisruptedResources::health`].

@@ -80,5 +80,7 @@ use crate::schema;
 
 /// Returns the CRDs that the operator manifest includes.
 pub fn crds() -> [CustomResourceDefinition; 2] {
-    [UpdateManager::crd(), NodeUpdate::crd()].map(schema::without_unsigned_formats)
+    [UpdateManager::crd(), NodeUpdate::crd()]
+        .map(schema::without_unsigned_formats)
+        .map(schema::fields::with_legacy_fields)
 }

@@ -108,6 +108,8 @@ words! {
         InvalidSpec,
         /// The operator cannot read its stored state.
         UnreadableState,
+        /// The CRDs do not match the operator.
+        OutdatedCrds,
         /// The update waits for the next maintenance window.
         WindowClosed,
         /// The update is still within its delay.
@@ -199,6 +201,9 @@ impl Reason {
             Self::UnreadableState => {
                 "Install the version of the operator that has written the state.".into()
             }
+            Self::OutdatedCrds => "With Helm, run `helm show crds CHART | kubectl apply --server-side \
+                --force-conflicts -f -` for the installed chart. Otherwise, run `smartup enable-updates`."
+                .into(),
             Self::WindowClosed => "To update now, run `smartup updates run --all`.".into(),
             Self::WaitingForStageDelay => {
                 "To install a package now, run `smartup updates run --all --package NAME`.".into()

@@ -18,7 +18,8 @@ use updates_api::api::{
     StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates_api::{
-    NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, Restrictions, StoredSpec, names,
+    NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, Restrictions, StoredSpec,
+    migration, names,
 };
 
 use super::maintenance_conditions::MaintenanceConditions;
@@ -199,7 +200,7 @@ pub(super) fn node_views(clock: Clock) -> impl FnMut(&PartialNode) -> NodeView {
 pub(super) struct StoredUpdate {
     metadata: ObjectMeta,
     #[serde(deserialize_with = "keep_error")]
-    spec: Result<NodeUpdateSpec, String>,
+    spec: Result<NodeUpdateSpec, UnusableSpec>,
     /// `None` if the status is missing or invalid. The state of the node is then unknown.
     #[serde(default, deserialize_with = "lenient")]
     status: Option<NodeUpdateStatus>,
@@ -217,9 +218,9 @@ impl StoredUpdate {
 }
 
 impl TryFrom<StoredUpdate> for NodeUpdate {
-    type Error = String;
+    type Error = UnusableSpec;
 
-    fn try_from(stored: StoredUpdate) -> Result<Self, String> {
+    fn try_from(stored: StoredUpdate) -> Result<Self, UnusableSpec> {
         Ok(Self {
             metadata: stored.metadata,
             spec: stored.spec?,
@@ -228,15 +229,25 @@ impl TryFrom<StoredUpdate> for NodeUpdate {
     }
 }
 
-fn keep_error<'de, D: serde::Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Result<NodeUpdateSpec, String>, D::Error> {
-    let spec = serde_json::Value::deserialize(deserializer)?;
-    Ok(serde_json::from_value(spec).map_err(|e| e.to_string()))
+/// The reason why no decision may use the spec of a `NodeUpdate`.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum UnusableSpec {
+    Unreadable(String),
+    /// An earlier release has written the spec. The merge patch converts the spec.
+    Outdated(serde_json::Value),
 }
 
-/// A cached `NodeUpdate`, or the reason why its spec is unreadable.
-pub(super) type CachedUpdate = Result<Arc<NodeUpdate>, String>;
+fn keep_error<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Result<NodeUpdateSpec, UnusableSpec>, D::Error> {
+    let spec = serde_json::Value::deserialize(deserializer)?;
+    if let Some(patch) = migration::node_update_spec_patch(&spec) {
+        return Ok(Err(UnusableSpec::Outdated(patch)));
+    }
+    Ok(serde_json::from_value(spec).map_err(|e| UnusableSpec::Unreadable(e.to_string())))
+}
+
+pub(super) type CachedUpdate = Result<Arc<NodeUpdate>, UnusableSpec>;
 
 /// Returns a function that reduces a `NodeUpdate` to the fields that the controller uses. The
 /// function also converts the times of the host to the controller's clock, and replaces the publication
@@ -311,6 +322,8 @@ pub(super) struct ManagerView {
     pub(super) status: UpdateManagerStatus,
     /// The name of a field of the status that this version cannot read, with the reason.
     pub(super) unreadable: Option<(String, String)>,
+    /// The merge patch that converts the status, if an earlier release has written the status.
+    pub(super) migration: Option<serde_json::Value>,
 }
 
 impl ManagerView {
@@ -346,6 +359,7 @@ impl ManagerView {
                 .cloned(),
             status,
             unreadable,
+            migration: object_field(object, "status").and_then(migration::manager_status_patch),
         }
     }
 }

@@ -79,6 +79,7 @@ impl Drained {
             transaction: update.id,
             at: Time(drained.now),
             health: health.unwrap(),
+            faults: None,
             wait: None,
         });
 

@@ -209,3 +209,22 @@ async fn only_a_missing_crd_means_that_longhorn_is_not_installed() {
         assert_eq!(findings(&api, &[]).await, expected);
     }
 }
+
+#[tokio::test]
+async fn a_measurement_of_format_1_requires_all_objects_except_its_faults() {
+    let api = FakeApi::default();
+    for name in ["old", "new"] {
+        let path = format!("/apis/example.com/v1/namespaces/ns/databases/{name}");
+        api.put(&path, json!({ "healthy": false }));
+    }
+    let check = json!({ "name": "db", "apiVersion": "example.com/v1", "resource": "databases", "expression": "object.healthy" });
+    let spec = serde_json::from_value(json!({ "healthChecks": { "resources": [check] } })).unwrap();
+    let stored = json!({ "transaction": "0123456789abcdef", "at": "2027-01-01T00:00:00Z", "faults": ["db/ns/old"] });
+    let last: DisruptedResources = serde_json::from_value(stored).unwrap();
+
+    let found = Resources::query(&api.client(), &spec).await;
+    assert_eq!(
+        found.recovered_since(Some(&last)).unwrap_err(),
+        "db/ns/new: the health check expression is false"
+    );
+}

@@ -102,18 +102,16 @@ fn the_controller_has_minimal_permissions() {
     let descriptions = roles(&documents)
         .filter(|d| d["metadata"]["name"] == "smartup-controller")
         .map(|role| {
-            let resource_name = role["rules"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|r| r["resourceNames"][0].as_str());
+            let names = role["rules"].as_array().unwrap().iter().map(|rule| {
+                let names = rule["resourceNames"].as_array()?.iter();
+                Some(names.map(|name| name.as_str().unwrap()).collect::<Vec<_>>())
+            });
             let lines = rules(role)
                 .into_iter()
-                .zip(resource_name)
-                .map(|(rule, resource_name)| {
-                    resource_name.map_or(rule.clone(), |resource_name| {
-                        format!("{rule} ({resource_name} only)")
-                    })
+                .zip(names)
+                .map(|(rule, names)| match names {
+                    Some(names) => format!("{rule} ({} only)", names.join(",")),
+                    None => rule,
                 });
             let namespace = role["metadata"]["namespace"]
                 .as_str()
@@ -127,12 +125,13 @@ fn the_controller_has_minimal_permissions() {
           nodeupdates: get,list,watch,create,patch
           leases: get,list,watch,create,update,delete
           events: create
-          secrets: get (smartup-notify only)
+          secrets: get (smartup-notify,smartup-upstream-clusters only)
           configmaps: patch (smartup-rollout-status only)
           networkpolicies: create,patch,delete (smartup-probes only)
         everywhere:
           nodes: get,list,watch,patch
           nodes/status: patch
+          customresourcedefinitions: get (updatemanagers.maintenance.virtuozzo.io,nodeupdates.maintenance.virtuozzo.io only)
           customresourcedefinitions: get (volumes.longhorn.io only)
           engines,replicas,volumes: list
           settings: get (node-drain-policy only)

@@ -1,9 +1,9 @@
 //! Creates the cluster on which a script starts.
 
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use serde_json::json;
+use serde_json::{Value, json};
 use updates_api::names::{CLUSTER_NAME_ANNOTATION, NAMESPACE};
 
 use crate::updates::calendar::{MINUTE, START, Windows};
@@ -26,12 +26,20 @@ pub(super) fn new_cluster(hosts: &[HostId]) -> World {
 /// Creates the objects that the operator needs. The settings are the defaults, apart from a weekly
 /// window.
 pub(super) fn enable_updates(state: &mut State) {
+    static CRDS: LazyLock<Value> = LazyLock::new(|| json!(updates_api::api::crds()));
+
     let objects = &mut state.cluster_mut().objects;
     let ports = json!([{ "name": "https", "port": API_PORT }]);
     objects.put(
         "/api/v1/namespaces/default/endpoints/kubernetes",
         json!({ "subsets": [{ "ports": ports }] }),
     );
+
+    for crd in CRDS.as_array().unwrap() {
+        let name = crd["metadata"]["name"].as_str().unwrap();
+        let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
+        objects.store(&path, crd.clone());
+    }
 
     let url = BASE64_STANDARD.encode("https://chat.example/hook");
     let secret = format!("/api/v1/namespaces/{NAMESPACE}/secrets/smartup-notify");

@@ -1,5 +1,6 @@
 //! The leader's watches and reconcile loop.
 
+mod stored_format;
 mod unreadable;
 mod writes;
 
@@ -23,6 +24,7 @@ use updates_api::{UpdateSlot, names};
 use updates_runtime::health_server::Heartbeat;
 use updates_runtime::{ClusterClients, PodContext, slot_leases};
 
+use self::stored_format::{CrdCheck, Migration};
 use self::unreadable::Unreadable;
 use super::alert_silences::SilenceKeeper;
 use super::channel_watch::ChannelWatch;
@@ -31,7 +33,8 @@ use super::k3s_rollout::{KnownChannels, RolloutPlan, plan_rollout};
 use super::metrics::ControllerMetrics;
 use super::notices::cluster_notices;
 use super::observed::{
-    CachedUpdate, ManagerView, NodeView, ObservedCluster, PartialNode, StoredUpdate, node_updates,
+    CachedUpdate, ManagerView, NodeView, ObservedCluster, PartialNode, StoredUpdate, UnusableSpec,
+    node_updates,
 };
 use super::other_tools::OtherTools;
 use super::pacing::{NodeStep, Pace, PassSummary};
@@ -59,6 +62,14 @@ pub(super) struct LeadingController {
     pod: PodContext,
     metrics: ControllerMetrics,
     heartbeat: Arc<Heartbeat>,
+}
+
+/// The parts of the stored state that a snapshot of the cluster lacks. Nothing may be decided from a snapshot with
+/// a gap.
+#[derive(Debug, Default)]
+pub(super) struct Gaps {
+    unreadable: Option<Unreadable>,
+    migrations: Vec<Migration>,
 }
 
 /// Plans the upgrade of all nodes to the target k3s version. Returns `None` if the rollout stays
@@ -163,6 +174,7 @@ impl LeadingController {
         let mut throttle = StatusThrottle::default();
         let mut publisher = RolloutStatusPublisher::default();
         let mut kured = KuredBlocker::default();
+        let mut crds = CrdCheck::default();
 
         loop {
             tokio::select! {
@@ -182,7 +194,7 @@ impl LeadingController {
                 cluster,
                 lease,
                 executor,
-                (&mut channels, &mut publisher),
+                (&mut channels, &mut publisher, &mut crds),
                 &mut throttle,
                 &mut kured,
             );
@@ -201,17 +213,30 @@ impl LeadingController {
 
     /// Returns the cluster state from the watch caches, without upgrade Plans and upstream
     /// clusters. Returns `None` until all watches have listed their objects.
-    ///
-    /// If the second value is set, the state is incomplete, and nothing may be decided from it.
-    pub(super) fn watched_cluster(&self) -> Option<(ObservedCluster, Option<Unreadable>)> {
+    pub(super) fn watched_cluster(&self) -> Option<(ObservedCluster, Gaps)> {
         let manager = self.managers.current_objects()?.remove(names::INSTANCE);
-        let mut unreadable = manager.as_deref().and_then(Unreadable::in_status);
+        let mut gaps = Gaps::default();
+        if let Some(manager) = &manager {
+            gaps.unreadable = Unreadable::in_status(manager);
+            let migration = manager.migration.clone();
+            gaps.migrations
+                .extend(migration.map(Migration::ManagerStatus));
+        }
 
         let mut updates = BTreeMap::new();
         for (name, cached) in self.updates.current_objects()? {
             match cached.as_ref() {
                 Ok(update) => drop(updates.insert(name, Arc::clone(update))),
-                Err(error) => unreadable = unreadable.or(Some(Unreadable::of_node(&name, error))),
+                Err(UnusableSpec::Unreadable(error)) => {
+                    gaps.unreadable
+                        .get_or_insert_with(|| Unreadable::of_node(&name, error));
+                }
+                Err(UnusableSpec::Outdated(patch)) => {
+                    gaps.migrations.push(Migration::NodeUpdateSpec {
+                        node: name,
+                        patch: patch.clone(),
+                    });
+                }
             }
         }
 
@@ -222,7 +247,7 @@ impl LeadingController {
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
         })?;
-        Some((cluster, unreadable))
+        Some((cluster, gaps))
     }
 
     /// Returns the watched cluster state, including the upgrade Plans and the reports of upstream
@@ -231,8 +256,8 @@ impl LeadingController {
         &self,
         plans: Option<&mut PlanWatch>,
         upstream: &mut UpstreamClusters,
-    ) -> Option<(ObservedCluster, Option<Unreadable>)> {
-        let (cluster, unreadable) = self.watched_cluster()?;
+    ) -> Option<(ObservedCluster, Gaps)> {
+        let (cluster, gaps) = self.watched_cluster()?;
         let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
         let ca_bundle = spec.and_then(|spec| spec.ca_bundle.as_ref());
         let plans = plans.map_or_else(BTreeMap::new, |plans| plans.current(ca_bundle));
@@ -244,26 +269,55 @@ impl LeadingController {
             cluster_reports,
             ..cluster
         };
-        Some((cluster, unreadable))
+        Some((cluster, gaps))
+    }
+
+    /// Converts the objects of an earlier release. Returns the reason to stop all updates, if any.
+    async fn close_gaps(
+        &self,
+        gaps: Gaps,
+        crds: &mut CrdCheck,
+        lease: &ClusterLease,
+    ) -> Result<Option<Unreadable>> {
+        // With outdated CRDs, a migration would delete the old fields, and could not store the new fields.
+        let outdated = crds.run(&self.client).await;
+        let outdated = outdated.map_err(|e| kubernetes::api_failure("cannot read the CRDs", &e))?;
+        let stop = outdated.or(gaps.unreadable);
+        if stop.is_some() || gaps.migrations.is_empty() {
+            return Ok(stop);
+        }
+
+        lease.ensure_held().await?;
+        stored_format::migrate(&self.client, &gaps.migrations, || self.heartbeat.beat())
+            .await
+            .map_err(|e| kubernetes::api_failure("cannot convert the stored state", &e))
     }
 
     /// Runs one reconcile pass, which decides the next step of each node, executes the steps and
     /// writes the changed objects. Returns the delays before the next pass.
     async fn reconcile_once(
         &self,
-        observed: Option<(ObservedCluster, Option<Unreadable>)>,
+        observed: Option<(ObservedCluster, Gaps)>,
         lease: &ClusterLease,
         executor: &mut Executor,
-        (channels, publisher): (&mut ChannelWatch, &mut RolloutStatusPublisher),
+        (channels, publisher, crds): (
+            &mut ChannelWatch,
+            &mut RolloutStatusPublisher,
+            &mut CrdCheck,
+        ),
         throttle: &mut StatusThrottle,
         kured: &mut KuredBlocker,
     ) -> Result<Pace> {
-        let Some(((cluster, unreadable), slots)) = observed.zip(self.slots.current_objects())
-        else {
+        let Some(((cluster, gaps), slots)) = observed.zip(self.slots.current_objects()) else {
             return Ok(Pace::STARTING);
         };
-        if let Some(state) = unreadable {
+        let must_migrate = !gaps.migrations.is_empty();
+        if let Some(state) = self.close_gaps(gaps, crds, lease).await? {
             return self.halt(&cluster, &state, lease, executor, throttle).await;
+        }
+        if must_migrate {
+            // The watches deliver the converted objects.
+            return Ok(Pace::STARTING);
         }
 
         // kured is blocked before the first step of an update, which checks its lock before the cordon.

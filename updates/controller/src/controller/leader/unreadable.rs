@@ -1,4 +1,5 @@
-//! Stops all updates while the stored state is unreadable, as after a downgrade of the operator.
+//! Stops all updates while the stored state is unreadable, as after a downgrade of the operator, or while the
+//! CRDs cannot store that state.
 //!
 //! The unreadable part can contain a ban or a running update. The controller therefore decides nothing, and
 //! leaves that part unchanged for the version that can read it.
@@ -20,36 +21,49 @@ use crate::controller::pacing::Pace;
 use crate::controller::reconcile::StatusWrite;
 use crate::controller::status_throttle::StatusThrottle;
 
-const REASON: Reason = Reason::UnreadableState;
-
-/// A part of the stored state that this version cannot read.
+/// A part of the stored state that this version cannot read or cannot store.
 #[derive(Debug)]
 pub(in crate::controller) struct Unreadable {
-    message: String,
+    pub(super) reason: Reason,
+    pub(super) message: String,
     /// The sentence with the command that deletes the part.
-    discard: String,
+    discard: Option<String>,
 }
 
 impl Unreadable {
     pub(super) fn in_status(manager: &ManagerView) -> Option<Self> {
         let (field, error) = manager.unreadable.as_ref()?;
-        Some(Self {
+        Some(Self::of_status_field(field, error))
+    }
+
+    pub(super) fn of_status_field(field: &str, error: &str) -> Self {
+        Self {
+            reason: Reason::UnreadableState,
             message: format!("cannot read status.{field} of the UpdateManager: {error}"),
-            discard: format!(
+            discard: Some(format!(
                 "To discard the field instead, with any automatic bans in it, run `kubectl -n {NAMESPACE} \
                  patch updatemanager {INSTANCE} --subresource=status --type=merge -p \
                  '{{\"status\":{{\"{field}\":null}}}}'`."
-            ),
-        })
+            )),
+        }
     }
 
     pub(super) fn of_node(node: &str, error: &str) -> Self {
         Self {
+            reason: Reason::UnreadableState,
             message: format!("cannot read the spec of NodeUpdate {node}: {error}"),
-            discard: format!(
+            discard: Some(format!(
                 "To discard the record of the node's updates instead, check the host, and run `kubectl -n \
                  {NAMESPACE} delete nodeupdate {node}`."
-            ),
+            )),
+        }
+    }
+
+    pub(super) fn of_crds(message: String) -> Self {
+        Self {
+            reason: Reason::OutdatedCrds,
+            message,
+            discard: None,
         }
     }
 
@@ -61,12 +75,12 @@ impl Unreadable {
         now: Timestamp,
     ) -> UpdateManagerStatus {
         let (before, generation) = (&manager.status, manager.generation);
-        let message = Cause::new(REASON, &self.message).message;
+        let message = Cause::new(self.reason.clone(), &self.message).message;
 
         let condition = make_condition(
             &before.conditions,
             (UPDATES_ALLOWED, false),
-            ("UnreadableState", message.clone()),
+            (self.reason.as_str(), message.clone()),
             generation,
             now,
         );
@@ -76,14 +90,17 @@ impl Unreadable {
             .iter()
             .flat_map(|overview| &overview.findings);
         let since = findings
-            .find(|finding| finding.reason == Some(REASON))
+            .find(|finding| finding.reason.as_ref() == Some(&self.reason))
             .map(|finding| finding.since.clone());
         let finding = Finding {
-            reason: Some(REASON),
+            reason: Some(self.reason.clone()),
             nodes: Vec::new(),
             more_nodes: 0,
             message,
-            remedy: format!("{} {}", REASON.remedy(""), self.discard),
+            remedy: match &self.discard {
+                Some(discard) => format!("{} {discard}", self.reason.remedy("")),
+                None => self.reason.remedy(""),
+            },
             since: since.or(whole_seconds(now)).unwrap_or(Time(now)),
             needs_action: true,
             lasts_until_attempt: false,
@@ -96,7 +113,7 @@ impl Unreadable {
             overview: Some(Overview {
                 verdict: format!(
                     "{name}: The patch status is unknown, and all updates have stopped. Action is needed: {}.",
-                    REASON.clause()
+                    self.reason.clause()
                 ),
                 cluster: name,
                 due_fixes: 0,
@@ -162,7 +179,7 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
-    use crate::controller::observed::node_updates;
+    use crate::controller::observed::{UnusableSpec, node_updates};
     use crate::controller::status_patch::StatusPatch;
 
     #[test]
@@ -220,6 +237,9 @@ mod tests {
         let stored = from_value(json!({ "metadata": { "name": "h1" }, "spec": spec })).unwrap();
 
         let error = node_updates(system::Clock::default())(&stored).unwrap_err();
-        assert!(error.contains("Newer"), "{error}");
+        assert!(
+            matches!(&error, UnusableSpec::Unreadable(error) if error.contains("Newer")),
+            "{error:?}"
+        );
     }
 }

@@ -53,6 +53,7 @@ fn cluster(nodes: &[&str]) -> ObservedCluster {
         cluster_name: None,
         status: UpdateManagerStatus::default(),
         unreadable: None,
+        migration: None,
     };
     ObservedCluster {
         manager: Some(Arc::new(manager)),

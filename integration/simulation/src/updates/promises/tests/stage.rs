@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k3s_fake_api::apply_merge_patch;
+use kubernetes_fake_api::apply_merge_patch;
 use serde_json::{Value, json};
 
 use crate::HostId;

@@ -232,6 +232,7 @@ impl NodeTransition<'_> {
                 transaction: transaction.id.clone(),
                 at: Time(self.clock.now()),
                 health,
+                faults: None,
                 wait: None,
             });
         }
