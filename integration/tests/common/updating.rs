@@ -118,6 +118,13 @@ pub struct Admin<'a> {
 }
 
 impl<'a> Admin<'a> {
+    /// Stores the administrator's kubeconfig on the control host.
+    pub fn connect(control: Control<'a>) -> Result<Self> {
+        let flags = ["--merge", "--kubeconfig", KUBECONFIG, "--use"];
+        control.run("kubeconfig", &flags)?.checked()?;
+        Ok(Self { control })
+    }
+
     /// Enables smart updates without delays, and runs idle pods on all nodes.
     pub fn enable(control: Control<'a>) -> Result<Self> {
         Self::enable_with_workload(control, WORKLOAD)
@@ -133,13 +140,7 @@ impl<'a> Admin<'a> {
                 &["--yes", "--any-time", "--timeout", "5m"],
             )?
             .checked()?;
-        control
-            .run(
-                "kubeconfig",
-                &["--merge", "--kubeconfig", KUBECONFIG, "--use"],
-            )?
-            .checked()?;
-        let admin = Self { control };
+        let admin = Self::connect(control)?;
         admin.spec(&json!({
             "stageDelays": { "fast": 0, "slow": 0, "stable": 0 },
             "healthChecks": { "watchTime": "0m" },

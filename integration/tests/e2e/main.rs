@@ -17,6 +17,7 @@ mod dnf;
 mod doctor;
 mod drains;
 mod drill;
+mod earlier_releases;
 mod firewall;
 mod fix_lookup;
 mod full_update;

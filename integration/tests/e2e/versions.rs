@@ -1,5 +1,5 @@
-//! Upgrades and downgrades smartup itself. The newer release is a patched copy of the binary under
-//! test, so both builds have the same code.
+//! Tests the version checks of an upgrade and a downgrade of smartup. The newer release is a patched copy of
+//! the binary under test. `earlier_releases` upgrades from the real binaries of earlier formats.
 
 use anyhow::{Result, ensure};
 use integration::{Host, Outcome};
