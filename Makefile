@@ -8,7 +8,7 @@ export RUST_LIB_BACKTRACE = 0
 # Unit tests connect to their own servers on this machine.
 TEST_NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 
-.PHONY: all help test lint lint-fuzz faults episodes replay core smoke e2e e2e-list e2e-setup vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all help test planner simulation long lint lint-fuzz faults episodes replay core smoke e2e e2e-list e2e-setup vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -28,14 +28,35 @@ help:
 
 # `make core` runs the unit tests of the excluded crates.
 WITHOUT_LAB = --workspace --exclude integration --exclude integration-k3s
-# By default, the update simulation skips its edge cases, the fault sweeps use a tenth of their samples, and the property
-# tests have a fixed seed. CI sets FULL=1.
+QUICK = SIM_QUICK=1 PROPTEST_RNG_SEED=1
+# Runs a test command, and fails if its filter selects no test.
+require_tests = $(1) | awk '{ print; fflush() } /^running 0 tests/ { none = 1 } END { if (none) print "error: no test matches"; exit none }'
+# By default, the update simulation runs only its basic scenarios, the fault sweeps use a tenth of their samples, and the
+# property tests have a fixed seed. CI sets FULL=1, which adds the scenarios about safety and the stored episodes.
 ## Test: Run the unit tests and both simulations (needs no root and no lab)
 test: export NO_PROXY := $(TEST_NO_PROXY)
 test:
-	$(if $(FULL),cargo test $(WITHOUT_LAB),SIM_QUICK=1 PROPTEST_RNG_SEED=1 cargo test $(WITHOUT_LAB) -- --skip edge_cases::)
-	@$(if $(FULL),,echo "Not run: 'make test FULL=1' (the edge cases of updates, and larger samples)")
-	@echo "Not run: 'make lint' (formatting and linters), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
+	$(if $(FULL),,$(QUICK) )cargo test $(WITHOUT_LAB) -- --skip edge_cases::$(if $(FULL),, --skip safety:: --skip stored::full::)
+	@$(if $(FULL),,echo "Not run: 'make test FULL=1' (the scenarios about safety, and larger samples)")
+	@echo "Not run: 'make long' (the edge cases of updates), 'make lint' (formatting and linters), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
+
+# A change of the planner recompiles only these crates. Incremental compilation would slow down the first `make test`.
+INCREMENTAL = $(foreach crate,updates-planner updates-controller integration-simulation,--config profile.dev.package.$(crate).incremental=true)
+# SCENARIOS="bad-kernel search" selects the scenarios whose names contain these words. SEEDS="7 8" selects random episodes.
+# Without `-p smartup`, the dependencies would have fewer features, and Cargo would compile them again.
+## Test: Run the named SCENARIOS and SEEDS of the update simulation, and the planner's unit tests
+planner:
+	$(if $(SCENARIOS),$(call require_tests,cargo test $(INCREMENTAL) --test updates -- $(subst -,_,$(SCENARIOS))))
+	$(if $(SEEDS),SIM_SEEDS='$(SEEDS)' cargo test $(INCREMENTAL) --test updates -- --ignored --nocapture --exact episodes::named_seeds)
+	$(QUICK) cargo test $(INCREMENTAL) -p smartup -p updates-planner --lib -- --quiet
+
+# FILTER=WORD selects the tests whose names contain WORD.
+## Test: Run the whole update simulation in an optimized build
+simulation:
+	$(call require_tests,cargo test --profile simulation -p integration-simulation --test updates -- $(FILTER))
+
+## Test: Run the checks that are too slow for CI: the whole update simulation, and the macOS client
+long: simulation macos
 
 ## Check: Check the formatting, the features and the layout, and run ShellCheck and clippy
 lint:
@@ -63,7 +84,7 @@ faults:
 ## Test: Run random episodes of simulated updates, and shrink their failures (EPISODES=100)
 episodes:
 	SIM_EPISODES=$(or $(EPISODES),100) SIM_SEED=$(or $(SEED),0) SIM_SHRINK='$(SHRINK)' SIM_KIND='$(KIND)' \
-		cargo test --profile episodes -p integration-simulation --test updates -- --ignored --nocapture --exact episodes::search
+		cargo test --profile simulation -p integration-simulation --test updates -- --ignored --nocapture --exact episodes::search
 
 CORE_TREES = debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
 # Without `-p smartup`, the dependencies would have fewer features, and Cargo would compile them again.
@@ -96,6 +117,7 @@ e2e-list: $(TOOLS)/cargo-nextest
 e2e-setup: root lab
 	integration/scripts/setup e2e
 	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
+	integration/scripts/build-earlier-releases
 	integration/scripts/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 
 # FILTER=WORD selects the tests whose names contain WORD.
@@ -160,7 +182,7 @@ bench: root lab all
 ## Measure: Replay the real updates of a year in the simulation (YEAR=2026)
 replay:
 	SIM_YEAR=$(or $(YEAR),2026) SIM_DISTRO=$(or $(DISTRO),debian) SIM_WINDOWS=$(or $(WINDOWS),weekly) SIM_BAD_UPDATES=$(BAD_UPDATES) \
-		cargo test --profile episodes -p integration-simulation --test updates -- --ignored --nocapture --exact years::replay
+		cargo test --profile simulation -p integration-simulation --test updates -- --ignored --nocapture --exact years::replay
 
 # ARGS="--seed 7 --minutes 60 --faults power,cut" passes flags to the test.
 ## Measure: Inject random faults into a cluster (as root)

@@ -18,6 +18,7 @@ jobs:
         arguments:
           - advisories
           - lint-fuzz
+          - long
           - faults FILTER=apply
           - faults FILTER=--skip=apply
           - vm
@@ -32,7 +33,9 @@ jobs:
           # The runner has no lab cache, so these tests use today's packages of Debian testing.
           - e2e PROFILE=e2e FILTER=newest SMARTUP_LAB_K3S=v1.36.5+k3s1
     steps:
+      # The e2e tests build the commits of the earlier formats.
       - uses: actions/checkout@v5
+        with: {fetch-depth: 0}
       - uses: ./.github/actions/make
         with: {arguments: "${{ matrix.arguments }}"}
       - if: ${{ !cancelled() }}
@@ -50,7 +53,8 @@ jobs:
       # Each run starts with seeds that no earlier run has used.
       - uses: ./.github/actions/make
         with: {arguments: "episodes EPISODES=2000 SEED=${{ github.run_number }}000000"}
-      - if: ${{ failure() }}
+      # A passing run also has failed episodes.
+      - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v5
         with:
           name: episodes

@@ -47,7 +47,8 @@ fn the_stop_holds_in_a_good_update() {
     sweep(setup, 6, 7);
 }
 
-mod edge_cases {
+/// `make test` runs this module only with `FULL=1`.
+mod safety {
     #[test]
     fn the_stop_holds_in_a_bad_kernel() {
         let setup = "cluster servers=1 agents=1

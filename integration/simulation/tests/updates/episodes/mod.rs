@@ -181,6 +181,23 @@ fn search() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
+/// Runs the episodes whose seeds `SIM_SEEDS` lists, and prints their scripts and timelines. Fails on any violation.
+#[test]
+#[ignore = "needs SIM_SEEDS; run `make planner SEEDS=N`"]
+fn named_seeds() {
+    let seeds = std::env::var("SIM_SEEDS").unwrap();
+    let failures = Mutex::new(BTreeMap::new());
+    on_all_cores(seeds.split_whitespace(), |seed| {
+        let script = episode(seed.parse().unwrap()).current();
+        let report = run(&script, None);
+        println!("# Seed {seed}\n{script}\n{}", report.timeline);
+        if !report.failures.is_empty() {
+            failures.lock().unwrap().insert(seed, report.failures);
+        }
+    });
+    assert_eq!(failures.into_inner().unwrap(), BTreeMap::new());
+}
+
 /// Writes directly to stdout, because the test harness can hold back the output of `println!`.
 fn print_result(seed: u64, report: &Report, finished: usize, count: u64) {
     let failures: Vec<_> = report.failures.iter().map(String::as_str).collect();

@@ -22,16 +22,16 @@ fn check(name: &str, expected: &[Condition]) {
 macro_rules! episodes {
     (
         basic: [$($name:ident,)*],
-        edge_cases: [$($edge_case:ident,)*],
+        full: [$($full:ident,)*],
         known_failures: [$($failure:ident: [$($condition:ident),+],)*],
     ) => {
         $(#[test] fn $name() { check(stringify!($name), &[]); })*
 
         /// `make test` runs this module only with `FULL=1`.
-        mod edge_cases {
+        mod full {
             use super::{Condition, check};
 
-            $(#[test] fn $edge_case() { check(stringify!($edge_case), &[]); })*
+            $(#[test] fn $full() { check(stringify!($full), &[]); })*
             $(#[test] fn $failure() { check(stringify!($failure), &[$(Condition::$condition),+]); })*
         }
 
@@ -42,7 +42,7 @@ macro_rules! episodes {
                 .map(|entry| entry.unwrap().path())
                 .map(|file| file.file_stem().unwrap().to_string_lossy().replace('-', "_"))
                 .collect();
-            let tested = [$(stringify!($name),)* $(stringify!($edge_case),)* $(stringify!($failure),)*];
+            let tested = [$(stringify!($name),)* $(stringify!($full),)* $(stringify!($failure),)*];
             assert_eq!(found, tested.map(str::to_owned).into());
         }
     };
@@ -50,13 +50,13 @@ macro_rules! episodes {
 
 episodes! {
     basic: [seed_8,],
-    edge_cases: [
+    full: [
         seed_500, seed_501, seed_502, seed_503, seed_504, seed_505, seed_506, seed_507,
         seed_508, seed_509, seed_510, seed_511, seed_512, seed_513, seed_514, seed_515,
         seed_516, seed_517, seed_518, seed_519, seed_520, seed_521, seed_522, seed_523,
         seed_524, seed_525, seed_526, seed_527, seed_528, seed_529, seed_530, seed_531,
     ],
-    // smartup breaks these conditions. After a fix, move the episode to `edge_cases`.
+    // smartup breaks these conditions. After a fix, move the episode to `full`.
     known_failures: [
         seed_700002: [NodeAfterRepair, FixAfterRepair, AlarmAfterRepair],
         seed_700003: [UnreportedFix],
