@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use system::{Error, Result};
 use updates_api::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_labels};
+use updates_api::migration::has_crd_of_format_1;
 use updates_api::names::{INSTANCE, NAMESPACE};
 
 use super::objects::UpdateObjects;
@@ -48,11 +49,9 @@ pub async fn patch_manager(
 
 /// Refuses a `patch` that stores a ban or a suspension in an annotation, which the operator of format 1 ignores.
 fn ensure_operator_obeys(manager: &Value, patch: &Value) -> Result<()> {
-    // The CRD of format 1 gives this field a default, and every later CRD prunes the field.
-    let is_format_1 = !manager["spec"]["timeouts"]["check"].is_null();
     let annotations = patch["metadata"]["annotations"].as_object();
     let restricts = annotations.is_some_and(|all| all.values().any(|value| !value.is_null()));
-    if !is_format_1 || !restricts {
+    if !restricts || !has_crd_of_format_1(&manager["spec"]) {
         return Ok(());
     }
 

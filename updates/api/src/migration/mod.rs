@@ -1,7 +1,7 @@
 //! Converts the resources that earlier releases have stored.
 //!
 //! The API server prunes the fields that a CRD lacks, even when it reads an object. The CRDs therefore keep
-//! the [`LEGACY_FIELDS`], and the leading controller replaces them before it decides anything.
+//! the fields of format 1, and the leading controller replaces them before it decides anything.
 //!
 //! No object states its format. Each rule matches only what format 2 never stores, so a converted object needs
 //! no second patch.
@@ -12,10 +12,17 @@ mod tests;
 use serde_json::{Map, Value, json};
 
 use crate::api::{Change, FollowUp, PeriodResult, Phase, Reason, Symptom};
-pub use crate::schema::fields::{LEGACY_FIELDS, missing_fields};
+pub use crate::schema::fields::{is_legacy_field, missing_fields};
 
 /// The value of `retry.dueDigest` for an update without packages: the SHA-256 digest of no data.
 const DIGEST_OF_REBOOT: &str = "e3b0c44298fc1c14";
+
+/// Returns true if the API server has returned the `UpdateManager` with this `spec` under the CRD of format 1. The
+/// operator of that format ignores the annotations for bans and suspensions.
+pub fn has_crd_of_format_1(spec: &Value) -> bool {
+    // That CRD gives the field a default, and every later CRD prunes the field.
+    !spec["timeouts"]["check"].is_null()
+}
 
 /// Returns the merge patch that converts the `status` of an `UpdateManager`, or `None` if the status is current.
 pub fn manager_status_patch(status: &Value) -> Option<Value> {

@@ -6,7 +6,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 
 /// The fields of format 1 that only the migration reads: the kind, the path and the type. In a path, `[]`
 /// stands for the items of a list.
-pub const LEGACY_FIELDS: [(&str, &str, &str); 6] = [
+const LEGACY_FIELDS: [(&str, &str, &str); 6] = [
     ("UpdateManager", "status.canary", "object"),
     ("NodeUpdate", "spec.watch.failure", "string"),
     ("NodeUpdate", "spec.evidence[].effectSeconds", "integer"),
@@ -22,6 +22,12 @@ pub const LEGACY_FIELDS: [(&str, &str, &str); 6] = [
         "integer",
     ),
 ];
+
+/// Returns true if only format 1 creates the field at `path`. A CRD without that field has no such value to lose.
+pub fn is_legacy_field(path: &str) -> bool {
+    path == "spec.disrupted.resources.faults"
+        || LEGACY_FIELDS.iter().any(|(_, legacy, _)| *legacy == path)
+}
 
 /// Adds the [`LEGACY_FIELDS`] of its kind to `crd`.
 pub(crate) fn with_legacy_fields(mut crd: CustomResourceDefinition) -> CustomResourceDefinition {

@@ -8,7 +8,7 @@ use kube::{Client, CustomResourceExt as _};
 use serde_json::json;
 use system::{Result, RetryPolicy};
 use updates_api::api::{NodeUpdate, UpdateManager};
-use updates_api::{Suspension, names};
+use updates_api::{Suspension, migration, names};
 
 /// The time for which a restored API server may fail the requests.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,10 +24,18 @@ pub(super) async fn stop_updates(client: &Client) -> kube::Result<bool> {
 
     let annotations = json!({ names::SUSPEND_ANNOTATION: Suspension::Abort.to_string() });
     let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
-    match api.patch(names::INSTANCE, &params, &patch).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(false),
-        other => other.map(|_| true),
+    let manager = match api.patch(names::INSTANCE, &params, &patch).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => return Ok(false),
+        other => other?,
+    };
+
+    // A snapshot of format 1 also restores the operator of that format.
+    if migration::has_crd_of_format_1(&manager.data["spec"]) {
+        let spec = json!({ "spec": { "suspend": true, "suspension": { "abort": true } } });
+        api.patch(names::INSTANCE, &params, &Patch::Merge(spec))
+            .await?;
     }
+    Ok(true)
 }
 
 /// Stops updates in a restored cluster, which has lost the bans and the suspensions since the snapshot.
@@ -76,23 +84,36 @@ mod tests {
 
     use super::*;
 
+    const MANAGER: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/updatemanagers/default";
+
+    #[tokio::test]
+    async fn the_operator_of_format_1_is_stopped_through_its_spec() {
+        for sample in integration_formats::samples("update-manager") {
+            let api = FakeApi::default();
+            api.put(MANAGER, sample.json());
+            assert!(stop_updates(&api.client()).await.unwrap());
+
+            let spec = StoredSpec::parse(&api.get(MANAGER).unwrap()["spec"]).valid;
+            assert_eq!(spec.is_stopped(), sample.format == 1, "{sample:?}");
+        }
+    }
+
     #[tokio::test]
     async fn only_smartups_own_operator_is_stopped() {
         let api = FakeApi::default();
-        let manager = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/updatemanagers/default";
-        api.put(manager, json!({ "spec": { "suspend": false } }));
+        api.put(MANAGER, json!({ "spec": { "suspend": false } }));
         assert!(!stop_own_operator(&api.client()).await.unwrap());
 
         let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
         api.put(&format!("{crds}/{}", NodeUpdate::crd_name()), json!({}));
         assert!(stop_own_operator(&api.client()).await.unwrap());
 
-        let stored = api.get(manager).unwrap();
+        let stored = api.get(MANAGER).unwrap();
         let spec = StoredSpec::in_force(&stored).valid;
         assert!(spec.suspend && spec.suspension.abort);
         assert_eq!(stored["spec"], json!({ "suspend": false }));
 
-        api.fail("PATCH", manager, 500);
+        api.fail("PATCH", MANAGER, 500);
         assert!(stop_own_operator(&api.client()).await.is_err());
     }
 }

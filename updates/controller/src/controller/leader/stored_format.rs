@@ -8,7 +8,7 @@ use kube::{Client, Resource as _, ResourceExt as _};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use updates_api::api::{NodeUpdate, UpdateManager, crds};
-use updates_api::migration::{LEGACY_FIELDS, missing_fields};
+use updates_api::migration::{is_legacy_field, missing_fields};
 use updates_api::names;
 
 use super::unreadable::Unreadable;
@@ -81,12 +81,6 @@ pub(super) async fn migrate(
     Ok(None)
 }
 
-/// Returns true if only format 1 creates the field at `path`. A CRD without that field has no such value to lose.
-fn is_of_format_1(path: &str) -> bool {
-    path == "spec.disrupted.resources.faults"
-        || LEGACY_FIELDS.iter().any(|(_, legacy, _)| *legacy == path)
-}
-
 /// Remembers whether the CRDs have been found current.
 #[derive(Debug, Default)]
 pub(super) struct CrdCheck {
@@ -118,7 +112,7 @@ impl CrdCheck {
             };
 
             let mut missing = missing_fields(&wanted, &installed);
-            missing.retain(|path| !is_of_format_1(path));
+            missing.retain(|path| !is_legacy_field(path));
             if !missing.is_empty() {
                 let fields = config::shorten_list(&missing, 3, ", ");
                 let message = format!("the CRD {name} lacks {fields}");
