@@ -6,8 +6,8 @@ use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
 use super::*;
-use crate::TransactionId;
 use crate::api::{NodeUpdateSpec, NodeUpdateStatus, UpdateManagerSpec, UpdateManagerStatus, crds};
+use crate::{TransactionId, WindowDuration};
 
 /// The settings of format 1 that no longer exist. CHANGELOG.md has their upgrade steps.
 const REMOVED_SETTINGS: [&str; 3] = [
@@ -74,6 +74,15 @@ fn each_stored_update_manager_loads_whole() {
             }
         } else {
             assert_eq!(manager_status_patch(&stored["status"]), None, "{context}");
+        }
+
+        // The same duration has several spellings, such as `1m` and `0h01m`.
+        for timeout in stored["spec"]["timeouts"]
+            .as_object_mut()
+            .unwrap()
+            .values_mut()
+        {
+            *timeout = json!(timeout.as_str().unwrap().parse::<WindowDuration>().unwrap());
         }
         assert_loads_whole::<UpdateManagerSpec>(&stored["spec"], &context);
 
