@@ -708,6 +708,9 @@ async fn act(
 #[tokio::test]
 async fn a_second_trial_takes_over_the_record_of_the_drain() {
     let first = UpdateTransaction {
+        step: Step::Finalizing {
+            follow_up: Some(updates_api::api::FollowUp::Trial),
+        },
         next: vec![Step::Recovering, Step::END],
         ..transaction("Finalizing")
     };
