@@ -163,7 +163,7 @@ lab: lab-setup
 
 # Builds the binaries for the lab hosts. The features match the tests' build.
 lab-binaries:
-	cargo rustc -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C strip=symbols
+	cargo build -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto
 	$(if $(SMARTUP_LAB_K3S),,cargo build --workspace --bin k3s)
 
 ## Build: Build the documentation in target/site, and check the links
