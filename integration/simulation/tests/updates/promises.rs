@@ -28,6 +28,16 @@ const HIDDEN_FIX: &str = "cluster servers=1
 
 /// The API still shows the pod on a1 as ready, although that pod serves no request.
 #[test]
+fn a_run_ends_at_its_deadline() {
+    let mut script: Script = "cluster servers=1\nrun 400d".parse().unwrap();
+    script.deadline = Some(std::time::Instant::now());
+
+    let violations = script.run().violations;
+    let kinds: Vec<_> = violations.iter().map(Violation::kind).collect();
+    assert_eq!(kinds, ["Recovers (no rest)"]);
+}
+
+#[test]
 fn safe_fails_for_an_eviction_against_the_pods_that_serve() {
     assert_breaks(
         &["Safe (PDB)"],

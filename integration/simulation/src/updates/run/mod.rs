@@ -132,6 +132,7 @@ struct Run {
     /// The first version of each package.
     first: Versions,
     stop_at: Option<String>,
+    deadline: Option<std::time::Instant>,
     footprints: Vec<Footprint>,
     /// The hosts whose packages can have changed since the last tick.
     changing: BTreeSet<HostId>,
@@ -184,6 +185,7 @@ impl Run {
             status_read: START,
             first,
             stop_at: script.stop_at.clone(),
+            deadline: script.deadline,
             footprints: Vec::new(),
             changing: BTreeSet::new(),
             positions: Vec::new(),
@@ -198,6 +200,9 @@ impl Run {
 
     fn is_restless(&self) -> bool {
         self.rested + REST_TIMEOUT <= self.now()
+            || self
+                .deadline
+                .is_some_and(|at| at <= std::time::Instant::now())
     }
 
     fn must_stop(&self) -> bool {

@@ -132,6 +132,9 @@ pub struct Script {
     pub vocabulary: Vocabulary,
     /// The kind of violation that ends the run. The default is to run all commands.
     pub stop_at: Option<String>,
+    /// The real time at which the run ends with the violation `no rest`. A controller that writes without a pause
+    /// changes nothing that a user sees, but makes the run endless.
+    pub deadline: Option<std::time::Instant>,
     apps: Vec<String>,
     /// The script of the upstream cluster, which precedes the line `---`.
     pub(super) upstream: Option<Box<Self>>,
@@ -148,6 +151,7 @@ impl FromStr for Script {
             commands: Vec::new(),
             packages: [(KERNEL.into(), 1)].into(),
             stop_at: None,
+            deadline: None,
             vocabulary: Vocabulary::default(),
             apps: App::of_system().map(|app| app.name).into(),
             upstream,

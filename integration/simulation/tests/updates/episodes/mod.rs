@@ -20,6 +20,9 @@ use self::gate::{BASELINE, Rate, SIGNIFICANCE_LEVEL, is_forbidden};
 use self::generator::Kind;
 use crate::setting;
 
+/// An episode that comes to rest takes less than a minute in the optimized build.
+const EPISODE_TIMEOUT: Duration = Duration::from_mins(5);
+
 fn runner(seed: u64) -> TestRunner {
     TestRunner::new(Config {
         rng_seed: RngSeed::Fixed(seed),
@@ -59,6 +62,7 @@ fn run(text: &str, stop_at: Option<&str>) -> Report {
     script.stop_at = stop_at.map(str::to_owned);
 
     let started = Instant::now();
+    script.deadline = Some(started + EPISODE_TIMEOUT);
     let outcome = catch_unwind(|| script.run()).ok();
     let is_bad = |line: &&str| line.starts_with("publish") && line.contains("breaks=");
     Report {
