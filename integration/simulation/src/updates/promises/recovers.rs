@@ -30,6 +30,12 @@ impl Judge {
         }
     }
 
+    /// Records that the run has used up its real time.
+    pub fn on_deadline(&mut self) {
+        let text = "the run does not end in time, so it ends early".into();
+        self.violate(Condition::NoRest, text);
+    }
+
     pub fn check_recovery(&mut self, scene: &Scene<'_>, status: Option<&Status>) {
         for (id, host) in scene.hosts {
             if host.power != Power::On || host.is_cordoned || !works(scene, *id) {

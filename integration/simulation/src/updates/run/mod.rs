@@ -199,10 +199,12 @@ impl Run {
     }
 
     fn is_restless(&self) -> bool {
-        self.rested + REST_TIMEOUT <= self.now()
-            || self
-                .deadline
-                .is_some_and(|at| at <= std::time::Instant::now())
+        self.rested + REST_TIMEOUT <= self.now() || self.is_past_deadline()
+    }
+
+    fn is_past_deadline(&self) -> bool {
+        self.deadline
+            .is_some_and(|at| at <= std::time::Instant::now())
     }
 
     fn must_stop(&self) -> bool {
@@ -602,6 +604,9 @@ impl Run {
         model.judge_status(&state);
         model.judge(state.now, |judge, scene| {
             judge.check_rest(scene, self.rested);
+            if self.is_past_deadline() {
+                judge.on_deadline();
+            }
         });
 
         Outcome {
