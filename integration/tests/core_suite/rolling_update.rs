@@ -146,13 +146,18 @@ impl Observer {
 
     fn check_each_node_ran_once(&self) -> Result<()> {
         let nodes: BTreeSet<_> = self.runs.iter().map(|run| &run.node).collect();
-        ensure!(self.runs.len() == 4 && nodes.len() == 4, "{:#?}", self.runs);
+        ensure!(
+            self.runs.len() == 4 && nodes.len() == 4,
+            "each node must have one update: {:?}",
+            self.runs
+        );
         Ok(())
     }
 
     /// Checks that the server with the VIP was updated last among the servers. On a starved
     /// machine, an unplanned VIP move can change which server that is. A move to a server that is
-    /// already updated replaces the planned move.
+    /// already updated replaces the planned move. An idle update agent reports a move after up to a
+    /// minute, so the server that has just received the VIP can start before the others.
     fn check_order(&self, agent: &Host, vip_moves: usize) -> Result<()> {
         let servers: Vec<_> = self
             .runs
@@ -163,10 +168,12 @@ impl Observer {
             bail!("no server was updated")
         };
         let started_without_vip = first.iter().all(|run| run.held_vip == Some(false));
+        let planned_moves = servers.iter().filter(|run| run.held_vip == Some(true));
+        let has_unplanned_move = vip_moves > planned_moves.count();
         ensure!(
-            first.iter().all(|run| run.held_vip != Some(true))
+            (first.iter().all(|run| run.held_vip != Some(true)) || has_unplanned_move)
                 && (last.held_vip != Some(false) || vip_moves > 1 || started_without_vip),
-            "the VIP moved {vip_moves} times: {:#?}",
+            "the server with the VIP was not last, and the VIP moved {vip_moves} times: {:?}",
             self.runs
         );
         Ok(())
@@ -226,9 +233,9 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     })?;
     ensure!(
         observer.violations.is_empty(),
-        "{:#?}\n{:#?}",
-        observer.violations,
-        observer.runs
+        "{:?}\n{:#?}",
+        observer.runs,
+        observer.violations
     );
     wait_for_writes(&writes, now())?;
     observer.check_each_node_ran_once()?;
