@@ -46,9 +46,7 @@ pub use config_plan::{configured_node_ips, planned_installation};
 pub use etcd::client::{
     etcd_members, etcd_members_for_display, etcd_members_via, local_etcd_client,
 };
-pub use etcd::local_member::{
-    may_depart, may_restart_local_member, may_stop_here, quorum_needing_local_member,
-};
+pub use etcd::local_member::{has_etcd_data, may_depart, may_stop_here};
 pub use etcd::quota::no_space_error;
 pub use etcd::snapshot::{
     EtcdSnapshot, SnapshotName, list_snapshots, save_snapshot, snapshot_directory,

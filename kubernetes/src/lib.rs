@@ -32,7 +32,10 @@ pub use drain::{
     preview_drain, request_eviction, restore_abandoned_pods, restore_pods, uncordon_during_surge,
     uncordon_for,
 };
-pub use etcd::client::{CLIENT_PORT as ETCD_CLIENT_PORT, EtcdClient, MemberRemoval};
+pub use etcd::client::{
+    CLIENT_PORT as ETCD_CLIENT_PORT, EtcdClient, HEALTH_TIMEOUT as ETCD_HEALTH_TIMEOUT,
+    MemberRemoval,
+};
 pub use etcd::quorum::{self, Quorum};
 pub use kured::{Kured, find_kured};
 pub use lease::{ClusterLease, LeaseHolder, OperationWatch, displayed_time};
@@ -50,11 +53,12 @@ pub use transport::etcd_endpoint::{
     EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdError, EtcdStatus,
 };
 pub use transport::etcd_member::{Member, MemberHealth, MemberId, MemberState, host_of};
+pub use transport::host_network::HostNetworkConnector;
 pub use transport::http_client;
 pub use transport::kube_client::{
     ApiService, client_builder, client_with_connector, keepalive_client_builder,
 };
 pub use transport::proto as etcd_proto;
 pub use transport::tls::{install_tls_provider, tls_provider};
-pub use version::is_version_at_least;
+pub use version::{is_version_at_least, parse_minor as minor_version};
 pub use volumes::volumes_on;

@@ -16,7 +16,8 @@ pub fn is_version_at_least(version: &str, oldest: (u64, u64)) -> Result<bool> {
     }
 }
 
-fn parse_minor(version: &str) -> Option<(u64, u64)> {
+/// Returns the major and the minor number of a version such as `v1.30.3`.
+pub fn parse_minor(version: &str) -> Option<(u64, u64)> {
     let mut numbers = version.strip_prefix('v')?.split('.');
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }

@@ -277,7 +277,10 @@ async fn run_agent(pod: &PodContext) -> Result<()> {
     let health = updates_agent::AgentHealth::new(&pod.version);
 
     // The pod shares the PID namespace of the host.
-    let host = k3s::K3sHost::at("/proc/1/root");
+    let host = k3s::K3sHost::new(
+        Machine::at("/proc/1/root"),
+        std::sync::Arc::new(kubernetes::HostNetworkConnector::default()),
+    );
     updates_health::serve_probes(host.fs.clone()).await?;
     health.heartbeat.serve().await?;
 

@@ -10,7 +10,7 @@ use kubernetes::quorum::{EtcdView, StopPurpose, StopRefusal, may_erase_stopped, 
 use kubernetes::{MemberState, Quorum};
 use system::{ActiveState, Error, Host, Result, RetryPolicy};
 
-use crate::etcd::client::{etcd_members, local_etcd_client};
+use crate::etcd::client::etcd_members;
 use crate::etcd::quota::quota_error;
 use crate::etcd::stored_members::count_stored_members;
 use crate::{K3sHost, paths};
@@ -118,43 +118,11 @@ pub async fn may_depart(
     })
 }
 
-/// Returns the member counts if the etcd member on this host responds, has a leader, and is needed
-/// for the quorum of at least three members. Returns `None` after any failure, because the caller is
-/// about to repair the host with a reboot. Needs neither systemd nor the Kubernetes API.
-pub async fn quorum_needing_local_member(k3s: &K3sHost) -> Option<Quorum> {
-    let client = local_etcd_client(k3s).ok()?;
-    let local = Some(client.local_status().await.ok()?.health.id);
-    let members = &client.members_health().await.ok()?;
-
-    match may_stop(EtcdView::Listed { members, local }, StopPurpose::Repair) {
-        Err(StopRefusal::LosesQuorum(quorum)) => Some(quorum),
-        _ => None,
-    }
-}
-
-/// Returns true if this host has no etcd member, or if the member is known to be safe to restart.
-/// Unlike [`quorum_needing_local_member`], does not permit the restart after a failed query.
-pub async fn may_restart_local_member(k3s: &K3sHost) -> bool {
-    if matches!(has_etcd_data(k3s), Ok(false)) {
-        return true;
-    }
-    let Ok(client) = local_etcd_client(k3s) else {
-        return false;
-    };
-    let (Ok(status), Ok(members)) = (client.local_status().await, client.members_health().await)
-    else {
-        return false;
-    };
-
-    let view = EtcdView::Listed {
-        members: &members,
-        local: Some(status.health.id),
-    };
-    may_stop(view, StopPurpose::Routine).is_ok()
-}
-
 /// Returns false on an agent node, on a server with SQLite, and before the first start of etcd.
-pub(crate) fn has_etcd_data(k3s: &K3sHost) -> Result<bool> {
+///
+/// # Errors
+/// Fails if the data directory is unreadable.
+pub fn has_etcd_data(k3s: &K3sHost) -> Result<bool> {
     k3s.fs.exists(paths::etcd(k3s).join("member"))
 }
 

@@ -17,7 +17,7 @@ use crate::transport::proto;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a status request before a member is declared failed. On a busy host, a healthy
 /// member has exceeded a timeout of 1 s.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
+pub const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
 /// The delay after which a request is also sent to another member if the local member has not
 /// responded.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
@@ -74,6 +74,13 @@ impl EtcdClient {
         }
     }
 
+    /// Replaces the client URL of the local member, which is on the loopback address by default.
+    #[must_use]
+    pub fn with_local_url(mut self, url: &str) -> Self {
+        url.clone_into(&mut self.local);
+        self
+    }
+
     /// Adds servers that the client queries if the local member does not respond.
     #[must_use]
     pub fn with_fallback_servers(mut self, servers: impl Iterator<Item = IpAddr>) -> Self {
@@ -127,7 +134,11 @@ impl EtcdClient {
         &self,
         timeout: Duration,
     ) -> Result<Vec<MemberState>, EtcdError> {
-        let members = self.list_members().await?;
+        Ok(self.health_of(self.list_members().await?, timeout).await)
+    }
+
+    /// Returns the health of each of the `members`, which are queried concurrently.
+    pub async fn health_of(&self, members: Vec<Member>, timeout: Duration) -> Vec<MemberState> {
         let states = members.into_iter().map(async |member| {
             let result = match member.client_urls.first() {
                 Some(url) => self.status_of(member.id, url, timeout).await,
@@ -138,7 +149,7 @@ impl EtcdClient {
             };
             MemberState::new(member, result)
         });
-        Ok(futures::future::join_all(states).await)
+        futures::future::join_all(states).await
     }
 
     /// Returns the status of the member `id`. A response from another member is an error. That

@@ -48,8 +48,8 @@ pub struct EtcdStatus {
     pub downgrade_enabled: bool,
 }
 
-/// The PEM files with which a client authenticates etcd and itself.
-#[derive(Clone)]
+/// The PEM files with which a client authenticates etcd and itself. An `http` URL needs none.
+#[derive(Clone, Default)]
 pub struct EtcdCredentials {
     /// The CA certificate that signs the certificates of the members.
     pub ca: String,

@@ -107,10 +107,10 @@ impl GrpcEndpoint {
             reason,
         };
         let endpoint = Endpoint::from_shared(url.to_owned())
-            .and_then(|e| {
-                e.connect_timeout(timeout)
-                    .timeout(timeout)
-                    .tls_config(self.tls.clone())
+            .map(|e| e.connect_timeout(timeout).timeout(timeout))
+            .and_then(|e| match e.uri().scheme_str() {
+                Some("http") => Ok(e),
+                _ => e.tls_config(self.tls.clone()),
             })
             .map_err(|e| unreachable(root_cause(&e)))?;
 

@@ -5,6 +5,7 @@ pub(crate) mod connector;
 pub(crate) mod etcd_endpoint;
 pub(crate) mod etcd_member;
 pub(crate) mod grpc;
+pub(crate) mod host_network;
 pub mod http_client;
 pub(crate) mod kube_client;
 pub mod proto;

@@ -36,6 +36,7 @@ use kube::Client;
 use kube::api::Api;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use system::{ErrorKind, Machine, Result, exponential_delay};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -47,12 +48,14 @@ use updates_runtime::{ClusterClients, PodContext};
 
 use self::auto_updates::AutoUpdateHold;
 use self::node_agent::{NodeAgent, ReportMetrics};
+use self::node_runtime::watch::{NodeFacts, keep_current};
 use self::node_runtime::{K3sHost, connect};
 use self::pacing::Pause;
 use self::recovery::guard_link;
 use self::state_dir::StateDir;
 
 pub use self::history::{StoredHistory, UpdateRecord};
+pub use self::node_runtime::{Kubelet, NodeRuntime, describe_node};
 pub use self::recovery::{LocalRollback, extend_trial_boot, remove_recovery_files, run_guard};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};
@@ -89,7 +92,7 @@ impl AgentHealth {
 }
 
 /// Runs the update agent, which reconciles the host with its `NodeUpdate` until `stop` is
-/// cancelled. The update agent discovers the k3s installation of `host`.
+/// cancelled.
 ///
 /// # Errors
 /// Fails if the watch closes, or if the final cleanup of the host fails. Errors during a
@@ -99,6 +102,22 @@ pub async fn run_agent(
     clients: ClusterClients,
     pod: &PodContext,
     health: &AgentHealth,
+    stop: &CancellationToken,
+) -> Result<()> {
+    let (sender, facts) = watch::channel(Box::pin(NodeFacts::observe(host)).await);
+    tokio::select! {
+        biased;
+        result = Box::pin(reconcile_until_stopped(host, clients, pod, health, facts, stop)) => result,
+        never = keep_current(host, sender) => match never {},
+    }
+}
+
+async fn reconcile_until_stopped(
+    host: &K3sHost,
+    clients: ClusterClients,
+    pod: &PodContext,
+    health: &AgentHealth,
+    mut facts: watch::Receiver<NodeFacts>,
     stop: &CancellationToken,
 ) -> Result<()> {
     let AgentHealth { heartbeat, metrics } = health;
@@ -116,7 +135,7 @@ pub async fn run_agent(
 
     let mut changes = std::pin::pin!(watcher::watch_object(watched, &pod.node).default_backoff());
 
-    let mut agent = NodeAgent::new(api, clients, pod, host);
+    let mut agent = NodeAgent::new(api, clients, pod, host, facts.clone());
     let mut object: Option<NodeUpdate> = None;
     // True if the watch has reported that the NodeUpdate does not exist.
     let mut deleted = false;
@@ -130,13 +149,12 @@ pub async fn run_agent(
         // The heartbeat continues while the API is unavailable.
         heartbeat.beat();
 
-        // Without a NodeUpdate, the installer is unknown, so the automatic updates stay as they
-        // are.
-        match object
-            .as_ref()
-            .map(|node_update| node_update.spec.host.installer)
-        {
+        let is_understood = facts.borrow().runtime.missing_fact.is_none();
+        match object.as_ref().map(|own| own.spec.host.installer) {
+            // Without a NodeUpdate, the installer is unknown, so the automatic updates stay as they are.
             None => {}
+            // The controller releases the host after the report, and after any running update.
+            Some(Installer::Smartup) if !is_understood => {}
             Some(Installer::Smartup) => hold_auto_updates(&mut hold).await,
             Some(Installer::Host) => release_auto_updates(host).await,
         }
@@ -158,6 +176,7 @@ pub async fn run_agent(
                     return Err(system::Error::failed(message));
                 }
             },
+            Ok(()) = facts.changed() => {}
             () = agent.wait(pause) => {}
         }
 

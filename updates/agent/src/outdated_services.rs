@@ -11,7 +11,7 @@ use updates_api::ServiceName;
 use updates_api::api::HostRules;
 use updates_packages::{RebootStatus, ReplacedFiles};
 
-use super::node_runtime::{K3sHost, known_units, reconnect};
+use super::node_runtime::{K3sHost, describe_node, reconnect};
 use super::processes::process_ids;
 use super::restart_policy::{RestartContext, RestartPolicy, restart_policy};
 use super::vip::ServerAddress;
@@ -63,10 +63,9 @@ impl OutdatedServices {
             services.insert(service.clone(), systemd.is_oneshot(service.as_str()).await?);
         }
 
-        let k3s_units = known_units(&host.discovered_or_recorded().await);
         let context = RestartContext {
             rules,
-            k3s_units: &k3s_units,
+            runtime: &describe_node(host).await,
             is_vip_backup: is_vip_backup(host),
         };
         let outdated = Self::classify(services, &context);
@@ -354,7 +353,11 @@ mod tests {
         };
         let context = RestartContext {
             rules: &rules,
-            k3s_units: &["kube.service".to_owned()],
+            runtime: &crate::NodeRuntime {
+                own_units: ["kube.service".parse().unwrap()].into(),
+                units: ["members.service".parse().unwrap()].into(),
+                ..crate::NodeRuntime::default()
+            },
             is_vip_backup: false,
         };
         let services = units.map(|unit| (unit.parse().unwrap(), false));

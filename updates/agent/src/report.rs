@@ -4,9 +4,9 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use updates_api::api::{
-    AgentProgress, BootStatus, DownloadProgress, FixLookup, MAX_HISTORY_LEN, NodeUpdate,
-    NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord, StoredSnapshots, TrialBoot,
-    UpdateListing, UpdateRun, UpdateTransaction,
+    AgentProgress, BootStatus, DownloadProgress, EtcdReport, FixLookup, MAX_HISTORY_LEN,
+    NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord,
+    StoredSnapshots, TrialBoot, UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates_api::{BootId, Distribution, PackageId, PatchName, ServiceName};
 
@@ -28,6 +28,8 @@ pub(super) struct HostObservation {
     pub distribution: Option<Distribution>,
     pub storage_services: Vec<String>,
     pub is_image_based: bool,
+    pub missing_fact: Option<String>,
+    pub etcd: Option<EtcdReport>,
     pub trial_boot: Option<TrialBoot>,
     pub rollbacks: Vec<RollbackRecord>,
     /// The reason why a required host guard is not running.
@@ -127,6 +129,10 @@ pub(super) fn status_due(
         .storage_services
         .clone_from(&input.observation.storage_services);
     status.reboot_only = input.observation.is_image_based;
+    status
+        .missing_fact
+        .clone_from(&input.observation.missing_fact);
+    status.etcd.clone_from(&input.observation.etcd);
     report_recovery(&mut status, input);
     status.boot_id = Some(input.observation.boot.clone());
     status.crashed_at = input.crashed_at.map(Time);

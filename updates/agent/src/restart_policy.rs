@@ -3,7 +3,7 @@
 use updates_api::ServiceName;
 use updates_api::api::{HostRules, ServiceRestarts};
 
-use crate::node_runtime::KEEPALIVED_UNIT;
+use crate::node_runtime::{KEEPALIVED_UNIT, NodeRuntime};
 
 /// The name prefixes of the services that are never restarted or reported as outdated: login
 /// sessions, and services that smartup updates by other means.
@@ -14,10 +14,13 @@ const UNMANAGED: &[&str] = &["getty@", "serial-getty@", "user@", "k3s", "smartup
 const DISRUPTIVE: &[&str] = &[
     // The system bus, containers and virtual machines
     "containerd",
+    "crio",
     "dbus",
     "docker",
+    "kubelet",
     "libvirt",
     "lxcfs",
+    "rke2-",
     "virt",
     // Networking. firewalld deletes the rules of pods when it starts.
     "NetworkManager",
@@ -76,9 +79,7 @@ pub(super) enum RestartPolicy {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RestartContext<'a> {
     pub rules: &'a HostRules,
-    /// The names of the systemd units of k3s, which are never restarted as outdated services. The
-    /// unit of an adopted host can have any name.
-    pub k3s_units: &'a [String],
+    pub runtime: &'a NodeRuntime,
     /// True if smartup manages keepalived on this host, and the host does not hold the VIP.
     pub is_vip_backup: bool,
 }
@@ -92,7 +93,7 @@ pub(super) fn restart_policy(
 ) -> RestartPolicy {
     let name = service.as_str();
     let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
-    if is_oneshot || has_prefix(UNMANAGED) || context.k3s_units.iter().any(|unit| unit == name) {
+    if is_oneshot || has_prefix(UNMANAGED) || context.runtime.own_units.contains(service) {
         return RestartPolicy::Ignore;
     }
 
@@ -107,7 +108,8 @@ pub(super) fn restart_policy(
     }
 
     let is_idle_keepalived = context.is_vip_backup && name == KEEPALIVED_UNIT;
-    if has_prefix(DISRUPTIVE) && !is_idle_keepalived {
+    let is_disruptive = has_prefix(DISRUPTIVE) || context.runtime.units.contains(service);
+    if is_disruptive && !is_idle_keepalived {
         return RestartPolicy::Reboot;
     }
 
@@ -130,7 +132,11 @@ mod tests {
     ) -> RestartPolicy {
         let context = RestartContext {
             rules,
-            k3s_units: &["kube.service".to_owned()],
+            runtime: &NodeRuntime {
+                own_units: ["kube.service".parse().unwrap()].into(),
+                units: ["members.service".parse().unwrap()].into(),
+                ..NodeRuntime::default()
+            },
             is_vip_backup,
         };
         let service = format!("{name}.service").parse().unwrap();
@@ -157,6 +163,8 @@ mod tests {
             ("nginx", [Keep, Keep]),
             ("redis", [Keep, Keep]),
             ("postgresql", [Reboot, Reboot]),
+            ("kubelet", [Reboot, Reboot]),
+            ("members", [Reboot, Reboot]),
             ("dbus", [Reboot, Reboot]),
             ("frr", [Reboot, Reboot]),
             ("ifup@eth0", [Reboot, Reboot]),

@@ -5,9 +5,9 @@ use system::ActiveState;
 use updates_api::ServiceName;
 use updates_api::api::HostRules;
 
-use crate::node_runtime::{K3sHost, known_units};
+use crate::node_runtime::NodeRuntime;
 
-/// The critical services in addition to k3s: container runtimes, keepalived, the node daemon,
+/// The critical services in addition to those of the node: container runtimes, keepalived, the node daemon,
 /// SSH, firewalls, time synchronization and D-Bus.
 const CRITICAL: [&str; 16] = [
     "containerd.service",
@@ -28,21 +28,21 @@ const CRITICAL: [&str; 16] = [
     "dbus.service",
 ];
 
-/// Returns the sorted names of all critical services: the built-in list, k3s, the enabled storage
+/// Returns the sorted names of all critical services: the built-in list, the node's units, the enabled storage
 /// services, and the services that the user configured.
 pub(super) fn critical_services(
-    k3s: &K3sHost,
+    runtime: &NodeRuntime,
     rules: &HostRules,
     storage: &[String],
 ) -> Vec<ServiceName> {
-    let k3s_units = known_units(k3s);
     let built_in = CRITICAL
         .iter()
         .copied()
-        .chain(k3s_units.iter().chain(storage).map(String::as_str))
+        .chain(storage.iter().map(String::as_str))
         .filter_map(|name| name.parse().ok());
 
     let mut all: Vec<ServiceName> = built_in
+        .chain(runtime.own_units.union(&runtime.units).cloned())
         .chain(rules.critical_services.iter().cloned())
         .collect();
     all.sort();
@@ -123,9 +123,12 @@ mod tests {
             ],
             ..HostRules::default()
         };
-        let k3s = K3sHost::at("/nonexistent");
-        let all = critical_services(&k3s, &rules, &["vstorage-mdsd.service".into()]);
-        let built_in = CRITICAL.len() + known_units(&k3s).len();
-        assert_eq!(all.len(), built_in + 2, "{all:?}");
+        let runtime = NodeRuntime {
+            own_units: ["k3s.service".parse().unwrap()].into(),
+            units: ["etcd.service".parse().unwrap()].into(),
+            ..NodeRuntime::default()
+        };
+        let all = critical_services(&runtime, &rules, &["vstorage-mdsd.service".into()]);
+        assert_eq!(all.len(), CRITICAL.len() + 4, "{all:?}");
     }
 }

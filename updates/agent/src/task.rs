@@ -316,6 +316,9 @@ pub(super) struct CheckResult {
     /// True if the package manager does not mark security fixes.
     #[serde(default)]
     pub unclassified: bool,
+    /// The listed packages that belong to the tool that upgrades Kubernetes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kubernetes_packages: Vec<String>,
     /// The reason why the host must install no package, although the check has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
@@ -352,6 +355,7 @@ impl CheckResult {
             unreachable: Vec::new(),
             replaced_updater: None,
             unclassified: false,
+            kubernetes_packages: Vec::new(),
             refusal: None,
             is_busy: false,
             patches: None,

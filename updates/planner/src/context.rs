@@ -10,7 +10,7 @@ use updates_api::{WindowGate, window_gate};
 use crate::diagnosis::Diagnosis;
 use crate::due::filter::UpdateFilter;
 use crate::input::outage::{Outages, is_set_aside};
-use crate::input::{AlertState, NodeInput, OperationState, PlanInput};
+use crate::input::{AlertState, NodeInput, OperationState, PlanInput, etcd_reports};
 
 /// Cluster-wide state that is shared during one pass of the planner.
 pub(super) struct PlanContext<'a, 'i> {
@@ -137,7 +137,9 @@ impl<'a, 'i> PlanContext<'a, 'i> {
                 .is_some_and(|other| other.may_reboot_by_itself())
         };
         let of_etcd = self.input.etcd.hold_reason(node.name(), may_reboot);
-        of_etcd.or_else(|| self.other_servers_hold(node))
+        of_etcd
+            .or_else(|| etcd_reports::hold_reason(node, self.input.nodes))
+            .or_else(|| self.other_servers_hold(node))
     }
 
     /// Returns the reason why an unavailable server other than `node` prevents the downtime of `node`.

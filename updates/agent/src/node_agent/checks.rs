@@ -111,6 +111,7 @@ impl NodeAgent {
                 unreachable: result.unreachable,
                 replaced_updater: result.replaced_updater,
                 unclassified: result.unclassified,
+                kubernetes_packages: result.kubernetes_packages,
                 ..seen.list_packages(found, now)
             },
             Err(reason) => failed_listing(before.and_then(|b| b.packages.as_ref()), reason),

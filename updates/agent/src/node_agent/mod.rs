@@ -9,6 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::Api;
 use system::{Machine, Result};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use updates_api::api::{NodeUpdate, NodeUpdateStatus, Phase, RebootNeed, UpdateTransaction};
 use updates_api::{BootId, names};
@@ -17,6 +18,7 @@ use updates_runtime::{ClusterClients, PodContext};
 
 use self::reading::{HostCache, HostReading, WorkId, requested_work};
 use crate::next_step::{AgentStep, HostAction, ProgressReport, next};
+use crate::node_runtime::watch::NodeFacts;
 use crate::node_runtime::{K3sHost, connect};
 use crate::pacing::{Pause, ReconcileEffect, ReconcileSummary};
 use crate::recovery::guard_link;
@@ -44,6 +46,7 @@ pub(super) struct NodeAgent {
     host: K3sHost,
     /// The host with a working connection to systemd and with its k3s installation.
     connected: Option<K3sHost>,
+    facts: watch::Receiver<NodeFacts>,
     cache: HostCache,
     checks: CheckHistory,
     found: Option<FoundListings>,
@@ -68,6 +71,7 @@ impl NodeAgent {
         clients: ClusterClients,
         pod: &PodContext,
         host: &K3sHost,
+        facts: watch::Receiver<NodeFacts>,
     ) -> Self {
         Self {
             api,
@@ -75,6 +79,7 @@ impl NodeAgent {
             pod: pod.clone(),
             host: host.clone(),
             connected: None,
+            facts,
             cache: HostCache::default(),
             checks: CheckHistory::default(),
             found: None,
@@ -144,7 +149,9 @@ impl NodeAgent {
             Some(host) => host,
             None => connect(&self.host).await?,
         };
-        let reading = HostReading::observe(&host, &self.clients, object, &mut self.cache).await?;
+        let facts = self.facts.borrow().clone();
+        let reading =
+            HostReading::observe(&host, facts, &self.clients, object, &mut self.cache).await?;
 
         let [update, check] = reading.tasks();
         self.record_check_result(&host, object, &check, &reading.boot, reading.now)?;

@@ -11,6 +11,7 @@ use updates_runtime::ClusterClients;
 
 use crate::host::{OwnedUnitSnapshot, TaskCache, storage_services};
 use crate::next_step::{Observed, TaskUnitSnapshot, inhibited_reboot, listing_outdated_at};
+use crate::node_runtime::watch::NodeFacts;
 use crate::node_runtime::{K3sHost, data_directory, vital_certificates_expiry};
 use crate::recovery::{RecoveryCache, RecoveryState};
 use crate::services::{ServiceState, critical_services};
@@ -77,6 +78,7 @@ pub(super) struct HostReading {
     /// The name and state of each service that ran before the transaction and is not running now.
     stopped: Vec<String>,
     pub k3s: K3sHost,
+    pub facts: NodeFacts,
     vip: Option<VipProbe>,
     pub api_endpoint: Option<String>,
     vip_location: VipLocation,
@@ -90,6 +92,7 @@ pub(super) struct HostReading {
 impl HostReading {
     pub(super) async fn observe(
         host: &K3sHost,
+        facts: NodeFacts,
         clients: &ClusterClients,
         object: &NodeUpdate,
         cache: &mut HostCache,
@@ -100,7 +103,7 @@ impl HostReading {
         let now = host.now();
 
         let storage_services = cache.storage_services.get(host, mode, storage_services)?;
-        let critical = critical_services(host, &object.spec.host, &storage_services);
+        let critical = critical_services(&facts.runtime, &object.spec.host, &storage_services);
         let (units, services) =
             host::observe_units(host, &critical, &mut cache.tasks, mode).await?;
 
@@ -146,6 +149,7 @@ impl HostReading {
             before,
             stopped,
             k3s: host.clone(),
+            facts,
             vip,
             api_endpoint,
             vip_location,

@@ -73,6 +73,8 @@ impl NodeAgent {
             distribution: reading.inventory.distribution.clone(),
             storage_services: reading.storage_services.clone(),
             is_image_based: ImageTool::detect(&self.host)?.is_some(),
+            missing_fact: (reading.facts.runtime.missing_fact.as_deref()).map(shorten_text),
+            etcd: reading.facts.etcd.clone(),
             trial_boot: reading.recovery.trial_boot.clone(),
             rollbacks: reading.recovery.rollbacks.clone(),
             guard_error: guard_error.map(|e| shorten_text(&e.chain_with_hint())),

@@ -1,18 +1,62 @@
-//! The software that makes this host a node. This is the only module of the update agent that names
+//! Describes a node that runs k3s. This is the only module of the update agent that names
 //! the crates `k3s` and `keepalived`.
 
 use std::sync::Arc;
 
 use config::K3sVersion;
 use kube::Client;
-use system::Result;
+use kubernetes::EtcdClient;
+use system::{Error, Result};
 
-pub(crate) use k3s::paths::{data as data_directory, known_units, persistent_directories};
-pub(crate) use k3s::{
-    K3sHost, RenewableCertificates, may_restart_local_member, quorum_needing_local_member,
-    vital_certificates_expiry,
-};
+pub(crate) use k3s::paths::data as data_directory;
+pub(crate) use k3s::{K3sHost, RenewableCertificates, vital_certificates_expiry};
 pub(crate) use keepalived::paths::UNIT as KEEPALIVED_UNIT;
+
+use super::value::{Datastore, Kubelet, NodeRuntime};
+
+/// Returns the description of the node, or `None` if the host has no k3s.
+///
+/// # Errors
+/// Fails if the k3s settings are unreadable or invalid.
+pub(super) async fn describe(host: &K3sHost) -> Result<Option<NodeRuntime>> {
+    let host = &host.discovered_or_recorded().await;
+    let kubeconfig = k3s::paths::kubelet_kubeconfig(host);
+    // A script can start k3s, so that smartup finds no installation.
+    if host.installation().is_none() && !host.fs.exists(&kubeconfig)? {
+        return Ok(None);
+    }
+
+    let units = k3s::paths::known_units(host);
+    let unit = host.installation().map(|own| own.unit.clone());
+    let unit = unit.as_deref().unwrap_or("k3s.service");
+    Ok(Some(NodeRuntime {
+        kubelet: Some(Kubelet {
+            unit: unit.parse()?,
+            kubeconfig,
+            arguments: Vec::new(),
+            binaries: [].into(),
+            is_supervised: true,
+        }),
+        own_units: units.iter().filter_map(|unit| unit.parse().ok()).collect(),
+        data_directories: k3s::paths::persistent_directories(host)?
+            .into_iter()
+            .collect(),
+        datastore: Datastore::Embedded,
+        ..NodeRuntime::default()
+    }))
+}
+
+/// Returns a client for the member of the embedded etcd, or `None` if the host has no such member.
+///
+/// # Errors
+/// Fails if the files of the member are unreadable.
+pub(super) async fn embedded_etcd(host: &K3sHost) -> Result<Option<EtcdClient>> {
+    let host = &host.discovered_or_recorded().await;
+    if !k3s::has_etcd_data(host)? {
+        return Ok(None);
+    }
+    Ok(Some(k3s::local_etcd_client(host)?))
+}
 
 /// Returns the host with a new connection to systemd, and without a k3s installation.
 pub(crate) fn reconnect(host: &K3sHost) -> K3sHost {
@@ -45,10 +89,17 @@ pub(crate) async fn installed_version(host: &K3sHost) -> Option<K3sVersion> {
     k3s::version_of(host, &k3s::paths::binary(host)).await
 }
 
-/// Returns a Kubernetes client with the credentials of the host's kubelet.
+/// Returns a Kubernetes client with the credentials of the host's kubelet. `url` overrides the server.
 ///
 /// # Errors
-/// Fails if the kubeconfig of the kubelet is missing or invalid.
-pub(crate) async fn kubelet_client(host: &K3sHost) -> Result<Client> {
-    k3s::api_client(host, &k3s::paths::kubelet_kubeconfig(host), None).await
+/// Fails if the kubeconfig of the kubelet is unknown, missing or invalid.
+pub(crate) async fn kubelet_client(
+    host: &K3sHost,
+    runtime: &NodeRuntime,
+    url: Option<&str>,
+) -> Result<Client> {
+    let Some(kubelet) = &runtime.kubelet else {
+        return Err(Error::failed("the kubeconfig of the kubelet is unknown"));
+    };
+    k3s::api_client(host, &kubelet.kubeconfig, url).await
 }

@@ -2,7 +2,7 @@
 //! heartbeat from the controller. If the update appears to have deleted only the rules or routes of
 //! k3s, the guard first restarts k3s.
 //!
-//! The guard needs neither k3s nor the network. The rollback runs in the guard's own process,
+//! The guard needs neither Kubernetes nor the network. The rollback runs in the guard's own process,
 //! because the update may also have broken D-Bus.
 
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::k3s_restart::{self, RestartCause};
 use super::{kernel, rollback};
 use crate::host::{observe_tasks, stop_task};
 use crate::host_command::{REBOOT_TIMEOUT, run_host_command};
-use crate::node_runtime::{K3sHost, kubelet_client, reconnect};
+use crate::node_runtime::{K3sHost, NodeRuntime, describe_node, kubelet_client, reconnect};
 use crate::state_dir::StateDir;
 use crate::task::{TaskUnit, host_uptime};
 
@@ -191,14 +191,14 @@ fn combined_state(
     (state.unwrap_or(Unavailable), restored_in_this_boot)
 }
 
-/// Runs the host guard until the update agent removes the guard. The guard discovers the k3s
-/// installation of `host`.
+/// Runs the host guard until the update agent removes the guard.
 ///
 /// # Errors
 /// Fails if the instructions of the update agent cannot be read. Other errors are retried.
 pub async fn run_guard(host: &K3sHost, find_manager: FindManager<'_>) -> Result<()> {
     let mut guard = Guard {
         k3s: host.discovered_or_recorded().await,
+        runtime: describe_node(host).await,
         find_manager,
         state_dir: StateDir::of(host),
         idle_since: host_uptime(host),
@@ -238,6 +238,7 @@ async fn detect_hang(host: &Machine, timeout: Duration) -> Error {
 
 struct Guard<'a> {
     k3s: K3sHost,
+    runtime: NodeRuntime,
     find_manager: FindManager<'a>,
     state_dir: StateDir,
     idle_since: SignedDuration,
@@ -289,6 +290,7 @@ impl Guard<'_> {
             Some(GuardAction::RecordApiFailure(has_failed)) => {
                 return kernel::record_api_failure(&self.k3s, has_failed);
             }
+            Some(GuardAction::RestartK3s) if self.runtime.has_upgrade_tool() => return Ok(()),
             // Neither a restart nor its failure resets the time until the rollback.
             Some(GuardAction::RestartK3s) => {
                 let cause = RestartCause::current(&self.k3s, &orders.watched)?;
@@ -344,7 +346,7 @@ impl Guard<'_> {
     }
 
     async fn kubelet_client(&self) -> Result<kube::Client> {
-        kubelet_client(&self.k3s).await
+        kubelet_client(&self.k3s, &self.runtime, None).await
     }
 
     /// Reads the emergency stop while the update agent is silent. Without the API, the last result stays, so the host

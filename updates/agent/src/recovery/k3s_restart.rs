@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use jiff::SignedDuration;
+use kubernetes::quorum::StopPurpose;
 use serde::{Deserialize, Serialize};
 use system::{Context as _, Error, Machine, Result};
 use updates_api::api::RollbackRecord;
@@ -13,7 +14,7 @@ use updates_api::{BootId, TransactionId};
 use updates_packages::rollback::boot_id;
 
 use super::rollback;
-use crate::node_runtime::{K3sHost, may_restart_local_member, reconnect};
+use crate::node_runtime::{K3sHost, describe_node, etcd, reconnect};
 use crate::state_dir::StateDir;
 use crate::task::host_uptime;
 
@@ -86,6 +87,9 @@ pub(crate) async fn restore_routes(
     updates: &[TransactionId],
     before: Option<bool>,
 ) {
+    if before != Some(true) || describe_node(host).await.has_upgrade_tool() {
+        return;
+    }
     let request = async { restart(host, RestartCause::current(host, updates)?).await };
 
     // The node checks decide whether a failure matters.
@@ -131,10 +135,11 @@ async fn request_restart(host: &K3sHost, cause: RestartCause) -> Result<()> {
     let Some(installation) = host.installation() else {
         return Err(Error::failed("cannot find the systemd unit of k3s"));
     };
-    if !may_restart_local_member(&host).await {
-        return Err(Error::refused(
-            "cannot restart k3s to restore its rules and routes: etcd might lose quorum",
-        ));
+    let runtime = describe_node(&host).await;
+    if let Some(reason) = etcd::stop_obstacle(&host, &runtime, StopPurpose::Routine).await {
+        return Err(Error::refused(format!(
+            "cannot restart k3s to restore its rules and routes: {reason}"
+        )));
     }
 
     // The record comes first, so that a failed write cannot cause repeated restarts.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kubernetes::quorum::StopPurpose;
 use system::{Error, Machine, Result};
 use updates_api::api::{
     BootCheck, HostRules, TrialBoot, TrialBootPolicy, TrialBootState, WithheldKernels,
@@ -9,7 +10,7 @@ use updates_api::api::{
 use updates_boot::{Stage, State};
 use updates_packages::{PackageManager, PackageTransaction};
 
-use crate::node_runtime::{K3sHost, persistent_directories, quorum_needing_local_member};
+use crate::node_runtime::{K3sHost, describe_node, etcd};
 use crate::state_dir::{StateDir, binary_path};
 use crate::task::{BootTarget, shorten_text};
 
@@ -41,7 +42,7 @@ pub(super) fn trial_boot(machine: &Machine) -> Result<Option<TrialBoot>> {
     }))
 }
 
-/// Calls [`updates_packages::reboot_blocker`] with the directories of the host's k3s installation.
+/// Calls [`updates_packages::reboot_blocker`] with the data directories of the node.
 pub(crate) async fn reboot_blocker(
     host: &K3sHost,
     manager: Option<&dyn PackageManager>,
@@ -50,11 +51,8 @@ pub(crate) async fn reboot_blocker(
     let skipped = &rules.skip_boot_checks;
     let directories = if skipped.contains(&BootCheck::Fstab) {
         Vec::new()
-    } else if host.installation().is_some() {
-        persistent_directories(host)?
     } else {
-        // The discovery fails while D-Bus is broken.
-        persistent_directories(&host.with_recorded_installation())?
+        Vec::from_iter(describe_node(host).await.data_directories)
     };
 
     updates_packages::reboot_blocker(host, manager, &directories, skipped).await
@@ -62,19 +60,14 @@ pub(crate) async fn reboot_blocker(
 
 /// Returns the reason why a reboot without the controller would cost etcd its quorum.
 pub(super) async fn quorum_obstacle(host: &K3sHost) -> Option<String> {
-    let quorum = quorum_needing_local_member(host).await?;
-    Some(format!(
-        "etcd would lose quorum without this server ({quorum})"
-    ))
+    etcd::stop_obstacle(host, &describe_node(host).await, StopPurpose::Repair).await
 }
 
-/// Decides whether a trial boot continues after its time limit. Discovers the k3s installation of
-/// `host`.
+/// Decides whether a trial boot continues after its time limit.
 ///
 /// # Errors
 /// Fails if the host must return to its previous kernel now. systemd then reboots the host.
 pub async fn extend_trial_boot(host: &K3sHost) -> Result<()> {
-    let host = &host.discovered_or_recorded().await;
     if let Some(reason) = quorum_obstacle(host).await {
         tracing::warn!("postponing the return to the previous kernel: {reason}");
         if let Err(e) = StateDir::of(host).write_volatile(POSTPONEMENT_FILE, &reason) {

@@ -16,6 +16,8 @@ fn observation(kernel: &str, boot: u8) -> HostObservation {
         distribution: None,
         storage_services: vec![],
         is_image_based: false,
+        missing_fact: None,
+        etcd: None,
         trial_boot: None,
         rollbacks: Vec::new(),
         guard_error: None,

@@ -6,11 +6,14 @@ use jiff::tz::TimeZone;
 use system::{Context as _, Result};
 use updates_api::api::{HostRules, RebootNeed, WithheldKernels};
 use updates_api::{FoundUpdate, K3sUpdate, PackageId};
-use updates_packages::{ReadyKernel, RebootSentinel, RebootStatus, needs_reboot};
+use updates_packages::{
+    AvailableUpgrades, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, needs_reboot,
+};
 
 use super::{K3sTask, TaskRunner};
 use crate::host_command::find_host_command;
-use crate::node_runtime::{K3sHost, RenewableCertificates};
+use crate::node_runtime::packages::mark_updates;
+use crate::node_runtime::{K3sHost, RenewableCertificates, describe_node};
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::recovery::{kernel, rollback};
 use crate::task::{CheckResult, RecoveryOutlook, reboot_need, shorten_text};
@@ -64,6 +67,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         let mut unclassified = false;
         let mut refusal = None;
         let mut is_busy = false;
+        let mut kubernetes_packages = Vec::new();
         let manager = self.manager().ok();
 
         let (packages, patches) = if listing {
@@ -76,7 +80,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                         );
                         unclassified = available.unclassified;
                         refusal.clone_from(&available.refusal);
-                        Some(find_packages(&self.host, manager, available, &mut unreachable).await)
+                        let found = self.list_packages(manager, available, &mut unreachable);
+                        Some(found.await.map(|(found, of_kubernetes)| {
+                            kubernetes_packages = of_kubernetes;
+                            found
+                        }))
                     }
                     Err(e) => Some(Err(e)),
                 },
@@ -116,6 +124,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             recovery,
             replaced_updater: replaced_updater.as_deref().map(shorten_text),
             unclassified,
+            kubernetes_packages,
             refusal,
             is_busy,
             packages,
@@ -129,6 +138,19 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             },
             reboot: self.reboot_need(rules).await,
         }
+    }
+
+    /// Returns the builds that the host lacks, and the names of the packages of Kubernetes among them.
+    async fn list_packages(
+        &self,
+        manager: &dyn PackageManager,
+        available: AvailableUpgrades,
+        unreachable: &mut Vec<String>,
+    ) -> Result<(Vec<FoundUpdate<PackageId>>, Vec<String>)> {
+        let mut found = find_packages(&self.host, manager, available, unreachable).await?;
+        let runtime = describe_node(&self.host).await;
+        let of_kubernetes = mark_updates(&self.host, manager, &runtime, &mut found).await?;
+        Ok((found, of_kubernetes))
     }
 
     pub(super) async fn reboot_need(&self, rules: &HostRules) -> RebootNeed {

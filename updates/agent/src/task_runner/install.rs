@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use kubernetes::quorum::StopPurpose;
 use system::{Error, ErrorKind, Result};
 use updates_api::api::{HostRules, Phase};
 use updates_api::{K3sUpdate, PackageId, PatchName, TransactionId};
 use updates_packages::rollback::is_part_of_kernel;
-use updates_packages::{ReadyKernel, ResolvedUpdate};
+use updates_packages::{PackageManager, ReadyKernel, ResolvedUpdate};
 
 use super::{K3sTask, TaskRunner};
+use crate::node_runtime::packages::NodePackages;
+use crate::node_runtime::{describe_node, etcd};
 use crate::outdated_services::restart_outdated_services;
 use crate::packet_filters::request_reboot_for_filters;
 use crate::recovery::{k3s_restart, kernel};
@@ -126,6 +129,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             .await?
             .transaction;
 
+        self.ensure_quorum(&*manager, allowed).await?;
         kernel::protect(&self.host, rules).await?;
         let is_requested = |release: &str| allowed.iter().any(|p| is_part_of_kernel(p, release));
         updates_boot::readmit(&self.host, is_requested).await?;
@@ -174,6 +178,30 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             k3s_restart::restore_routes(&self.host, std::slice::from_ref(id), had_routes).await;
         }
         Ok(TaskOutput::RebootChecked { reboot })
+    }
+
+    /// Refuses an installation whose scripts can restart an etcd member that the quorum needs.
+    async fn ensure_quorum(
+        &self,
+        manager: &dyn PackageManager,
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<()> {
+        let runtime = describe_node(&self.host).await;
+        if !runtime.has_upgrade_tool() {
+            return Ok(());
+        }
+        let obstacle = etcd::stop_obstacle(&self.host, &runtime, StopPurpose::Routine);
+        let Some(reason) = obstacle.await else {
+            return Ok(());
+        };
+
+        let mut replaced = manager.installed(&self.host).await?;
+        replaced.retain(|old| builds.iter().any(|new| new.name() == old.name()));
+        let packages = NodePackages::among(&self.host, manager, &runtime, &replaced).await?;
+        if packages.has_service() {
+            return Err(Error::refused(reason));
+        }
+        Ok(())
     }
 
     pub(super) async fn install_patches(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kubernetes::quorum::StopPurpose;
 use system::{Result, Systemd};
 use tokio::time::Instant;
 use updates_api::HostCommand;
@@ -9,6 +10,7 @@ use updates_api::api::HostRules;
 
 use super::{K3sTask, POLL_INTERVAL, TaskRunner};
 use crate::host_command::{REBOOT_TIMEOUT, run_host_command};
+use crate::node_runtime::{describe_node, etcd};
 use crate::recovery::kernel;
 use crate::task::{BootTarget, TaskOutput, TaskResult, shorten_text};
 
@@ -48,6 +50,14 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         if !rolls_back && let Some(blocker) = self.find_reboot_blocker(rules).await {
             tracing::error!("refusing to reboot the host: {blocker}");
             return Ok(TaskResult::Refused(shorten_text(&blocker)));
+        }
+        // The controller has decided from reports, which can be outdated.
+        if !rolls_back {
+            let runtime = describe_node(&self.host).await;
+            let obstacle = etcd::stop_obstacle(&self.host, &runtime, StopPurpose::Routine);
+            if let Some(reason) = obstacle.await {
+                return inhibited(reason);
+            }
         }
         if let Err(e) = kernel::select(&self.host, rules, target).await {
             return Ok(TaskResult::Refused(shorten_text(&e.chain_with_hint())));

@@ -43,6 +43,11 @@ pub struct UpdateListing<T> {
     /// True if the package manager does not mark security fixes, so that any update can be a fix.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unclassified: bool,
+    /// Names of the listed packages that belong to the tool that upgrades Kubernetes. The operator installs
+    /// such a package only if `smartup updates run --package` names it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub kubernetes_packages: Vec<String>,
 }
 
 impl<T> Default for UpdateListing<T> {
@@ -55,6 +60,7 @@ impl<T> Default for UpdateListing<T> {
             blocked: Vec::new(),
             replaced_updater: None,
             unclassified: false,
+            kubernetes_packages: Vec::new(),
         }
     }
 }
@@ -125,8 +131,8 @@ pub struct AvailableUpdate<T> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 255))]
     pub source: Option<String>,
-    /// True if the installation activates a dpkg trigger that can disrupt pods, so that the node is
-    /// drained first.
+    /// True if the installation can disrupt pods through a dpkg trigger, or through a service of the
+    /// node, so that the node is drained first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disruptive_trigger: bool,
 }

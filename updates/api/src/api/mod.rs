@@ -43,6 +43,7 @@ pub use manager::{
     NodeMetadataHooks, NodeStatus, NodeSummary, NotificationTest, RolloutSettings,
     SuspensionSettings, UpdateManager, UpdateManagerSpec, UpdateManagerStatus,
 };
+pub use node_update::etcd::{EtcdMember, EtcdReport};
 pub use node_update::{
     DrainBlocker, K3sRequest, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus,
     PlanBackoff, StoredSnapshots,

@@ -1,6 +1,8 @@
 //! The `NodeUpdate` resource, through which the controller and the update agent of a node
 //! communicate.
 
+pub(super) mod etcd;
+
 use std::time::Duration;
 
 use config::{K3sVersion, SnapshotSchedule};
@@ -10,6 +12,7 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use self::etcd::EtcdReport;
 use super::download::{DownloadProgress, DownloadRequest};
 use super::fix::{FixLookup, FixRequest};
 use super::listing::UpdateListing;
@@ -130,6 +133,12 @@ pub struct DrainBlocker {
 }
 
 impl NodeUpdate {
+    /// Returns true if the host reports a member of etcd, or cannot rule one out.
+    pub fn may_run_etcd(&self) -> bool {
+        let report = self.status.as_ref().and_then(|status| status.etcd.as_ref());
+        report.is_some_and(EtcdReport::may_be_member)
+    }
+
     /// Returns true if this object belongs to the node with this UID, instead of another node with
     /// the same name. Also returns true if the object has no owner, for example after a restore
     /// from a backup, because garbage collection would never remove such an object.
@@ -354,6 +363,15 @@ pub struct NodeUpdateStatus {
     /// operator only coordinates the reboots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot_only: bool,
+    /// Fact about the kubelet that the update agent lacks, and the setting that supplies it. If set, the
+    /// node keeps its own updater, and the operator neither updates nor reboots the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub missing_fact: Option<String>,
+    /// Members of etcd, as the host sees them. Unset on k3s, and if the API server uses another database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "EtcdReport")]
+    pub etcd: Option<EtcdReport>,
     /// Protection against a kernel that does not boot. Unset until the host is inspected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BootStatus")]
@@ -439,6 +457,8 @@ impl NodeUpdateStatus {
             fix: None,
             storage_services: Vec::new(),
             reboot_only: false,
+            missing_fact: None,
+            etcd: None,
             boot: None,
             rollbacks: Vec::new(),
             guard_error: None,

@@ -180,6 +180,7 @@ mod tests {
             blocked: Vec::new(),
             replaced_updater: None,
             unclassified: false,
+            kubernetes_packages: Vec::new(),
         });
         status.patches = Some(UpdateListing {
             checked_at,
@@ -189,6 +190,7 @@ mod tests {
             blocked: Vec::new(),
             replaced_updater: None,
             unclassified: false,
+            kubernetes_packages: Vec::new(),
         });
         status
     }

@@ -435,6 +435,15 @@ impl ObservedCluster {
         }
     }
 
+    /// Returns true for a control plane node, and for any other node that may run a member of etcd.
+    pub(super) fn is_server(&self, name: &str) -> bool {
+        let Some(node) = self.nodes.get(name) else {
+            return false;
+        };
+        let update = self.node_update_of(name, &node.uid);
+        node.server || update.is_some_and(NodeUpdate::may_run_etcd)
+    }
+
     /// Returns the phase of a node's update, or `None` if no update is in progress.
     pub(super) fn phase_of(&self, name: &str) -> Option<Phase> {
         Some(self.updates.get(name)?.spec.transaction.as_ref()?.phase())

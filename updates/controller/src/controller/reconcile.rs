@@ -174,7 +174,8 @@ pub(super) fn plan_writes(
         let withheld = withheld_kernels(spec, &manager.status.rollout_statuses.diagnosis);
         for (name, node) in &mut desired {
             let kernels = &mut node.withheld_kernels;
-            if spec.manages(name) {
+            let report = cluster.updates.get(*name).and_then(|u| u.status.as_ref());
+            if spec.manages(name) && report.is_none_or(|own| own.missing_fact.is_none()) {
                 kernels.clone_from(&withheld);
             } else {
                 // A new entry would change the boot loader of a node outside the pilot.

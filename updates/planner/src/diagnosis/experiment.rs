@@ -329,7 +329,7 @@ fn best_node<'a>(
     };
 
     let is_able = |node: &NodeInput<'_>| {
-        input.spec.is_none_or(|spec| spec.manages(node.name()))
+        input.spec.is_none_or(|spec| node.node.is_managed(spec))
             && case.can_be_tried_on(node)
             && own.is_none_or(|own| group_of(own) == group_of(node))
     };

@@ -157,7 +157,7 @@ pub(crate) fn pending(
             rules.reboot_refusal(boot, scope).unwrap_or(Permission::Yes),
         ),
     };
-    (permission != Permission::HostManaged).then_some(Pending {
+    (!permission.is_left_to_others()).then_some(Pending {
         is_reboot,
         permission,
     })
@@ -309,7 +309,7 @@ pub(crate) fn cancel_reason(
     rules: &UpdateFilter<'_>,
 ) -> Option<(Reason, String)> {
     if !scope.is_managed {
-        return Some((Reason::HostManaged, "the node is not in pilotNodes".into()));
+        return Some((Reason::HostManaged, "the node keeps its own updater".into()));
     }
     if transaction.work == Work::Trial {
         let mut packages = transaction.packages.iter();
@@ -381,6 +381,10 @@ fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(
             "must first run in earlier node groups or upstream clusters".into(),
         ),
         Permission::Banned => (Reason::Banned, "is now banned or excluded".into()),
+        Permission::ClusterManaged => (
+            Reason::HostManaged,
+            "belongs to the tool that upgrades Kubernetes".into(),
+        ),
         Permission::HostManaged => (
             Reason::HostManaged,
             "is now managed by the host's own updater".into(),

@@ -72,7 +72,7 @@ struct ApprovedItems<'a> {
     reason = "the fields are independent flags"
 )]
 pub(crate) struct NodeScope<'h> {
-    /// False for a node outside the pilot, which other tools patch and reboot.
+    /// False for a node outside the pilot or with an unknown kubelet, which other tools patch and reboot.
     pub(crate) is_managed: bool,
     pub(crate) stage: UpdateStage,
     pub(crate) group: &'h GroupRules<'h>,
@@ -90,6 +90,8 @@ pub(crate) struct NodeScope<'h> {
     /// True if the node skips the default delay of security fixes.
     starts_early: bool,
     pub(crate) fix: RequestedFix<'h>,
+    /// The names of the packages that belong to the tool that upgrades Kubernetes.
+    kubernetes_packages: &'h [String],
     /// The choice for each listed build, which a pass computes only once. `None` for a node that is
     /// not part of the input.
     pub(crate) choices: Option<&'h OnceCell<Vec<Choice>>>,
@@ -99,6 +101,12 @@ impl NodeScope<'_> {
     /// Returns true if updates and reboots of the node require approval.
     fn is_manual(&self) -> bool {
         self.group.approval == Approval::Manual
+    }
+
+    /// Returns true if a package belongs to the tool that upgrades Kubernetes, and no person has named it.
+    pub(crate) fn is_cluster_managed(&self, package: &PackageId) -> bool {
+        let name = package.name();
+        self.kubernetes_packages.iter().any(|own| own == name) && !self.fix.names(name)
     }
 
     /// Returns true if the node installs only the updates that need no drain.
@@ -240,7 +248,7 @@ impl<'a> UpdateFilter<'a> {
     /// Returns the stage and the group rules that apply to a node.
     pub(crate) fn node_scope<'s>(&'s self, node: &NodeInput<'s>) -> NodeScope<'s> {
         let group = self.spec.groups.position_of(node.node.labels);
-        let is_managed = self.spec.manages(node.name());
+        let is_managed = node.node.is_managed(self.spec);
         let fix = if is_managed {
             RequestedFix::of(node, self.now).unwrap_or_default()
         } else {
@@ -259,6 +267,8 @@ impl<'a> UpdateFilter<'a> {
             group: self.groups.get(group).unwrap_or(&self.ungrouped),
             reboot_hold: self.reboot_holds.get(node.name()).copied(),
             fix,
+            kubernetes_packages: (node.status().and_then(|status| status.packages.as_ref()))
+                .map_or(&[], |listing| &listing.kubernetes_packages),
             choices: self.choices.get(node.name()),
         }
     }
@@ -354,6 +364,9 @@ impl<'a> UpdateFilter<'a> {
     /// Returns the reason why a package is refused because of the installer setting, a ban, an
     /// exclusion or a missing approval. Ignores the age of the package and earlier groups.
     pub(crate) fn refusal(&self, package: &PackageId, node: NodeScope<'_>) -> Option<Permission> {
+        if node.is_managed && node.is_cluster_managed(package) {
+            return Some(Permission::ClusterManaged);
+        }
         if self.is_host_managed(package, node) {
             return Some(Permission::HostManaged);
         }
@@ -445,6 +458,7 @@ impl<'a> UpdateFilter<'a> {
         // slow stage lacks are still within their delay.
         if let Some(delay) = self.too_new(node, item)
             && !self.is_host_managed(&item.name, node)
+            && !node.is_cluster_managed(&item.name)
         {
             return delay;
         }

@@ -42,6 +42,8 @@ pub(crate) enum Permission {
     /// The operator does not install the update, because the host's own updater is responsible for
     /// the update.
     HostManaged,
+    /// The package belongs to the tool that upgrades Kubernetes, and no person has named it.
+    ClusterManaged,
     /// The node first installs a fix that an administrator has requested.
     AfterRequestedFix,
 }
@@ -49,6 +51,11 @@ pub(crate) enum Permission {
 impl Permission {
     /// Returns false if the operator never installs the update.
     pub(crate) fn is_wanted(self) -> bool {
-        !matches!(self, Self::Banned | Self::HostManaged)
+        self != Self::Banned && !self.is_left_to_others()
+    }
+
+    /// Returns true if another tool installs the update.
+    pub(crate) fn is_left_to_others(self) -> bool {
+        matches!(self, Self::HostManaged | Self::ClusterManaged)
     }
 }

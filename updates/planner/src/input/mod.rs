@@ -1,5 +1,6 @@
 //! Input of the planner.
 
+pub(crate) mod etcd_reports;
 pub(crate) mod graph;
 pub(crate) mod outage;
 pub(crate) mod package_sets;
@@ -98,7 +99,7 @@ pub struct NodeInput<'a> {
     pub unready_since: Option<Timestamp>,
     /// The drain or reboot of the node by another tool, which may have expired.
     pub other_maintenance: Option<&'a OtherMaintenance>,
-    /// True if the node is a server, which is the k3s term for a control plane node.
+    /// True if the node is a server: a control plane node, or the host of an etcd member.
     pub server: bool,
     /// Whether the node is cordoned, and whether smartup or someone else owns the cordon.
     pub cordon: NodeCordon,
@@ -166,7 +167,7 @@ impl<'a> NodeInput<'a> {
 
     /// Returns true if the node accepts new pods. A witness runs no applications.
     pub(super) fn is_schedulable(&self) -> bool {
-        self.ready && self.cordon == NodeCordon::No && (!self.server || self.runs_api())
+        self.ready && self.cordon == NodeCordon::No && !self.is_witness()
     }
 
     /// Returns the backoff after the node's last drain, if that drain was blocked. The backoff may
@@ -256,9 +257,15 @@ impl<'a> NodeInput<'a> {
 
     /// Returns true if the node is a server that runs the Kubernetes API. A witness runs only etcd.
     pub(super) fn runs_api(&self) -> bool {
+        let is_only_member = self.is_witness() || self.etcd_report().is_some();
+        self.server && (!is_only_member || Role::runs_api(self.node.labels))
+    }
+
+    fn is_witness(&self) -> bool {
         let labels = self.node.labels;
-        let has_etcd = labels.contains_key("node-role.kubernetes.io/etcd");
-        self.server && (!has_etcd || Role::runs_api(labels))
+        self.server
+            && labels.contains_key("node-role.kubernetes.io/etcd")
+            && !Role::runs_api(labels)
     }
 
     /// Returns the update stage of the node, or stable if no stage is assigned yet.

@@ -13,6 +13,8 @@ pub enum FixStatus {
     Scheduled,
     /// The host's own updater installs the fix.
     HostManaged,
+    /// The tool that upgrades Kubernetes installs the fix.
+    ClusterManaged,
     Banned,
     /// The fix is suspect, or waits for something outside smartup.
     HeldUp,

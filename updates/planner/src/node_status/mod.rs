@@ -36,6 +36,16 @@ pub struct StatusInput<'a> {
 }
 
 impl<'a> StatusInput<'a> {
+    /// Returns false for a node that keeps its own updater, because the node is outside the pilot or
+    /// the update agent does not understand the node.
+    pub fn is_managed(&self, spec: &UpdateManagerSpec) -> bool {
+        spec.manages(self.name) && self.missing_fact().is_none()
+    }
+
+    pub(crate) fn missing_fact(&self) -> Option<&'a str> {
+        self.update?.status.as_ref()?.missing_fact.as_deref()
+    }
+
     /// Returns the stage that the node label requests. If the label is unset, returns the stage of
     /// the node's group, or `auto` if there is none. Returns `None` if the label value is invalid.
     fn requested_policy(&self, spec: Option<&UpdateManagerSpec>) -> Option<NodePolicy> {
@@ -157,7 +167,7 @@ fn host_rules(
 
     let (rules, is_managed) = match manager {
         // A suspension is also the emergency stop, so it must not start another updater.
-        Some(Ok(spec)) => (Some(&spec.host), spec.manages(node.name)),
+        Some(Ok(spec)) => (Some(&spec.host), node.is_managed(spec)),
         // An invalid spec neither takes over a host nor releases one.
         Some(Err(_)) => (previous, previous.is_some()),
         None => (previous, false),
@@ -270,7 +280,7 @@ pub(crate) fn takes_updates(
     node: &StatusInput<'_>,
     now: Timestamp,
 ) -> bool {
-    spec.is_some_and(|spec| spec.manages(node.name)) && hold_reasons(spec, node, now).is_empty()
+    spec.is_some_and(|spec| node.is_managed(spec)) && hold_reasons(spec, node, now).is_empty()
 }
 
 /// Returns the time at which all [`hold_reasons`] of a node have expired. Returns `None` if the

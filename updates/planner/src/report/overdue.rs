@@ -90,6 +90,12 @@ fn lacks<'a>(
         );
     }
 
+    // The tool that upgrades Kubernetes has its own schedule.
+    let of_kubernetes = status.packages.iter().flat_map(|l| &l.kubernetes_packages);
+    builds.retain(|(build, is_installed)| {
+        *is_installed || !of_kubernetes.clone().any(|name| name == build.name.name())
+    });
+
     // One ban covers the other packages of its source, but that of the headers does not cover the kernel.
     // An exclusion covers only what it matches.
     let banned: Vec<_> = builds

@@ -108,7 +108,7 @@ fn counts_for_group(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> bool {
     reasons
         .iter()
         .all(|reason| *reason == Hold::ClusterSuspended)
-        && ctx.spec.manages(node.name())
+        && node.node.is_managed(ctx.spec)
         && !is_set_aside(node, ctx.now)
 }
 

@@ -75,7 +75,7 @@ fn input_nodes<'c>(
         ready: node.ready,
         unready_since: node.unready_since,
         other_maintenance: node.other_maintenance.as_ref(),
-        server: node.server,
+        server: cluster.is_server(name),
         cordon: node.cordon,
         run_requested: node.run_requested,
         drain_observation: executor.drain_observations.get(name),
@@ -312,6 +312,6 @@ fn depends_on_alerts(cluster: &ObservedCluster, name: &str) -> bool {
 /// Returns true if a node is a server whose update is starting, or is in progress and has not
 /// reached its last step.
 fn is_updating_server(cluster: &ObservedCluster, name: &str, next: &NextStep) -> bool {
-    cluster.nodes.get(name).is_some_and(|n| n.server)
+    cluster.is_server(name)
         && (starts_update(next) || transaction_of(cluster, name).is_some_and(|t| !t.is_ending()))
 }

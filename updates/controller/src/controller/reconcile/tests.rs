@@ -398,6 +398,7 @@ fn reports_an_unreachable_repository_once() {
         blocked: Vec::new(),
         replaced_updater: None,
         unclassified: false,
+        kubernetes_packages: Vec::new(),
     });
     all.updates.insert("a".into(), Arc::new(reported));
     let write = pending_writes(&all).status_write.unwrap();
@@ -466,6 +467,7 @@ fn large_status(nodes: usize) -> UpdateManagerStatus {
             blocked: Vec::new(),
             replaced_updater: None,
             unclassified: false,
+            kubernetes_packages: Vec::new(),
         });
         status.patches = Some(UpdateListing {
             checked_at,
@@ -475,6 +477,7 @@ fn large_status(nodes: usize) -> UpdateManagerStatus {
             blocked: Vec::new(),
             replaced_updater: None,
             unclassified: false,
+            kubernetes_packages: Vec::new(),
         });
         let node = view(
             name,

@@ -42,6 +42,12 @@ impl<'a> RequestedFix<'a> {
         self.released.is_some()
     }
 
+    /// Returns true if the request has exactly this package name. A pattern or a CVE ID names no package.
+    pub(super) fn names(self, package: &str) -> bool {
+        let mut targets = self.released.into_iter().flat_map(|lookup| &lookup.targets);
+        targets.any(|builds| builds.target == package)
+    }
+
     /// Returns true if `item` is a requested fix that the node should install now.
     pub(super) fn selects(self, item: &AvailableUpdate<PackageId>) -> bool {
         self.released.is_some_and(|lookup| lookup.selects(item))

@@ -1,12 +1,13 @@
 //! Collects the findings of a node: those of its waits, and the problems that hold up none of its updates.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::SignedDuration;
 use updates_api::api::{BlockCause, Drain, Reason};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::recall::Recall;
+use crate::input::etcd_reports;
 use crate::node_status::Cause;
 use crate::report::stalled;
 use crate::start::gates;
@@ -14,6 +15,8 @@ use crate::wait::{GRACE_PERIOD, OPERATION_GRACE_PERIOD, Wait};
 
 /// The maximum number of packages or errors in one message.
 const MAX_LISTED: usize = 3;
+/// The maximum number of etcd members in one message.
+const MAX_OUTSIDE: usize = 7;
 
 impl Assessor<'_> {
     pub(super) fn causes(&self, packages: &[PackageBuilds<'_>]) -> Vec<Cause> {
@@ -35,6 +38,8 @@ impl Assessor<'_> {
         }
         causes.extend(self.overdue_resources());
         causes.extend(self.unconfirmed_ban(packages));
+        causes.extend(self.missing_fact());
+        causes.extend(self.members_outside());
 
         let is_up = node.ready || node.other_tool(self.rules.now).is_some();
         if is_up && node.transaction().is_none() {
@@ -42,6 +47,7 @@ impl Assessor<'_> {
             causes.extend(self.check_cause());
             causes.extend(self.other_versions(packages));
             causes.extend(self.blocked_packages());
+            causes.extend(self.kubernetes_updates());
             causes.extend(
                 self.rules
                     .recalls(node)
@@ -73,6 +79,69 @@ impl Assessor<'_> {
             .filter(|wait| wait.reason != Reason::Suspect)
             .filter_map(|wait| wait.finding())
             .collect()
+    }
+
+    fn missing_fact(&self) -> Option<Cause> {
+        let fact = self.node.node.missing_fact()?;
+        let is_wanted = self.rules.spec.manages(self.node.name());
+        Some(Cause {
+            remedy: Some("Until then, smartup neither updates nor reboots the node.".into()),
+            grace_period: is_wanted.then_some(GRACE_PERIOD),
+            ..Cause::new(
+                Reason::HostManaged,
+                &format!("the node keeps its own updater: {fact}"),
+            )
+        })
+    }
+
+    /// Names the hosts of the control plane that smartup cannot patch.
+    fn members_outside(&self) -> Option<Cause> {
+        if !self.node.server {
+            return None;
+        }
+        let names = Vec::from_iter(etcd_reports::members_outside(self.input.nodes));
+        if names.is_empty() {
+            return None;
+        }
+
+        let names = config::shorten_list(&names, MAX_OUTSIDE, ", ");
+        Some(Cause {
+            remedy: Some("Update those hosts with their own tools, one at a time.".into()),
+            is_of_cluster: true,
+            ..Cause::new(
+                Reason::HostManaged,
+                &format!("smartup cannot patch the members of etcd that are no Nodes: {names}"),
+            )
+        })
+    }
+
+    /// Lists the newest build of each package that belongs to the tool that upgrades Kubernetes.
+    fn kubernetes_updates(&self) -> Option<Cause> {
+        let listing = self.listing().filter(|_| self.scope.is_managed)?;
+        let blocked = listing.blocked.iter();
+        let blocked = blocked.filter(|blocked| self.is_left_to_cluster_tool(blocked));
+        let mut newest = BTreeMap::new();
+        for build in listing.available.iter().chain(blocked.map(|b| &b.update)) {
+            if self.scope.is_cluster_managed(&build.name) {
+                newest.insert(build.name.name(), build.name.to_string());
+            }
+        }
+        if newest.is_empty() {
+            return None;
+        }
+
+        let builds = Vec::from_iter(newest.into_values()).join(", ");
+        Some(Cause {
+            remedy: Some(
+                "Upgrade the cluster with that tool. To install such a package with a drain, run \
+                 `smartup updates run NODE --package NAME`."
+                    .into(),
+            ),
+            ..Cause::new(
+                Reason::HostManaged,
+                &format!("left to the tool that upgrades Kubernetes: {builds}"),
+            )
+        })
     }
 
     fn possible_blocker(&self) -> Option<Cause> {

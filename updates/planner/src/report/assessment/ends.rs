@@ -124,7 +124,7 @@ impl Assessor<'_> {
             fixes.push((
                 build.fix_source(),
                 end,
-                !is_delayed && permission != Permission::HostManaged,
+                !is_delayed && !permission.is_left_to_others(),
             ));
         }
 
@@ -133,6 +133,14 @@ impl Assessor<'_> {
             .into_iter()
             .flat_map(|listing| &listing.blocked);
         for blocked in blocked.filter(|blocked| blocked.update.security.is_some()) {
+            if self.is_left_to_cluster_tool(blocked) {
+                fixes.push((
+                    blocked.update.fix_source(),
+                    (FixStatus::ClusterManaged, None),
+                    false,
+                ));
+                continue;
+            }
             let end = self.end_of_status(&self.block_status(blocked), links);
             fixes.push((blocked.update.fix_source(), end, true));
         }
@@ -197,6 +205,7 @@ impl Assessor<'_> {
         let unscheduled = refusals.iter().find_map(|permission| match permission {
             Permission::Banned => Some(FixStatus::Banned),
             Permission::HostManaged => Some(FixStatus::HostManaged),
+            Permission::ClusterManaged => Some(FixStatus::ClusterManaged),
             // No one knows whether a trial releases the version.
             Permission::Suspect => Some(FixStatus::HeldUp),
             _ => None,

@@ -411,7 +411,7 @@ impl<'a> Assessor<'a> {
     /// Returns the status of the next ordinary update. A node does not lack a banned ordinary update.
     fn ordinary_status(&self, next: Option<Permission>) -> PatchStatus {
         match next {
-            None | Some(Permission::Banned) => PatchStatus::UpToDate,
+            None | Some(Permission::Banned | Permission::ClusterManaged) => PatchStatus::UpToDate,
             Some(permission) => self.permission_status(permission),
         }
     }
@@ -422,7 +422,16 @@ impl<'a> Assessor<'a> {
             .unwrap_or_else(|| PatchStatus::of(Reason::Queued, None))
     }
 
+    /// Returns true for a package of Kubernetes that is held, or that is too new for the cluster.
+    fn is_left_to_cluster_tool(&self, blocked: &BlockedUpdate<PackageId>) -> bool {
+        blocked.cause != BlockCause::NotRunning
+            && self.scope.is_cluster_managed(&blocked.update.name)
+    }
+
     fn block_status(&self, blocked: &BlockedUpdate<PackageId>) -> PatchStatus {
+        if self.is_left_to_cluster_tool(blocked) {
+            return self.permission_status(Permission::ClusterManaged);
+        }
         if blocked.cause != BlockCause::NotRunning && !self.rules.is_banned(&blocked.update.name) {
             return blocked.cause.into();
         }
@@ -458,7 +467,9 @@ impl<'a> Assessor<'a> {
         match permission {
             Permission::Suspect => suspect_status(self.needs_person),
             Permission::Banned => PatchStatus::of(Reason::Banned, None),
-            Permission::HostManaged => PatchStatus::of(Reason::HostManaged, None),
+            Permission::HostManaged | Permission::ClusterManaged => {
+                PatchStatus::of(Reason::HostManaged, None)
+            }
             _ => match gates::versions::wait_for(permission, self.goal) {
                 Some(wait) => PatchStatus::of(wait.reason.clone(), wait.end_time()),
                 None => self.due_status(),

@@ -115,6 +115,10 @@ fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> 
         (FixStatus::HeldUp, "held up"),
         (FixStatus::Banned, withheld),
         (FixStatus::HostManaged, "left to the hosts' own updaters"),
+        (
+            FixStatus::ClusterManaged,
+            "left to the tool that upgrades Kubernetes",
+        ),
     ] {
         parts.push((count(status), format!("{} {state}", be(count(status)))));
     }

@@ -36,7 +36,10 @@ pub(crate) fn wait_for(permission: Permission, goal: &Goal<'_>) -> Option<Wait> 
     let after = |reason, other: Option<&str>| Wait::after(reason, other.unwrap_or(node.name()));
 
     Some(match permission {
-        Permission::Yes | Permission::Banned | Permission::HostManaged => return None,
+        Permission::Yes
+        | Permission::Banned
+        | Permission::HostManaged
+        | Permission::ClusterManaged => return None,
         Permission::Suspect => suspect(goal),
         Permission::NotApproved => Wait::outside(
             Reason::NotApproved,
