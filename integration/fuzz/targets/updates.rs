@@ -255,6 +255,7 @@ fn plan(update: &NodeUpdate) {
         etcd: &EtcdState::External,
         operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
+        drain_pause: None,
     };
     assert_eq!(plan_updates(&input, now()).nodes.len(), nodes.len());
 }

@@ -27,6 +27,7 @@ use updates_api::api::{DiagnosisStatus, Reason, RolloutStatuses, UpdateManagerSp
 pub use self::api_patch::spec_patch;
 use self::context::PlanContext;
 use self::due::filter::UpdateFilter;
+pub use self::input::drain_pause::DrainPause;
 pub use self::input::quorum_hold::{EtcdState, EtcdVoter};
 pub use self::input::{
     AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput, REQUEST_TTL,

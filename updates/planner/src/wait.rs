@@ -69,7 +69,7 @@ impl Wait {
 
     fn new(reason: Reason, end: End) -> Self {
         Self {
-            only_drains: reason.blocks_only_drains(),
+            only_drains: reason.blocks_only_drains() || reason == Reason::DrainsPaused,
             reason,
             end,
             holds: Holds::Everything,

@@ -154,6 +154,8 @@ words! {
         PodDisruptionBudget,
         /// The node cannot be drained.
         DrainFailed,
+        /// Drains and reboots are paused, but the updates that need no drain continue.
+        DrainsPaused,
         /// The download of the updates failed.
         DownloadFailed,
         /// Another process was using the package manager.
@@ -238,6 +240,7 @@ impl Reason {
                 "Repair {node}. For the details of the update, run `smartup updates history {node}`."
             ),
             Self::ClusterUnhealthy => then_run("Repair the cause, which `smartup doctor` may show"),
+            Self::DrainsPaused => "To see the cause, run `smartup updates status`.".into(),
             Self::RebootBlocked | Self::HostProblem => then_run("Repair the host"),
             Self::Deferred
             | Self::Unverifiable
@@ -273,6 +276,7 @@ impl Reason {
                 | Self::Banned
                 | Self::Suspect
                 | Self::HostManaged
+                | Self::DrainsPaused
         )
     }
 

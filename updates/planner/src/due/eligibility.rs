@@ -60,6 +60,10 @@ pub(crate) fn active_backoff<'a>(
     rules: &UpdateFilter<'_>,
 ) -> Option<&'a UpdateBackoff> {
     let retry = node.spec()?.retry.as_ref()?;
+    if retry.failure.reason == Reason::DrainsPaused && !rules.drains.is_paused(node) {
+        return None;
+    }
+
     let applies = || {
         let (packages, patches) = next_installation(node, status, rules);
         match &retry.due_digest {
@@ -363,6 +367,7 @@ fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(
         Permission::Yes
         | Permission::AfterRequestedFix
         | Permission::RebootBlocked
+        | Permission::DrainPaused
         | Permission::DrainPostponed(_) => {
             return None;
         }

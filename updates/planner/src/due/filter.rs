@@ -79,7 +79,7 @@ pub(crate) struct NodeScope<'h> {
     /// `Banned` if a reboot would activate a banned version. Otherwise, `Suspect` if a reboot would
     /// activate a suspect version.
     pub(crate) reboot_hold: Option<Permission>,
-    /// `DrainPostponed` if the node installs only the updates that need no drain.
+    /// `DrainPaused` or `DrainPostponed` if the node installs only the updates that need no drain.
     drain_hold: Option<Permission>,
     /// True if the node waits for the watch of a canary.
     awaits_canary: bool,
@@ -109,9 +109,9 @@ impl NodeScope<'_> {
         self.kubernetes_packages.iter().any(|own| own == name) && !self.fix.names(name)
     }
 
-    /// Returns true if the node installs only the updates that need no drain.
-    pub(crate) fn is_drain_held(&self) -> bool {
-        self.drain_hold.is_some()
+    /// Returns true if the node waits to repeat a blocked drain, or for a recovery from an earlier drain.
+    pub(crate) fn is_drain_postponed(&self) -> bool {
+        matches!(self.drain_hold, Some(Permission::DrainPostponed(_)))
     }
 
     pub(crate) fn drains_for(&self, package: &AvailableUpdate<PackageId>) -> bool {
@@ -197,7 +197,7 @@ impl<'a> UpdateFilter<'a> {
             recalls.insert(node.name(), own);
         }
 
-        let drains = DrainHolds::new(spec, input.nodes, now);
+        let drains = DrainHolds::new(spec, input, now);
 
         let mut rules = Self {
             spec,

@@ -26,6 +26,8 @@ pub(crate) enum Permission {
     CanaryMustReboot,
     /// The only nodes with the update have gone down during their watch.
     CanaryIsDown,
+    /// The update needs a drain or a reboot, and those are paused. A request does not pass.
+    DrainPaused,
     /// The update needs a drain, which a `PodDisruptionBudget` or an unrecovered workload blocks.
     /// Contains the time of the next attempt, or `None` if the node waits for the recovery.
     DrainPostponed(Option<Timestamp>),

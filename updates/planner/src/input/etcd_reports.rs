@@ -20,15 +20,19 @@ impl<'a> NodeInput<'a> {
     }
 
     /// Returns the reason why this node belongs to the control plane, but cannot list the members.
-    pub(crate) fn unknown_etcd_members(&self) -> Option<String> {
+    pub(crate) fn unknown_etcd_members(&self) -> Option<&'a str> {
         let report = self.etcd_report()?;
-        let cause = match &report.error {
-            Some(error) => error,
+        match &report.error {
+            Some(error) => Some(error.as_str()),
             None if self.server && report.members.is_empty() => {
-                "the host runs neither an API server nor etcd"
+                Some("the host runs neither an API server nor etcd")
             }
-            None => return None,
-        };
+            None => None,
+        }
+    }
+
+    pub(crate) fn describe_unknown_members(&self) -> Option<String> {
+        let cause = self.unknown_etcd_members()?;
         Some(format!("cannot list the members of etcd: {cause}"))
     }
 

@@ -1,5 +1,6 @@
 //! Input of the planner.
 
+pub(crate) mod drain_pause;
 pub(crate) mod etcd_reports;
 pub(crate) mod graph;
 pub(crate) mod outage;
@@ -25,6 +26,7 @@ use updates_api::{
 use updates_api::{HealthResult, PackageId, TransactionId};
 use updates_api::{MoveObservation, Sample};
 
+use self::drain_pause::DrainPause;
 use self::quorum_hold::EtcdState;
 use self::software::Software;
 use crate::node_status;
@@ -57,6 +59,8 @@ pub struct PlanInput<'a> {
     pub operation: &'a OperationState,
     /// State of the blocking alerts. Must be current if the spec sets `alerts.blocking`.
     pub alerts: &'a AlertState,
+    /// The cause that pauses the drains and reboots of all nodes, such as a kured that does not wait for smartup.
+    pub drain_pause: Option<&'a DrainPause>,
 }
 
 impl<'a> PlanInput<'a> {

@@ -95,6 +95,7 @@ fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus
         etcd: &EtcdState::External,
         operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
+        drain_pause: None,
     };
     let (_, assessed) = plan_and_assess(&input, now());
     let entries = input

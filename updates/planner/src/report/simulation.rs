@@ -23,9 +23,9 @@ use crate::node_status;
 use crate::report::assessment::report_fixes;
 use crate::start::download::DownloadLimit;
 use crate::{
-    AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
-    PlanAction, PlanInput, UpdatePlan, Wait, estimate_duration, plan_with_instant_downloads,
-    run_pass,
+    AlertState, DrainPause, EtcdState, JobObservation, JobState, NextStep, NodeInput,
+    OperationState, PlanAction, PlanInput, UpdatePlan, Wait, estimate_duration,
+    plan_with_instant_downloads, run_pass,
 };
 
 impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
@@ -74,6 +74,7 @@ const MAX_ROUNDS: usize = 200_000;
 struct Simulation<'a> {
     spec: &'a UpdateManagerSpec,
     rollout_statuses: RolloutStatuses,
+    drain_pause: Option<DrainPause>,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
     drain_observations: BTreeMap<String, DrainObservation>,
@@ -83,12 +84,10 @@ struct Simulation<'a> {
     planned: Vec<PlannedUpdate>,
 }
 
-/// Simulates the updates of the next seven days, starting at `now`.
+/// Simulates the updates of the next seven days, starting at `now`. A pause of the drains lasts for that time.
 pub fn simulate_updates(
     spec: &UpdateManagerSpec,
-    UpdateManagerStatus {
-        rollout_statuses, ..
-    }: UpdateManagerStatus,
+    stored: UpdateManagerStatus,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
     now: Timestamp,
@@ -104,7 +103,8 @@ pub fn simulate_updates(
 
     let mut simulation = Simulation {
         spec,
-        rollout_statuses,
+        drain_pause: DrainPause::stored(&stored),
+        rollout_statuses: stored.rollout_statuses,
         nodes,
         locks,
         drain_observations: BTreeMap::new(),
@@ -139,7 +139,7 @@ fn passing_sample(now: Timestamp) -> Sample {
 }
 
 /// Returns the missing security fixes of each node at `now`, by node name. Only the controller
-/// observes alerts, samples, etcd and cluster operations, so such a cause comes from the `stored` status.
+/// observes alerts, samples, kured, etcd and cluster operations, so such a cause comes from the `stored` status.
 pub fn current_fixes(
     spec: &UpdateManagerSpec,
     stored: &UpdateManagerStatus,
@@ -155,6 +155,7 @@ pub fn current_fixes(
             ..NodeInput::from(node)
         })
         .collect();
+    let pause = DrainPause::stored(stored);
     let input = PlanInput {
         spec: Some(spec),
         is_stopped: spec.is_stopped(),
@@ -165,6 +166,7 @@ pub fn current_fixes(
         etcd: &EtcdState::External,
         operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
+        drain_pause: pause.as_ref(),
     };
 
     let reasons: BTreeMap<_, _> = stored
@@ -307,6 +309,7 @@ impl Simulation<'_> {
             etcd: &EtcdState::External,
             operation: &OperationState::Idle,
             alerts: &AlertState::Quiet,
+            drain_pause: self.drain_pause.as_ref(),
         };
         SimulatedDecision::from_plan(plan_with_instant_downloads(&input, self.now))
     }
@@ -362,6 +365,7 @@ impl Simulation<'_> {
         let Some(node) = self.nodes.get_mut(at) else {
             return;
         };
+        let is_paused = NodeInput::from(&*node).is_drain_paused(self.drain_pause.as_ref());
         let Some(update) = &mut node.update else {
             return;
         };
@@ -392,8 +396,11 @@ impl Simulation<'_> {
                     update
                         .spec
                         .set_transaction(Some(transaction.as_ref().clone()));
-                    self.planned
-                        .push(planned_update(&node.name, update, transaction, self.now));
+                    let mut planned = planned_update(&node.name, update, transaction, self.now);
+                    if is_paused && !transaction.has_rollback() {
+                        planned.reboot = PlannedReboot::No;
+                    }
+                    self.planned.push(planned);
                 }
             }
             PlanAction::SetTransaction(transaction) => {
@@ -847,6 +854,7 @@ mod tests {
                 serde_json::from_value(transaction).unwrap();
             let spec = UpdateManagerSpec::default();
             let mut simulation = Simulation {
+                drain_pause: None,
                 spec: &spec,
                 rollout_statuses: RolloutStatuses::default(),
                 nodes: vec![unready, node("h2", false, &json!({}))],

@@ -103,7 +103,8 @@ impl<'g> Goal<'g> {
         if scope.is_managed && step.is_none() {
             goal.task = goal
                 .first_task(work)
-                .or_else(|| goal.fallback_task(work, holds_only_updates));
+                .or_else(|| goal.fallback_task(work, holds_only_updates))
+                .or_else(|| goal.paused_request());
         }
         if let Some(task) = goal.task {
             goal.is_requested = has_request || task.is_urgent();
@@ -116,7 +117,10 @@ impl<'g> Goal<'g> {
         let (node, ctx) = (self.node, self.ctx);
         let status = node.status()?;
 
-        if let Some(request) = node.request.filter(|request| is_open(request, status, ctx)) {
+        if let Some(request) = node.request
+            && is_open(request, status, ctx)
+            && !self.is_paused(request)
+        {
             return Some(NodeTask::Request(request));
         }
         if let Some(undo) = &work.undo {
@@ -155,6 +159,18 @@ impl<'g> Goal<'g> {
         let installs = self.pending.is_some_and(|pending| !pending.is_reboot);
         let was_skipped = installs && eligibility::were_updates_skipped(self.node);
         (!self.is_update_due() || was_skipped || holds_only_updates(self)).then_some(task)
+    }
+
+    /// Returns a request that waits for the end of a pause, unless an update is due. Such a request must not
+    /// keep the node from a rollback, or from the updates that need no drain.
+    fn paused_request(&self) -> Option<NodeTask<'g>> {
+        let request = self.node.request?;
+        let waits = self.is_paused(request) && is_open(request, self.node.status()?, self.ctx);
+        (waits && !self.is_update_due()).then_some(NodeTask::Request(request))
+    }
+
+    fn is_paused(&self, request: &NodeRequest) -> bool {
+        request.drains() && request.rollback.is_none() && self.ctx.rules.drains.is_paused(self.node)
     }
 
     /// Returns true if the node has a task, or lacks an update that is not banned.

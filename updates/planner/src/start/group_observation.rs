@@ -327,8 +327,11 @@ impl<'a> GroupObservation<'a> {
         };
         let scope = ctx.rules.node_scope(node);
 
-        // Later groups do not wait for a blocked drain if another node has tested the package.
-        let is_blocked = node.blocked_drain().is_some() || ctx.rules.drains.is_overdue(node);
+        // Later groups do not wait for a blocked drain if another node has tested the package. A pause
+        // of all nodes keeps the order.
+        let is_blocked = node.blocked_drain().is_some()
+            || ctx.rules.drains.is_overdue(node)
+            || node.transaction().is_none() && node.unknown_etcd_members().is_some();
         let is_awaited = |name: &PackageId| !is_blocked || !ctx.rules.is_proven(name);
 
         // A reboot requirement that persists after a reboot does not block later groups.
@@ -355,7 +358,11 @@ impl<'a> GroupObservation<'a> {
                 let is_due = || {
                     matches!(
                         decisions.get(at).map(|d| d.permission),
-                        Some(Permission::Yes | Permission::DrainPostponed(_))
+                        Some(
+                            Permission::Yes
+                                | Permission::DrainPaused
+                                | Permission::DrainPostponed(_)
+                        )
                     )
                 };
                 let lacks = could_install(&item.since, &is_due);

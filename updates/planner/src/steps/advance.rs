@@ -44,7 +44,10 @@ impl ActiveUpdate<'_, '_> {
             return refusal;
         }
         if let Some((reason, message)) = self.disruption_hold(&t) {
-            return if self.is_past_deadline() {
+            // Only a finished drain is worth a wait for the end of a pause.
+            let has_nothing_to_lose =
+                reason == Reason::DrainsPaused && self.node.cordon != NodeCordon::Ours;
+            return if has_nothing_to_lose || self.is_past_deadline() {
                 self.abort_update(reason, &message)
             } else {
                 self.wait_for_deadline(reason)
@@ -78,7 +81,12 @@ impl ActiveUpdate<'_, '_> {
             }
             Step::Draining {
                 mode: DrainMode::Movable,
-            } => !is_drained && cordon != NodeCordon::Ours && self.tests_other_nodes(),
+            } => {
+                !is_drained
+                    && cordon != NodeCordon::Ours
+                    && self.tests_other_nodes()
+                    && self.drain_pause(t).is_none()
+            }
             Step::Draining { mode } => mode == DrainMode::Rollback || !is_drained,
             Step::Confirming => self.is_timer_running(),
             // The next drain must also wait for the pods that an aborted drain has evicted.
@@ -108,7 +116,24 @@ impl ActiveUpdate<'_, '_> {
             let message = "the node lost its update slot (a Lease that limits concurrent updates)";
             return Some((Reason::ClusterUnhealthy, message.into()));
         }
+        if takes_node_down(t)
+            && let Some(message) = self.drain_pause(t)
+        {
+            return Some((Reason::DrainsPaused, message));
+        }
         self.ctx.quorum_hold(self.node)
+    }
+
+    /// Returns the cause that pauses the drains and reboots of `t`. No pause holds the repair of a node.
+    pub(super) fn drain_pause(&self, t: &UpdateTransaction) -> Option<String> {
+        let is_repair = t.failure.is_some()
+            || t.has_rollback()
+            || t.is_isolating()
+            || t.work == Work::Reinstall;
+        if is_repair {
+            return None;
+        }
+        self.ctx.input.describe_pause(self.node)
     }
 
     /// Adds the start of the current step to the periods of `t`.
@@ -292,4 +317,18 @@ impl ActiveUpdate<'_, '_> {
             ),
         }
     }
+}
+
+/// Returns true if the current step of `t` prepares or starts a drain, a reboot, or the change of a drained
+/// node. An update can do without a `Movable` drain.
+fn takes_node_down(t: &UpdateTransaction) -> bool {
+    let goal = t.steps().find(|step| {
+        !matches!(step, Step::ReleasingVip | Step::PreparingDrain)
+            && step.drain_mode() != Some(DrainMode::Movable)
+    });
+    goal.is_some_and(|step| match step {
+        Step::Rebooting { .. } => true,
+        Step::Installing => t.remaining_pods.is_some(),
+        _ => step.evicts(),
+    })
 }

@@ -5,7 +5,7 @@ use updates_api::api::{
     Change, DrainMode, FailureCause, Outcome, PeriodResult, Phase, Reason, Step, Tristate,
     UpdateFailure, UpdateTransaction, Version, Work,
 };
-use updates_api::{HealthResult, PackageId};
+use updates_api::{HealthResult, NodeCordon, PackageId};
 
 use super::route::Route;
 use super::{ActiveUpdate, BANNED_KERNEL_MESSAGE, CHECK_HEALTH, SKIPPED_MESSAGE};
@@ -53,6 +53,16 @@ impl ActiveUpdate<'_, '_> {
         let mut t = self.without_skipped(self.transaction.clone());
         if !self.wants_reboot() {
             return self.follow(t, Route::default());
+        }
+
+        // The update has succeeded, and its reboot follows after the pause.
+        if t.work == Work::Install
+            && self.node.cordon != NodeCordon::Ours
+            && self.drain_pause(&t).is_some()
+        {
+            return self
+                .refuse_reboot()
+                .unwrap_or_else(|| self.follow(t, Route::default()));
         }
 
         self.record_kernel(&mut t);

@@ -100,6 +100,10 @@ impl ActiveUpdate<'_, '_> {
             return refusal;
         }
 
+        if self.node.cordon != NodeCordon::Ours && self.drain_pause(t).is_some() {
+            return self.next_step(t.clone());
+        }
+
         // The next drain reports the obstacle, which must not prevent an installation before that drain.
         let force_reboot = self.ctx.spec.drain.force_reboot;
         let has_obstacle = self
@@ -131,6 +135,12 @@ impl ActiveUpdate<'_, '_> {
             } else {
                 self.keep_waiting()
             };
+        }
+
+        if self.node.cordon != NodeCordon::Ours
+            && let Some(message) = self.drain_pause(self.transaction)
+        {
+            return self.abort_update(Reason::DrainsPaused, &message);
         }
 
         // A download or an installation may have run since `Checking`, so the checks are repeated.

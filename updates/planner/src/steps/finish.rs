@@ -195,11 +195,19 @@ impl ActiveUpdate<'_, '_> {
             return before.cloned();
         }
 
+        let (timeouts, now) = (&self.ctx.spec.timeouts, self.ctx.now);
         let retry = t
             .failure
             .as_ref()
             .filter(|f| f.reason != Reason::Deferred || !self.is_needless_reboot())
-            .and_then(|f| backoff::backoff_after(f, before, &self.ctx.spec.timeouts, self.ctx.now));
+            .and_then(|f| {
+                // No gate foresees a drain that the host requires only after the download.
+                if f.reason == Reason::DrainsPaused && t.installs() {
+                    Some(backoff::next_backoff(f, before, timeouts, now))
+                } else {
+                    backoff::backoff_after(f, before, timeouts, now)
+                }
+            });
         let Some(mut retry) = retry else {
             return self.remaining_block().cloned();
         };
@@ -301,6 +309,7 @@ impl ActiveUpdate<'_, '_> {
             {
                 Some(ONLY_REBOOT)
             }
+            Reason::DrainsPaused if t.installs() => Some((&t.packages, &t.patches)),
             Reason::DownloadFailed
             | Reason::BlockedOnHost
             | Reason::PodDisruptionBudget

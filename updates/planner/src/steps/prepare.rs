@@ -1,11 +1,10 @@
 //! The steps that leave the node unchanged: `Checking` and `Downloading`.
 
-use updates_api::PodBlocker;
-use updates_api::UpdateImpact;
 use updates_api::api::{
     Change, DrainMode, Outcome, Period, PeriodResult, Phase, Probe, Reason, Reboots, Step,
     Tristate, UpdateTransaction, Work,
 };
+use updates_api::{NodeCordon, PodBlocker, UpdateImpact};
 
 use super::{ActiveUpdate, SKIPPED_MESSAGE, route};
 use crate::due::undo;
@@ -205,7 +204,15 @@ impl ActiveUpdate<'_, '_> {
             return deferral;
         }
 
-        if !drains_first && !needs_drain && self.moves_pods_first() {
+        let pause = self.drain_pause(&t);
+        if t.will_drain()
+            && self.node.cordon != NodeCordon::Ours
+            && let Some(message) = &pause
+        {
+            return self.abort_update(Reason::DrainsPaused, message);
+        }
+
+        if !drains_first && !needs_drain && pause.is_none() && self.moves_pods_first() {
             t.next.splice(..0, route::drain(DrainMode::Movable));
         }
         self.begin_disruption(t)

@@ -290,6 +290,7 @@ fn with_input<T>(
         etcd: &etcd,
         operation,
         alerts,
+        drain_pause: None,
     })
 }
 

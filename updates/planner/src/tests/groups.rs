@@ -163,6 +163,7 @@ fn follows_upstream(updates: Result<Value, String>) -> bool {
             etcd: &EtcdState::External,
             operation: &OperationState::Idle,
             alerts: &AlertState::Quiet,
+            drain_pause: None,
         };
         let plan = plan_updates(&input, now());
         let acts = plan
@@ -296,6 +297,7 @@ fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
         etcd: &EtcdState::External,
         operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
+        drain_pause: None,
     };
     let plan = plan_updates(&input, now());
     let dev = &plan.rollout_statuses.groups[0];

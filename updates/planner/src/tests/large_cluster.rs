@@ -137,6 +137,7 @@ impl Cluster {
             etcd: &EtcdState::External,
             operation: &OperationState::Idle,
             alerts: &AlertState::Quiet,
+            drain_pause: None,
         };
 
         read(&input)

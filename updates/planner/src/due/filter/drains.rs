@@ -6,19 +6,22 @@ use jiff::Timestamp;
 use updates_api::api::UpdateManagerSpec;
 
 use crate::due::permission::Permission;
-use crate::input::NodeInput;
+use crate::input::drain_pause::DrainPause;
+use crate::input::{NodeInput, PlanInput};
 
 pub(crate) struct DrainHolds<'a> {
     /// The earliest deadline of the workloads that have protected pods on a node, by node name.
     workloads: HashMap<&'a str, Timestamp>,
     /// The earliest deadline of the resources, which concern all nodes.
     resources: Option<Timestamp>,
+    pause: Option<&'a DrainPause>,
     ignores_budgets: bool,
     now: Timestamp,
 }
 
 impl<'a> DrainHolds<'a> {
-    pub(super) fn new(spec: &UpdateManagerSpec, nodes: &[NodeInput<'a>], now: Timestamp) -> Self {
+    pub(super) fn new(spec: &UpdateManagerSpec, input: &PlanInput<'a>, now: Timestamp) -> Self {
+        let nodes = input.nodes;
         let all = || {
             nodes
                 .iter()
@@ -38,6 +41,7 @@ impl<'a> DrainHolds<'a> {
             resources: all()
                 .filter_map(|d| Some(d.resource_wait()?.deadline.0))
                 .min(),
+            pause: input.drain_pause,
             ignores_budgets: spec.drain.force_reboot || spec.drain.disable_eviction,
             now,
         }
@@ -58,20 +62,28 @@ impl<'a> DrainHolds<'a> {
         !self.ignores_budgets && self.deadline(node).is_some_and(|at| at <= self.now)
     }
 
-    /// Returns true if an idle node waits for a recovery that is overdue.
-    pub(super) fn is_blocked(&self, node: &NodeInput<'_>) -> bool {
-        node.transaction().is_none() && self.is_overdue(node)
+    pub(crate) fn is_paused(&self, node: &NodeInput<'_>) -> bool {
+        node.is_drain_paused(self.pause)
     }
 
-    /// Returns the refusal for all updates that would drain a node: because of an overdue recovery,
-    /// or during the backoff after a blocked drain. A request ends the backoff.
+    /// Returns true if an idle node waits for the end of a pause, or for a recovery that is overdue.
+    pub(super) fn is_blocked(&self, node: &NodeInput<'_>) -> bool {
+        node.transaction().is_none() && (self.is_paused(node) || self.is_overdue(node))
+    }
+
+    /// Returns the refusal for all updates that would drain a node: during a pause, because of an overdue
+    /// recovery, or during the backoff after a blocked drain. A request ends only the backoff.
     pub(super) fn refusal(
         &self,
         node: &NodeInput<'_>,
         has_requested_fix: bool,
     ) -> Option<Permission> {
         if self.is_blocked(node) {
-            return Some(Permission::DrainPostponed(None));
+            return Some(if self.is_paused(node) {
+                Permission::DrainPaused
+            } else {
+                Permission::DrainPostponed(None)
+            });
         }
 
         let retry = node.blocked_drain()?;

@@ -25,6 +25,7 @@ impl Assessor<'_> {
 
         // These are also worth knowing while the node has nothing to do.
         causes.extend(gates::describe_suspension(goal));
+        causes.extend(gates::describe_pauses(goal));
         causes.extend(gates::unready(goal).as_ref().and_then(Wait::finding));
 
         causes.extend(stalled::find(node, self.rules.now));

@@ -63,7 +63,11 @@ impl Assessor<'_> {
         }
 
         let mut ends = self.waits.iter().map(|wait| &wait.end);
-        if causes.iter().any(|cause| cause.grace_period.is_some())
+        // A pause stops a node only if the node has a wait for it.
+        let calls = |cause: &Cause| {
+            cause.grace_period.is_some() && cause.reason != Some(Reason::DrainsPaused)
+        };
+        if causes.iter().any(calls)
             || ends.clone().any(|end| matches!(end, End::Outside(_)))
             || self.goal.hold.is_some() && self.waits.is_empty()
         {

@@ -94,6 +94,7 @@ fn pass(
         etcd: &EtcdState::External,
         operation: &OperationState::Idle,
         alerts: &AlertState::Quiet,
+        drain_pause: None,
     };
     let (_, assessments) = plan_and_assess(&input, now);
     let mut next = rollout_statuses.clone();

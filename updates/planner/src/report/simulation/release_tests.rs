@@ -151,6 +151,7 @@ impl<'a> Cluster<'a> {
         });
         Self {
             simulation: Simulation {
+                drain_pause: None,
                 spec,
                 rollout_statuses: RolloutStatuses::default(),
                 nodes: nodes.collect(),
@@ -236,6 +237,7 @@ impl<'a> Cluster<'a> {
             etcd: &EtcdState::External,
             operation: &OperationState::Idle,
             alerts: &AlertState::Quiet,
+            drain_pause: None,
         };
         let (_, assessed) = plan_and_assess(&input, simulation.now);
 

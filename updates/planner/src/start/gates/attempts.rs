@@ -76,7 +76,7 @@ fn will_retry(goal: &Goal<'_>) -> bool {
         )
     });
     let has_work = is_wanted || goal.task.is_some() || goal.node.transaction().is_some();
-    has_work && goal.hold.is_none() || goal.scope.is_drain_held()
+    has_work && goal.hold.is_none() || goal.scope.is_drain_postponed()
 }
 
 /// Returns true if the node still lacks something that was available at the time of `failure`.

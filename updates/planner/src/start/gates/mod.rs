@@ -18,10 +18,12 @@
 mod attempts;
 mod cluster;
 mod node;
+mod pause;
 mod schedule;
 pub(crate) mod versions;
 
 pub(crate) use self::node::{describe_suspension, recovery_time, unchecked, unready};
+pub(crate) use self::pause::describe_pauses;
 pub(crate) use self::schedule::{earlier_reboot, next_start};
 use super::goal::Goal;
 use crate::wait::Holds::{self, Everything, Start, Success, Versions};
@@ -40,7 +42,7 @@ enum Nodes {
 type Gate = (fn(&Goal<'_>) -> Option<Wait>, Nodes, Holds);
 
 /// Each comment has the cause, the end of the wait, and the time at which a person is called.
-const GATES: [Gate; 22] = [
+const GATES: [Gate; 23] = [
     // The cluster or the node is suspended, or a setting is invalid. Until the end of the suspension, if it
     // has one. Otherwise calls: at once for a due security fix or an invalid setting, and five weeks after any
     // other update has appeared.
@@ -57,6 +59,7 @@ const GATES: [Gate; 22] = [
     // - The version is a suspect. After the node with its trial. Calls at once if the diagnosis has stopped.
     // - An approval is missing, or the host must not reboot. Calls at once.
     // - The canary has yet to reboot, or has gone down. After the canary.
+    // - The version needs a drain, and drains are paused. Calls as the next gate does.
     // - The last drain was blocked. Until the end of its backoff.
     // - A workload or a volume has missed the deadline for its recovery from a drain. After the drained node,
     //   which calls within 30 minutes, or three hours for a volume.
@@ -67,6 +70,10 @@ const GATES: [Gate; 22] = [
     // - The version is too new. Until the end of `stageDelays`, or of `securityDelays`, whose default is a day.
     // A banned version is no wait, because the node has nothing to do until a newer version appears.
     (versions::permission, Nodes::Idle, Versions),
+    // A requested reboot, a trial or a Plan needs a drain, and drains are paused. Calls at once for a kured that
+    // does not wait for smartup, after three hours for the lock of kured, and after 30 minutes for a node that
+    // cannot list the members of etcd. A rollback passes.
+    (pause::task, Nodes::Idle, Everything),
     // Another tool, such as kured, has claimed the node for a drain or a reboot. Until the claim expires. A
     // claim without an expiry calls after three hours.
     (node::other_tool, Nodes::Idle, Everything),

@@ -4,6 +4,7 @@ use jiff::SignedDuration;
 use updates_api::api::{FixRequest, Reason, Version};
 
 use super::cluster::unhealthy_group;
+use super::pause;
 use crate::due::eligibility::delays_trial;
 use crate::due::permission::Permission;
 use crate::start::goal::Goal;
@@ -52,6 +53,7 @@ pub(crate) fn wait_for(permission: Permission, goal: &Goal<'_>) -> Option<Wait> 
         }
         Permission::CanaryMustReboot => after(Reason::WaitingForCanary, survey.rebooting_canary),
         Permission::CanaryIsDown => after(Reason::WaitingForCanary, goal.ctx.rules.lost_canary()),
+        Permission::DrainPaused => pause::wait(goal)?,
         Permission::DrainPostponed(Some(at)) => Wait::until(node.drain_hold_reason(), at),
         Permission::DrainPostponed(None) => after(node.drain_hold_reason(), survey.unrecovered),
         Permission::Soaking(_) | Permission::WaitingForUpstream
