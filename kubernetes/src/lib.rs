@@ -37,7 +37,7 @@ pub use etcd::client::{
     MemberRemoval,
 };
 pub use etcd::quorum::{self, Quorum};
-pub use kured::{Kured, find_kured};
+pub use kured::{Kured, KuredLock, KuredObstacle, find_kured};
 pub use lease::{ClusterLease, LeaseHolder, OperationWatch, displayed_time};
 pub use node_attributes::{changes_of_a_new_node, set_attributes};
 pub use node_info::{NodeInfo, Readiness, list_nodes};

@@ -1,5 +1,5 @@
 //! The check `patching`: no update needs an administrator. The check `update-checks`: no health check
-//! was skipped for the latest update of a node, and kured does not run.
+//! was skipped for the latest update of a node, and no kured ignores the operator.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,6 @@ use system::Result;
 use updates_api::api::NodeUpdate;
 use updates_api::names;
 use updates_installer::life_cycle::overview::{read_manager, read_overview};
-use updates_installer::life_cycle::pilot::pilot_of;
 
 use super::finding::DoctorFinding;
 use super::update_notes::{CHECK, cluster_notes, host_notes};
@@ -152,16 +151,15 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
 pub(super) async fn check_kured(client: &Client) -> Result<Vec<DoctorFinding>> {
-    let Some(manager) = read_manager(client).await? else {
+    if read_manager(client).await?.is_none() {
         return Ok(Vec::new());
-    };
-    let is_pilot = pilot_of(&manager.data)?.is_some_and(|nodes| !nodes.is_empty());
+    }
 
     Ok(kubernetes::find_kured(client)
         .await?
         .into_iter()
-        .filter(|kured| kured.conflicts(is_pilot))
-        .map(|kured| DoctorFinding::warn(CHECK, kured.describe(), kured.hint(is_pilot)))
+        .filter(kubernetes::Kured::conflicts)
+        .map(|kured| DoctorFinding::warn(CHECK, kured.describe(), kured.hint()))
         .collect())
 }
 

@@ -78,7 +78,7 @@ impl Job for DescribeCluster {
         description.has_registries = k3s.fs.exists(k3s::paths::REGISTRIES)?;
 
         let kured = kubernetes::find_kured(&admin_client(k3s, None).await?).await?;
-        description.other_tools = kured.iter().map(|kured| kured.warning(false)).collect();
+        description.other_tools = kured.iter().map(kubernetes::Kured::warning).collect();
 
         Ok(description)
     }

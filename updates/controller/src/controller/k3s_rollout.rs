@@ -254,6 +254,7 @@ mod tests {
         ObservedCluster {
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
+            kured: Vec::new(),
             manager: None,
             nodes: nodes.iter().map(node).collect(),
             updates: BTreeMap::new(),

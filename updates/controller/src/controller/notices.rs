@@ -77,6 +77,7 @@ mod tests {
         let cluster = ObservedCluster {
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
+            kured: Vec::new(),
             manager: Some(Arc::new(manager)),
             nodes: [("h1".to_owned(), Arc::new(NodeView::of(&node)))].into(),
             updates: BTreeMap::new(),

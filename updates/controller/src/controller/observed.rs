@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{DynamicObject, ObjectMeta};
 use kube::core::Object;
+use kubernetes::Kured;
 use serde::Deserialize;
 use system::Clock;
 use updates_api::api::{
@@ -21,6 +22,7 @@ use updates_api::{
     NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, Restrictions, StoredSpec,
     migration, names,
 };
+use updates_planner::DrainPause;
 
 use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
@@ -400,6 +402,8 @@ pub(super) struct ObservedCluster {
     /// The latest rollout status reports of the upstream clusters, which are updated before this
     /// cluster.
     pub(super) cluster_reports: Vec<ClusterReport>,
+    /// The installations of kured that run on at least one node.
+    pub(super) kured: Vec<Kured>,
 }
 
 impl ObservedCluster {
@@ -442,6 +446,21 @@ impl ObservedCluster {
         };
         let update = self.node_update_of(name, &node.uid);
         node.server || update.is_some_and(NodeUpdate::may_run_etcd)
+    }
+
+    /// Returns the most urgent reason why kured pauses all drains and reboots at `now`.
+    pub(super) fn drain_pause(&self, now: Timestamp) -> Option<DrainPause> {
+        let is_node = |name: &str| self.nodes.contains_key(name);
+        let obstacles = self
+            .kured
+            .iter()
+            .filter_map(|kured| kured.obstacle(is_node, now));
+        let obstacle = obstacles.min_by_key(|obstacle| obstacle.is_expected)?;
+        Some(DrainPause {
+            message: obstacle.message,
+            remedy: obstacle.remedy,
+            is_expected: obstacle.is_expected,
+        })
     }
 
     /// Returns the phase of a node's update, or `None` if no update is in progress.

@@ -1,22 +1,19 @@
-//! Finds the nodes that kured or system-upgrade-controller is taking down.
+//! Finds kured, and the nodes that kured or system-upgrade-controller is taking down.
 
 use std::sync::Arc;
 
-use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::Pod;
-use kube::Client;
 use kube::api::{Api, ObjectMeta, PartialObjectMeta};
 use kube::runtime::{WatchStreamExt as _, watcher};
-use serde::Deserialize;
+use kube::{Client, Resource, ResourceExt as _};
+use kubernetes::{Kured, KuredLock};
 use tokio::sync::Notify;
 use updates_api::{NodeCordon, OtherMaintenance};
 
 use super::observed::ObservedCluster;
 use super::store::ObjectStore;
 
-/// The annotation on kured's `DaemonSet` with the holders of its lock (`--lock-annotation`).
-const KURED_LOCK: &str = "weave.works/kured-node-lock";
 /// The label with the node that a pod of system-upgrade-controller upgrades.
 const UPGRADED_NODE: &str = "upgrade.cattle.io/node";
 /// The namespaces in which the two tools usually run. Any tenant can imitate a tool in another
@@ -33,25 +30,41 @@ struct Claim {
     is_trusted: bool,
 }
 
-/// The watches of kured's lock and of the upgrade pods.
-pub(super) struct OtherTools([ObjectStore<Vec<Claim>>; 2]);
+/// The part of a `DaemonSet` that concerns kured, which can keep its lock on any `DaemonSet`.
+#[derive(Debug, PartialEq)]
+struct DaemonSetView {
+    kured: Option<Kured>,
+    claims: Vec<Claim>,
+}
+
+impl DaemonSetView {
+    fn of(set: &DaemonSet) -> Self {
+        let qualified = set.name_any();
+        let name = qualified.rsplit('/').next().unwrap_or_default();
+        Self {
+            kured: Kured::of(name, set),
+            claims: kured_claims(&set.metadata),
+        }
+    }
+}
+
+/// The watches of kured and of the upgrade pods.
+pub(super) struct OtherTools {
+    daemon_sets: ObjectStore<DaemonSetView>,
+    upgrades: ObjectStore<Vec<Claim>>,
+}
 
 impl OtherTools {
     /// Starts the watches. `changed` is notified after each change.
     pub(super) fn watch(client: &Client, config: &watcher::Config, changed: &Arc<Notify>) -> Self {
-        let (locks, upgrades) = (ObjectStore::new(), ObjectStore::new());
+        let (daemon_sets, upgrades) = (ObjectStore::new(), ObjectStore::new());
         let config = config.clone().page_size(PAGE_SIZE);
 
-        let api = Api::<PartialObjectMeta<DaemonSet>>::all(client.clone());
+        let api = Api::<DaemonSet>::all(client.clone());
         let watch = watcher::watcher(api, config.clone())
             .default_backoff()
             .modify(qualify_name);
-        locks.follow_watch(
-            "DaemonSets",
-            watch,
-            |set| kured_claims(&set.metadata),
-            changed,
-        );
+        daemon_sets.follow_watch("DaemonSets", watch, DaemonSetView::of, changed);
 
         let api = Api::<PartialObjectMeta<Pod>>::all(client.clone());
         let active = config
@@ -68,29 +81,31 @@ impl OtherTools {
             changed,
         );
 
-        Self([locks, upgrades])
+        Self {
+            daemon_sets,
+            upgrades,
+        }
     }
 
-    /// Returns `cluster` with the claims added to its nodes, or `None` until the watches have listed
-    /// their objects.
+    /// Returns `cluster` with the installations of kured, and with the claims added to its nodes. Returns `None`
+    /// until the watches have listed their objects.
     pub(super) fn mark_nodes(&self, mut cluster: ObservedCluster) -> Option<ObservedCluster> {
-        for store in &self.0 {
-            for claim in store
-                .current_objects()?
-                .values()
-                .flat_map(|claims| claims.iter())
-            {
-                // The operator's own Jobs for upgrade Plans have the same label.
-                let update = cluster.updates.get(&claim.node);
-                let transaction = update.and_then(|update| update.spec.transaction.as_ref());
-                let runs_plan = transaction.is_some_and(|t| t.plan.is_some());
+        let sets = self.daemon_sets.current_objects()?;
+        let upgrades = self.upgrades.current_objects()?;
+        cluster.kured = sets.values().filter_map(|set| set.kured.clone()).collect();
 
-                if let Some(node) = cluster.nodes.get_mut(&claim.node)
-                    && !runs_plan
-                    && (claim.is_trusted || node.cordon == NodeCordon::Theirs)
-                {
-                    Arc::make_mut(node).other_maintenance = Some(claim.maintenance.clone());
-                }
+        let of_kured = sets.values().flat_map(|set| &set.claims);
+        for claim in of_kured.chain(upgrades.values().flat_map(|claims| claims.iter())) {
+            // The operator's own Jobs for upgrade Plans have the same label.
+            let update = cluster.updates.get(&claim.node);
+            let transaction = update.and_then(|update| update.spec.transaction.as_ref());
+            let runs_plan = transaction.is_some_and(|t| t.plan.is_some());
+
+            if let Some(node) = cluster.nodes.get_mut(&claim.node)
+                && !runs_plan
+                && (claim.is_trusted || node.cordon == NodeCordon::Theirs)
+            {
+                Arc::make_mut(node).other_maintenance = Some(claim.maintenance.clone());
             }
         }
         Some(cluster)
@@ -98,10 +113,10 @@ impl OtherTools {
 }
 
 /// Adds the namespace to the name of an object, because a store identifies objects by name.
-fn qualify_name<K>(object: &mut PartialObjectMeta<K>) {
+fn qualify_name<K: Resource>(object: &mut K) {
     let ObjectMeta {
         namespace, name, ..
-    } = &mut object.metadata;
+    } = object.meta_mut();
     if let (Some(namespace), Some(name)) = (namespace, name) {
         *name = format!("{namespace}/{name}");
     }
@@ -112,43 +127,11 @@ fn is_trusted(object: &ObjectMeta) -> bool {
     namespace.is_some_and(|namespace| TOOL_NAMESPACES.contains(&namespace))
 }
 
-/// The value of [`KURED_LOCK`] (`pkg/daemonsetlock` in kured).
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum KuredLock {
-    One(KuredHolder),
-    /// The format with `--concurrency`.
-    Many {
-        locks: Vec<KuredHolder>,
-    },
-}
-
-#[derive(Deserialize)]
-struct KuredHolder {
-    #[serde(rename = "nodeID")]
-    node: String,
-    created: Option<Timestamp>,
-    /// The lifetime of the lock in nanoseconds. Zero means no limit.
-    #[serde(default, rename = "TTL")]
-    ttl: i64,
-}
-
 fn kured_claims(set: &ObjectMeta) -> Vec<Claim> {
-    let lock = set.annotations.as_ref().and_then(|all| all.get(KURED_LOCK));
-    let holders = match lock.map(|text| serde_json::from_str(text)) {
-        Some(Ok(KuredLock::One(holder))) => vec![holder],
-        Some(Ok(KuredLock::Many { locks })) => locks,
-        // kured cannot acquire a lock that it cannot parse.
-        Some(Err(_)) | None => Vec::new(),
-    };
-
-    let claims = holders.into_iter().map(|holder| {
-        let ttl = (holder.ttl > 0).then(|| SignedDuration::from_nanos(holder.ttl));
-        Claim {
-            node: holder.node,
-            maintenance: OtherMaintenance::new("kured", holder.created, ttl),
-            is_trusted: is_trusted(set),
-        }
+    let claims = KuredLock::all_of(set).into_iter().map(|lock| Claim {
+        maintenance: OtherMaintenance::new("kured", lock.created, lock.ttl()),
+        node: lock.holder,
+        is_trusted: is_trusted(set),
     });
     claims.collect()
 }
@@ -170,6 +153,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
+    use jiff::Timestamp;
     use kubernetes_fake_api::FakeApi;
     use serde_json::{Value, from_value, json};
     use updates_api::api::{NodeUpdate, NodeUpdateSpec};
@@ -203,7 +187,51 @@ mod tests {
             updates: [("h4".to_owned(), Arc::new(NodeUpdate::new("h4", spec)))].into(),
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
+            kured: Vec::new(),
         }
+    }
+
+    async fn watched(api: &FakeApi) -> ObservedCluster {
+        let changed = Arc::new(Notify::new());
+        let tools = OtherTools::watch(&api.client(), &watcher::Config::default(), &changed);
+        loop {
+            let change = tokio::time::timeout(Duration::from_secs(30), changed.notified());
+            change.await.unwrap();
+            if let Some(marked) = tools.mark_nodes(cluster()) {
+                return marked;
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unblocked_kured_is_more_urgent_than_a_manual_lock() {
+        let api = FakeApi::default();
+        let put = |name: &str, args: Value, holder: &str| {
+            let lock = json!({ "nodeID": holder }).to_string();
+            let pod = json!({ "containers": [{ "name": "kured", "args": args }] });
+            api.put(
+                &format!("/apis/apps/v1/namespaces/kube-system/daemonsets/{name}"),
+                json!({
+                    "metadata": { "annotations": { (KuredLock::ANNOTATION): lock } },
+                    "spec": { "template": { "spec": pod } },
+                }),
+            );
+        };
+        let selector = || json!(["--blocking-pod-selector=smartup/blocks-reboot"]);
+
+        put("first", selector(), "h1");
+        let cluster = watched(&api).await;
+        assert_eq!(cluster.drain_pause(START), None);
+        assert!(cluster.nodes["h1"].other_maintenance.is_some());
+
+        put("first", selector(), "manual");
+        let pause = watched(&api).await.drain_pause(START).unwrap();
+        assert!(pause.is_expected, "{pause:?}");
+
+        put("second", json!([]), "h1");
+        let pause = watched(&api).await.drain_pause(START).unwrap();
+        assert!(!pause.is_expected, "{pause:?}");
+        assert!(pause.message.contains(" kube-system/second,"), "{pause:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -221,16 +249,7 @@ mod tests {
             );
         }
 
-        let changed = Arc::new(Notify::new());
-        let tools = OtherTools::watch(&api.client(), &watcher::Config::default(), &changed);
-        let marked = loop {
-            let change = tokio::time::timeout(Duration::from_secs(30), changed.notified());
-            change.await.unwrap();
-            if let Some(marked) = tools.mark_nodes(cluster()) {
-                break marked;
-            }
-        };
-
+        let marked = watched(&api).await;
         let upgrade = OtherMaintenance::new("system-upgrade-controller", Some(START), None);
         let found: Vec<_> = marked
             .nodes
@@ -241,8 +260,7 @@ mod tests {
     }
 
     fn holders(namespace: &str, lock: &Value) -> Vec<String> {
-        let set =
-            json!({ "namespace": namespace, "annotations": { KURED_LOCK: lock.to_string() } });
+        let set = json!({ "namespace": namespace, "annotations": { (KuredLock::ANNOTATION): lock.to_string() } });
         kured_claims(&from_value(set).unwrap())
             .into_iter()
             .map(|c| {

@@ -1,8 +1,8 @@
-//! Coordinates a pilot with kured, and reports pilot nodes that do not exist.
+//! Keeps kured from rebooting the nodes that smartup reboots, and reports pilot nodes that do not exist.
 //!
 //! kured does not reboot a node that runs a pod that matches `--blocking-pod-selector`, so the
 //! controller labels the pods of the update agents. Taking kured's lock instead would require write
-//! access to a privileged `DaemonSet`, and would not keep kured from rebooting a pilot node.
+//! access to a privileged `DaemonSet`, and would not keep kured from rebooting such a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,12 +14,12 @@ use kube::{Client, ResourceExt as _};
 use kubernetes::Kured;
 use serde_json::json;
 use tokio::time::Instant;
-use updates_api::api::{Phase, Reason};
+use updates_api::api::{Phase, Reason, Reboots, UpdateManagerSpec};
 use updates_api::{ObjectName, names};
-use updates_planner::node_status::Cause;
+use updates_planner::node_status::{Cause, StatusInput};
 use updates_planner::{NextStep, PlanAction, Wait};
 
-use super::observed::ObservedCluster;
+use super::observed::{NodeView, ObservedCluster};
 
 /// The interval at which a replaced pod gets its label.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,11 +49,12 @@ pub(super) fn unknown_nodes_cause(cluster: &ObservedCluster) -> Option<Cause> {
     })
 }
 
-/// Returns the nodes that kured must not reboot, or `None` if the labels stay as they are.
+/// Returns the nodes that kured must not reboot, or `None` if the labels stay as they are. Those are the nodes
+/// that smartup reboots, and all nodes during an update.
 pub(super) fn blocked_nodes(cluster: &ObservedCluster, now: Timestamp) -> Option<BTreeSet<String>> {
-    let pilot: &[ObjectName] = match &cluster.manager {
-        Some(manager) => &manager.spec.as_ref().ok()?.pilot_nodes,
-        None => &[],
+    let spec = match &cluster.manager {
+        Some(manager) => Some(manager.spec.as_ref().ok()?),
+        None => None,
     };
     let is_updating = cluster
         .updates
@@ -61,14 +62,32 @@ pub(super) fn blocked_nodes(cluster: &ObservedCluster, now: Timestamp) -> Option
         .filter_map(|update| update.spec.transaction.as_ref())
         .any(|t| now.duration_since(t.started_at.0) < BLOCK_TIMEOUT);
 
-    if !is_updating {
-        Some(pilot.iter().map(ToString::to_string).collect())
-    } else if pilot.is_empty() {
-        // An update can outlast its pilot.
-        None
-    } else {
-        Some(cluster.nodes.keys().cloned().collect())
+    // The labels cost a large cluster thousands of writes. An update can outlast its pilot.
+    let is_pilot = spec.is_some_and(|spec| !spec.pilot_nodes.is_empty());
+    if cluster.kured.is_empty() && !is_pilot {
+        return (!is_updating).then(BTreeSet::new);
     }
+
+    let blocked = cluster.nodes.iter().filter(|(name, node)| {
+        is_updating || spec.is_some_and(|spec| reboots_node(spec, cluster, name, node))
+    });
+    Some(blocked.map(|(name, _)| name.clone()).collect())
+}
+
+fn reboots_node(
+    spec: &UpdateManagerSpec,
+    cluster: &ObservedCluster,
+    name: &str,
+    node: &NodeView,
+) -> bool {
+    let input = StatusInput {
+        name,
+        labels: &node.labels,
+        update: cluster.node_update_of(name, &node.uid),
+    };
+    let group = spec.groups.group_of(&node.labels);
+    let policy = group.and_then(|group| group.reboot).unwrap_or(spec.reboot);
+    input.is_managed(spec) && policy != Reboots::Never
 }
 
 /// Keeps [`Kured::BLOCKING_LABEL`] on the update agents of the [`blocked_nodes`].

@@ -398,8 +398,8 @@ pub(super) async fn compare_with_cluster(
         .is_some_and(|nodes| !nodes.is_empty());
     let mut warnings: Vec<_> = kured
         .iter()
-        .filter(|kured| kured.conflicts(is_pilot))
-        .map(|kured| kured.warning(is_pilot))
+        .filter(|kured| kured.conflicts() || !is_pilot)
+        .map(kubernetes::Kured::warning)
         .collect();
     warnings.extend_from_slice(&installation.manager_warnings);
 

@@ -49,8 +49,8 @@ pub(super) async fn check_pilot(client: &Client, pilot: &[ObjectName]) -> Result
     }
 
     let installations = kubernetes::find_kured(client).await?;
-    match installations.iter().find(|kured| kured.conflicts(true)) {
-        Some(kured) => Err(Error::refused(kured.describe()).hint(kured.hint(true))),
+    match installations.iter().find(|kured| kured.conflicts()) {
+        Some(kured) => Err(Error::refused(kured.describe()).hint(kured.hint())),
         None => Ok(()),
     }
 }

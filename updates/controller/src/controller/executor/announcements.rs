@@ -421,6 +421,7 @@ mod tests {
             updates: BTreeMap::new(),
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
+            kured: Vec::new(),
         };
 
         assert_eq!(

@@ -266,6 +266,7 @@ impl Executor {
         let plans = due_plans(cluster, now);
         let nodes = input_nodes(cluster, self, &plans, now);
         let locks: Vec<_> = slots.iter().map(UpdateSlot::lock).collect();
+        let drain_pause = cluster.drain_pause(now);
         let input = PlanInput {
             spec: spec_of(cluster),
             is_stopped: cluster.is_stopped(),
@@ -276,6 +277,7 @@ impl Executor {
             etcd,
             operation,
             alerts,
+            drain_pause: drain_pause.as_ref(),
         };
         NodeDecisions::plan(&input, cluster, self.notifier.status(), now)
     }

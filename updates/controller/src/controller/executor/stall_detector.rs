@@ -114,6 +114,7 @@ mod tests {
         ObservedCluster {
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
+            kured: Vec::new(),
             manager: None,
             nodes: [("h1".to_owned(), Arc::new(node))].into(),
             updates: [("h1".to_owned(), Arc::new(update))].into(),

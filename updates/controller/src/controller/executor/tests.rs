@@ -59,6 +59,7 @@ fn cluster(
     let mut observed = ObservedCluster {
         plans: BTreeMap::new(),
         cluster_reports: Vec::new(),
+        kured: Vec::new(),
         manager: None,
         nodes: BTreeMap::new(),
         updates: BTreeMap::new(),

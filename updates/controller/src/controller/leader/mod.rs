@@ -246,6 +246,7 @@ impl LeadingController {
             updates,
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
+            kured: Vec::new(),
         })?;
         Some((cluster, gaps))
     }
@@ -371,7 +372,7 @@ impl LeadingController {
                 phase: cluster.phase_of(name),
                 time_in_phase: executor::transaction_of(&cluster, name)
                     .map_or(SignedDuration::ZERO, |t| now.duration_since(t.since.0)),
-                is_server: cluster.nodes.get(name).is_some_and(|node| node.server),
+                is_server: cluster.is_server(name),
             });
             let pass = PassSummary {
                 decided_at: now,

@@ -203,6 +203,7 @@ mod tests {
                 updates: BTreeMap::new(),
                 plans: BTreeMap::new(),
                 cluster_reports: Vec::new(),
+                kured: Vec::new(),
             };
             let state = Unreadable::in_status(&manager).unwrap();
             (

@@ -61,6 +61,7 @@ fn cluster(nodes: &[&str]) -> ObservedCluster {
         updates: BTreeMap::new(),
         plans: BTreeMap::new(),
         cluster_reports: Vec::new(),
+        kured: Vec::new(),
     }
 }
 
@@ -282,6 +283,44 @@ fn kured_is_blocked_on_pilot_nodes_and_everywhere_during_an_update() {
         .transaction = serde_json::from_value(update).unwrap();
     assert_eq!(blocked(&all, 1), ["a", "b"]);
     assert_eq!(blocked(&all, 24), ["a"]);
+}
+
+#[test]
+fn kured_stays_blocked_without_a_pilot_on_the_nodes_that_smartup_reboots() {
+    use serde_json::{from_value, json};
+
+    let start = Timestamp::UNIX_EPOCH;
+    let blocked = |all: &ObservedCluster| {
+        Vec::from_iter(crate::controller::pilot::blocked_nodes(all, start).unwrap())
+    };
+
+    let mut all = cluster(&["a", "never", "unknown"]);
+    let group = json!({ "name": "db", "nodeSelector": { "db": "yes" }, "reboot": "never" });
+    let spec = from_value(json!({ "groups": [group] })).unwrap();
+    Arc::make_mut(all.manager.as_mut().unwrap()).spec = Ok(spec);
+    let labels = BTreeMap::from([("db".to_owned(), "yes".to_owned())]);
+    Arc::make_mut(all.nodes.get_mut("never").unwrap()).labels = labels;
+    settle(&mut all);
+    let status = json!({
+        "agentVersion": "1", "reportedAt": start, "kernel": "6", "check": "", "missingFact": "no kubelet runs",
+    });
+    Arc::make_mut(all.updates.get_mut("unknown").unwrap()).status = from_value(status).unwrap();
+    assert!(blocked(&all).is_empty());
+
+    let set = json!({
+        "metadata": { "namespace": "kube-system" },
+        "spec": { "template": { "spec": { "containers": [{ "name": "kured" }] } } },
+    });
+    let kured = kubernetes::Kured::of("kured", &from_value(set).unwrap());
+    all.kured.extend(kured);
+    assert_eq!(blocked(&all), ["a"]);
+
+    let update = json!({
+        "id": "0123456789abcdef", "reboot": "never", "phase": "Installing", "since": start, "startedAt": start,
+    });
+    let updating = Arc::make_mut(all.updates.get_mut("a").unwrap());
+    updating.spec.transaction = from_value(update).unwrap();
+    assert_eq!(blocked(&all), ["a", "never", "unknown"]);
 }
 
 #[test]

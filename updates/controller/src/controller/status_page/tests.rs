@@ -24,6 +24,7 @@ fn cluster_with(spec: &Value, status: &Value) -> ObservedCluster {
         updates: BTreeMap::new(),
         plans: BTreeMap::new(),
         cluster_reports: Vec::new(),
+        kured: Vec::new(),
     }
 }
 
