@@ -1,5 +1,6 @@
 //! The patch status of a node or of a missing fix, from which every display derives.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
@@ -210,6 +211,32 @@ impl UpdateListing<PackageId> {
     pub fn builds_by_package(&self) -> impl Iterator<Item = &[AvailableUpdate<PackageId>]> {
         self.available
             .chunk_by(|a, b| a.name.is_same_package(&b.name))
+    }
+
+    /// Returns the name of a package of Kubernetes that the installation of `build` would change, although no
+    /// person has named that package.
+    pub fn unnamed_kubernetes_package<'a>(
+        &'a self,
+        build: &'a AvailableUpdate<PackageId>,
+        is_named: impl Fn(&str) -> bool,
+    ) -> Option<&'a str> {
+        if self.kubernetes_packages.is_empty() {
+            return None;
+        }
+
+        let mut visited = BTreeSet::new();
+        let mut pending = vec![build];
+        while let Some(next) = pending.pop() {
+            let name = next.name.name();
+            if self.kubernetes_packages.iter().any(|own| own == name) && !is_named(name) {
+                return Some(name);
+            }
+            if visited.insert(&next.name) {
+                let available = self.available.iter();
+                pending.extend(available.filter(|other| next.requires.contains(&other.name)));
+            }
+        }
+        None
     }
 
     /// Returns the known security fixes that the host lacks, including the blocked fixes.

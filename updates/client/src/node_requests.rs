@@ -18,7 +18,7 @@ use updates_api::names::REQUEST_ANNOTATION;
 
 use super::edits::no_such_node;
 use super::objects::UpdateObjects;
-use super::plan::blockers::{Disruption, find_blockers};
+use super::plan::blockers::{Disruption, describe_pauses, find_blockers};
 
 /// The interval between polls of the progress of a reboot or command request.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,10 +43,10 @@ pub struct RequestResult {
 }
 
 /// Returns the names of the nodes that a request applies to. An empty `nodes`
-/// selects all nodes, or the nodes of the pilot.
+/// selects all nodes that do not keep their own updater.
 ///
 /// # Errors
-/// Fails if a node is unknown or outside the pilot, or if an API request fails.
+/// Fails if a node is unknown or keeps its own updater, or if an API request fails.
 pub async fn select_nodes(objects: &UpdateObjects, nodes: &[String]) -> Result<Vec<String>> {
     let known = objects.node_labels().await?;
     if let Some(unknown) = nodes.iter().find(|n| !known.contains_key(n.as_str())) {
@@ -63,15 +63,42 @@ pub async fn select_nodes(objects: &UpdateObjects, nodes: &[String]) -> Result<V
         .hint("add the node to `pilotNodes`, or to the flag --pilot of `smartup enable-updates`"));
     }
 
+    let updates = objects.read_node_updates().await?;
     if nodes.is_empty() {
-        managed_nodes(spec, known.into_keys().collect())
-    } else {
-        Ok(nodes.to_vec())
+        return managed_nodes(spec, &updates, known.into_keys().collect());
     }
+    refuse_missing_facts(&updates, nodes)?;
+    Ok(nodes.to_vec())
+}
+
+/// Returns the facts that the update agents lack about their nodes, by node name.
+fn missing_facts(updates: &[NodeUpdate]) -> BTreeMap<String, &str> {
+    let facts = updates.iter().filter_map(|update| {
+        let fact = update.status.as_ref()?.missing_fact.as_deref()?;
+        Some((update.name_any(), fact))
+    });
+    facts.collect()
+}
+
+fn refuse_missing_facts(updates: &[NodeUpdate], nodes: &[String]) -> Result<()> {
+    let facts = missing_facts(updates);
+    let Some((node, fact)) = nodes.iter().find_map(|node| facts.get_key_value(node)) else {
+        return Ok(());
+    };
+
+    let fact = fact.replace(char::is_control, " ");
+    Err(Error::refused(format!(
+        "the operator does not change {node}, because the node keeps its own updater: {fact}"
+    ))
+    .hint("supply the missing fact on the host, and run the command again"))
 }
 
 /// Fails instead of returning no node, because a request for no node would report success.
-fn managed_nodes(spec: &UpdateManagerSpec, mut nodes: Vec<String>) -> Result<Vec<String>> {
+fn managed_nodes(
+    spec: &UpdateManagerSpec,
+    updates: &[NodeUpdate],
+    mut nodes: Vec<String>,
+) -> Result<Vec<String>> {
     nodes.retain(|node| spec.manages(node));
     if nodes.is_empty() {
         return Err(
@@ -79,6 +106,12 @@ fn managed_nodes(spec: &UpdateManagerSpec, mut nodes: Vec<String>) -> Result<Vec
                 .hint("set `pilotNodes` to names from `kubectl get nodes`"),
         );
     }
+
+    let facts = missing_facts(updates);
+    if nodes.iter().all(|node| facts.contains_key(node)) {
+        refuse_missing_facts(updates, &nodes)?;
+    }
+    nodes.retain(|node| !facts.contains_key(node));
     Ok(nodes)
 }
 
@@ -99,8 +132,15 @@ pub async fn preview_request(
     let disruption = Disruption::of(request.drain, request.reboot);
     let disrupted = nodes.iter().map(|node| (node.as_str(), disruption));
     let blockers = find_blockers(objects, manager.valid_spec()?, disrupted.collect()).await?;
-    let lines: Vec<_> = blockers.iter().map(ToString::to_string).collect();
-    if blockers.iter().any(|blocker| blocker.prevents_start) {
+    let mut lines: Vec<_> = blockers.iter().map(ToString::to_string).collect();
+
+    let mut is_refused = blockers.iter().any(|blocker| blocker.prevents_start);
+    if request.drains() && request.rollback.is_none() {
+        let pauses = describe_pauses(manager.status()?, |node| nodes.contains(node));
+        is_refused |= !pauses.is_empty();
+        lines.extend(pauses);
+    }
+    if is_refused {
         let operation = request.describe();
         let lines = lines.join("\n  ");
         return Err(Error::refused(format!(
@@ -663,9 +703,29 @@ mod tests {
         let spec: UpdateManagerSpec =
             serde_json::from_value(json!({ "pilotNodes": ["a"] })).unwrap();
         assert_eq!(
-            managed_nodes(&spec, vec!["a".into(), "b".into()]).unwrap(),
+            managed_nodes(&spec, &[], vec!["a".into(), "b".into()]).unwrap(),
             ["a"]
         );
-        assert!(managed_nodes(&spec, vec!["b".into()]).is_err());
+        assert!(managed_nodes(&spec, &[], vec!["b".into()]).is_err());
+    }
+
+    #[test]
+    fn a_node_with_a_missing_fact_is_skipped_or_refused_with_that_fact() {
+        let update = json!({
+            "metadata": { "name": "b" },
+            "spec": { "stage": "stable", "requestedStage": "auto", "check": "" },
+            "status": { "agentVersion": "1", "reportedAt": "2026-12-23T01:00:00Z", "kernel": "6", "check": "",
+                        "missingFact": "set kubeletUnit" },
+        });
+        let updates: Vec<NodeUpdate> = vec![serde_json::from_value(update).unwrap()];
+        let spec = UpdateManagerSpec::default();
+        let all = vec!["a".to_owned(), "b".to_owned()];
+
+        assert_eq!(managed_nodes(&spec, &updates, all.clone()).unwrap(), ["a"]);
+        assert!(managed_nodes(&spec, &updates, vec!["b".into()]).is_err());
+        assert!(refuse_missing_facts(&updates, &all[..1]).is_ok());
+
+        let refusal = refuse_missing_facts(&updates, &all).unwrap_err().chain();
+        assert!(refusal.contains("change b, ") && refusal.contains("set kubeletUnit"));
     }
 }

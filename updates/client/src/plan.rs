@@ -28,7 +28,7 @@ use updates_planner::simulation::{
     PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
 
-use self::blockers::{Blocker, Disruption, find_blockers};
+use self::blockers::{Blocker, Disruption, describe_pauses, find_blockers};
 use self::recovery::{NodeRecovery, format_recovery, predict_recovery};
 use super::edits::patch_manager;
 use super::objects::{UpdateObjects, api_error};
@@ -65,6 +65,9 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
             .map_err(|e| api_error("cannot check the PodDisruptionBudgets", e))?;
         shown.warnings.extend(kept);
     }
+    shown
+        .warnings
+        .extend(describe_pauses(&sources.status, |_| true));
     Ok(shown)
 }
 
@@ -196,13 +199,15 @@ fn simulated_node(node: &Node, update: Option<NodeUpdate>, now: Timestamp) -> Si
         .as_ref()
         .and_then(|s| s.unschedulable)
         .unwrap_or(false);
+    let update = update.filter(|u| u.belongs_to(&uid));
 
     SimulatedNode {
         ready: ready.is_some_and(|c| c.status == "True"),
         unready_since: ready
             .filter(|c| c.status != "True")
             .and_then(|c| Some(c.last_transition_time.as_ref()?.0.min(now))),
-        server: Role::of_node(node.labels()) == Role::Server,
+        server: Role::of_node(node.labels()) == Role::Server
+            || update.as_ref().is_some_and(NodeUpdate::may_run_etcd),
         cordon: NodeCordon::of(unschedulable, node.annotations().get(kubernetes::CORDON)),
         run_requested: node
             .annotations()
@@ -210,7 +215,7 @@ fn simulated_node(node: &Node, update: Option<NodeUpdate>, now: Timestamp) -> Si
             .and_then(|at| at.parse().ok()),
         labels: node.labels().clone(),
         name: node.name_any(),
-        update: update.filter(|u| u.belongs_to(&uid)),
+        update,
         uid,
     }
 }
@@ -231,7 +236,8 @@ pub struct ShownPlan {
     /// The applications that are down if their node is drained, according to the current place of their pods.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     outages: Vec<kubernetes::Outage>,
-    /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them.
+    /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them, and the causes
+    /// that pause drains and reboots.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
     /// Whether each node can undo its planned updates.

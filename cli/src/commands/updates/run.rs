@@ -73,13 +73,16 @@ impl RunUpdateCommand {
         let effect = format!("This installs the fix for {targets} now, on each node that lacks it");
         self.announce(target, objects, &effect, &preview)?;
 
-        // An empty list would also select the nodes outside a pilot.
+        // An empty list would also select the nodes that keep their own updater.
         let manager = objects.read_manager().await?;
-        let nodes = if manager.spec.valid.pilot_nodes.is_empty() {
-            nodes
-        } else {
+        let nodes = if !manager.spec.valid.pilot_nodes.is_empty() {
             Terminal.warn("the nodes outside the pilot do not get this fix from smartup");
             selected
+        } else if nodes.is_empty() && selected.len() < objects.node_labels().await?.len() {
+            Terminal.warn("the nodes that keep their own updater do not get this fix from smartup");
+            selected
+        } else {
+            nodes
         };
 
         // The request must not age during the prompt.

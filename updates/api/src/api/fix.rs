@@ -95,6 +95,11 @@ impl FixLookup {
         }
     }
 
+    /// Returns true if the request has exactly this package name. A pattern or a CVE ID names no package.
+    pub fn names(&self, package: &str) -> bool {
+        self.targets.iter().any(|builds| builds.target == package)
+    }
+
     /// Returns true if `update` provides a requested fix that the installed build lacks.
     pub fn selects(&self, update: &AvailableUpdate<PackageId>) -> bool {
         self.targets

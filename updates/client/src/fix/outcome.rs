@@ -235,6 +235,12 @@ impl NodeProgress<'_> {
                 describe_failure(failure),
             ));
         }
+        if let Some(package) = self.unnamed_package(builds, listing) {
+            return Some(TargetStatus::new(
+                FixState::Failed,
+                describe_unnamed(package),
+            ));
+        }
         if listing.available.iter().any(provides) {
             let details = match &self.wait {
                 Some(reason) if self.request.install => {
@@ -260,6 +266,22 @@ impl NodeProgress<'_> {
             FixState::Failed,
             builds.error.clone().unwrap_or(details),
         ))
+    }
+
+    /// Returns a package of Kubernetes that the request does not name, if such packages prevent all missing `builds`.
+    fn unnamed_package<'l>(
+        &self,
+        builds: &FixBuilds,
+        listing: &'l UpdateListing<PackageId>,
+    ) -> Option<&'l str> {
+        let is_named = |name: &str| self.request.targets().any(|target| target == name);
+        let packages: Option<Vec<_>> = listing
+            .available
+            .iter()
+            .filter(|update| builds.missing.iter().any(|build| update.provides(build)))
+            .map(|update| listing.unnamed_kubernetes_package(update, is_named))
+            .collect();
+        packages?.first().copied()
     }
 
     /// Returns the status for a node that has nothing left to install.
@@ -344,6 +366,13 @@ fn describe_failure(failure: &UpdateFailure) -> String {
     format!("{}: {}", failure.reason, failure.message)
 }
 
+pub fn describe_unnamed(package: &str) -> String {
+    format!(
+        "{package} belongs to the tool that upgrades Kubernetes, and is installed only with \
+         `--package {package}`"
+    )
+}
+
 pub fn describe_builds(builds: &[PackageId]) -> String {
     let names: Vec<_> = builds.iter().map(ToString::to_string).collect();
     shorten_names(&names.iter().map(String::as_str).collect::<Vec<_>>())
@@ -418,6 +447,30 @@ mod tests {
         ] {
             let result = judge(builds.clone(), listing.clone());
             assert_eq!(result, (state, state == Installed), "{builds} {listing}");
+        }
+    }
+
+    #[test]
+    fn a_request_does_not_wait_for_a_package_of_kubernetes_that_it_does_not_name() {
+        let listing = json!({ "kubernetesPackages": ["kubelet"], "available": [
+            { "name": "ab=2", "installed": "ab=1", "since": AT },
+            { "name": "addon=2", "installed": "addon=1", "since": AT, "requires": ["kubelet=2"] },
+            { "name": "kubelet=2", "installed": "kubelet=1", "since": AT },
+        ] });
+
+        for (missing, named, state) in [
+            (json!(["kubelet=2"]), "kube*", FixState::Failed),
+            (json!(["addon=2"]), "addon", FixState::Failed),
+            (json!(["ab=2", "kubelet=2"]), "ab", FixState::Pending),
+            (json!(["kubelet=2"]), "kubelet", FixState::Pending),
+        ] {
+            let mut update = looked_up(json!({ "missing": missing }), listing.clone());
+            update.spec.fix.as_mut().unwrap().packages = vec![named.parse().unwrap()];
+
+            let outcome = progress_of(&update).outcome("n1", CVE);
+            assert_eq!(outcome.state, state, "{named}");
+            let has_flag = outcome.details.contains("`--package kubelet`");
+            assert_eq!(has_flag, state == FixState::Failed, "{outcome}");
         }
     }
 

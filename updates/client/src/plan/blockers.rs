@@ -7,7 +7,7 @@ use kube::ResourceExt as _;
 use serde::Serialize;
 use system::Result;
 use updates_api::PodBlocker;
-use updates_api::api::{NodeUpdateStatus, UpdateManagerSpec};
+use updates_api::api::{NodeUpdateStatus, Reason, UpdateManagerSpec, UpdateManagerStatus};
 use updates_health::recovery::EarlierDrains;
 
 use crate::objects::{UpdateObjects, api_error};
@@ -95,6 +95,26 @@ pub(crate) async fn find_blockers(
         .buffered(MAX_CONCURRENT_NODES)
         .try_concat()
         .await
+}
+
+/// Describes each cause that pauses the drains and reboots of a node that `is_selected`, with its remedy and
+/// without the last period.
+pub(crate) fn describe_pauses(
+    status: &UpdateManagerStatus,
+    is_selected: impl Fn(&String) -> bool,
+) -> Vec<String> {
+    let findings = status
+        .overview
+        .iter()
+        .flat_map(|overview| &overview.findings);
+    findings
+        .filter(|finding| finding.reason == Some(Reason::DrainsPaused))
+        .filter(|finding| finding.nodes.is_empty() || finding.nodes.iter().any(&is_selected))
+        .map(|finding| {
+            let remedy = finding.remedy.trim_end_matches('.');
+            format!("{} {remedy}", finding.describe_cause())
+        })
+        .collect()
 }
 
 /// Returns the blockers of one node. `rebooted` is the status of a host that may be rebooted.

@@ -1,5 +1,7 @@
 //! Previews the drains and reboots that `smartup updates run` would cause.
 
+use std::collections::BTreeSet;
+
 use config::format_table;
 use system::Result;
 use updates_api::PackageId;
@@ -7,8 +9,9 @@ use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUp
 use updates_planner::REQUEST_TTL;
 use updates_planner::simulation::{PassedOver, PlannedUpdate, UpdateForecast, simulate_updates};
 
-use super::blockers::find_blockers;
+use super::blockers::{describe_pauses, find_blockers};
 use super::{PlanSources, disruption_cells, disruptions};
+use crate::fix::describe_unnamed;
 use crate::objects::UpdateObjects;
 
 /// The number of updates that a row names, so that the table fits in a terminal.
@@ -28,6 +31,10 @@ pub async fn preview_run(
     let forecast = forecast_request(&sources, nodes, fix);
 
     let mut lines = vec![format_forecast(&forecast, nodes)];
+    lines.extend(fix.map_or_default(|fix| omitted_packages(&sources, nodes, fix)));
+    lines.extend(describe_pauses(&sources.status, |node| {
+        nodes.contains(node)
+    }));
     // The operator checks again, so a user who may not evict pods can still request an update.
     match find_blockers(objects, &sources.spec, disruptions(&forecast.planned)).await {
         Ok(blockers) => lines.extend(blockers.iter().map(ToString::to_string)),
@@ -79,6 +86,23 @@ fn forecast_request(
     forecast
 }
 
+/// Describes the packages of Kubernetes that `fix` needs or matches, but does not name.
+fn omitted_packages(sources: &PlanSources, nodes: &[String], fix: &FixRequest) -> Vec<String> {
+    let mut omitted = BTreeSet::new();
+    for node in sources.nodes.iter().filter(|own| nodes.contains(&own.name)) {
+        let status = node.update.as_ref().and_then(|own| own.status.as_ref());
+        let Some(listing) = status.and_then(|status| status.packages.as_ref()) else {
+            continue;
+        };
+
+        for build in listing.available.iter().filter(|own| is_selected(fix, own)) {
+            let is_named = |name: &str| fix.targets().any(|target| target == name);
+            omitted.extend(listing.unnamed_kubernetes_package(build, is_named));
+        }
+    }
+    omitted.into_iter().map(describe_unnamed).collect()
+}
+
 fn installing(fix: &FixRequest) -> FixRequest {
     FixRequest {
         install: true,
@@ -96,23 +120,24 @@ fn request_fix(update: &mut NodeUpdate, fix: &FixRequest) -> bool {
         .packages
         .iter()
         .flat_map(|listing| &listing.available)
-        .filter(|build| is_named(fix, build))
+        .filter(|build| is_selected(fix, build))
         .map(|build| build.name.clone())
         .collect();
-    let is_missing = !missing.is_empty();
+    // The planner needs the name of each target, but not which build belongs to which target.
+    let builds = |target: &str| FixBuilds {
+        missing: missing.clone(),
+        ..FixBuilds::new(target)
+    };
 
     update.spec.fix = Some(installing(fix));
     status.fix = Some(FixLookup {
         request: fix.at.clone(),
-        targets: vec![FixBuilds {
-            missing,
-            ..FixBuilds::new("")
-        }],
+        targets: fix.targets().map(builds).collect(),
     });
-    is_missing
+    !missing.is_empty()
 }
 
-fn is_named(fix: &FixRequest, update: &AvailableUpdate<PackageId>) -> bool {
+fn is_selected(fix: &FixRequest, update: &AvailableUpdate<PackageId>) -> bool {
     fix.packages
         .iter()
         .any(|name| name.matches(update.name.name()) || name.matches(update.fix_source()))
@@ -203,6 +228,36 @@ mod tests {
             labels: [("group".to_owned(), group.to_owned())].into(),
             update: Some(serde_json::from_value(update).unwrap()),
             ..simulated_node(&Node::default(), None, jiff::Timestamp::UNIX_EPOCH)
+        }
+    }
+
+    #[test]
+    fn only_its_exact_name_selects_a_package_of_kubernetes() {
+        let kubelet = json!({ "name": "kubelet=2", "installed": "kubelet=1", "since": AT, "disruptiveTrigger": true });
+        let listing =
+            json!({ "checkedAt": AT, "available": [kubelet], "kubernetesPackages": ["kubelet"] });
+        let mut h1 = node("h1", "web", "no");
+        let status = h1.update.as_mut().unwrap().status.as_mut().unwrap();
+        status.packages = serde_json::from_value(listing).unwrap();
+
+        let names = ["h1".to_owned()];
+        let sources = PlanSources {
+            spec: UpdateManagerSpec::default(),
+            status: UpdateManagerStatus::default(),
+            nodes: vec![h1],
+            locks: Vec::new(),
+            now: AT.parse().unwrap(),
+        };
+
+        for (pattern, is_installed) in [("kubelet", true), ("kube*", false)] {
+            let fix: FixRequest =
+                serde_json::from_value(json!({ "at": AT, "packages": [pattern] })).unwrap();
+            let planned = forecast_request(&sources, &names, Some(&fix)).planned;
+
+            assert_eq!(planned.len(), usize::from(is_installed), "{pattern}");
+            assert!(planned.iter().all(|update| update.drain_first));
+            let omitted = omitted_packages(&sources, &names, &fix).concat();
+            assert_eq!(omitted.contains("`--package kubelet`"), !is_installed);
         }
     }
 

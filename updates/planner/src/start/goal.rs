@@ -4,8 +4,8 @@ use std::cell::OnceCell;
 
 use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, Disruption, Drain, DrainBlocker, NodeUpdateStatus, UpdateListing,
-    UpdateTransaction, Version,
+    AvailableUpdate, BlockCause, BlockedUpdate, Disruption, Drain, DrainBlocker, NodeUpdateStatus,
+    UpdateListing, UpdateTransaction, Version,
 };
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{NodeRequest, PackageId};
@@ -280,6 +280,12 @@ impl<'g> Goal<'g> {
             .min()
     }
 
+    /// Returns true for a package of Kubernetes that is held, or that is too new for the cluster.
+    pub(crate) fn is_left_to_cluster_tool(&self, blocked: &BlockedUpdate<PackageId>) -> bool {
+        blocked.cause != BlockCause::NotRunning
+            && self.scope.is_cluster_managed(&blocked.update.name)
+    }
+
     /// Returns true if the node lacks a security fix that is past its delay, or an update that can be one.
     pub(crate) fn has_due_fix(&self) -> bool {
         let rules = self.ctx.rules;
@@ -289,7 +295,8 @@ impl<'g> Goal<'g> {
         let mut blocked = self
             .listing()
             .into_iter()
-            .flat_map(|listing| &listing.blocked);
+            .flat_map(|listing| &listing.blocked)
+            .filter(|blocked| !self.is_left_to_cluster_tool(blocked));
         let patches = listed_updates(
             self.node
                 .status()

@@ -365,7 +365,9 @@ impl<'a> GroupObservation<'a> {
                         )
                     )
                 };
-                let lacks = could_install(&item.since, &is_due);
+                // The node never installs a package of Kubernetes by itself.
+                let lacks =
+                    could_install(&item.since, &is_due) && !scope.is_cluster_managed(&item.name);
                 let known = self.packages.entry(&item.name).or_default();
                 known.lacks |= lacks && is_awaited(&item.name);
             }

@@ -11,7 +11,7 @@ use crate::due::eligibility::{self, Pending};
 use crate::due::permission::Permission;
 use crate::due::trial::{self, DueTrial};
 use crate::due::undo::{self, Undo};
-use crate::input::NodeInput;
+use crate::input::{NodeInput, etcd_reports};
 use crate::node_status::{hold_end, takes_updates};
 use crate::plan::NextStep;
 
@@ -39,6 +39,8 @@ pub(crate) struct Survey<'a> {
     pub(crate) unrecovered: Option<&'a str>,
     /// The earliest wave that still lacks an update, with one of its nodes.
     pub(crate) first_lacking: Option<(usize, &'a str)>,
+    /// The names of the members of etcd that are no Nodes.
+    pub(crate) members_outside: Vec<&'a str>,
     /// The usual duration of an update. `None` without `rollout.fitWindow`.
     pub(crate) usual_duration: Option<SignedDuration>,
     /// The end of `healthChecks.settleTime` after the last update of any node.
@@ -82,6 +84,7 @@ impl<'a> Survey<'a> {
             rebooting_canary: find(&|node| ctx.rules.must_prove_by_reboot(node)),
             unrecovered: find(&|node| node.spec().is_some_and(is_overdue)),
             first_lacking: first_lacking(ctx, &work),
+            members_outside: etcd_reports::members_outside(nodes).into_iter().collect(),
             usual_duration: ctx
                 .spec
                 .rollout

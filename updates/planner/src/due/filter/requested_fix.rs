@@ -27,10 +27,15 @@ impl<'a> RequestedFix<'a> {
             return None;
         }
 
-        let available = &status.packages.as_ref()?.available;
+        let listing = status.packages.as_ref()?;
         let lookup = status.fix.as_ref().filter(|l| l.request == request.at);
-        let may_lack_fix =
-            lookup.is_none_or(|lookup| available.iter().any(|item| lookup.selects(item)));
+        let may_lack_fix = lookup.is_none_or(|lookup| {
+            let mut selected = listing.available.iter().filter(|item| lookup.selects(item));
+            selected.any(|item| {
+                let unnamed = listing.unnamed_kubernetes_package(item, |name| lookup.names(name));
+                unnamed.is_none()
+            })
+        });
         may_lack_fix.then(|| Self {
             released: if request.install { lookup } else { None },
             holds_others: spec.transaction.is_none(),
@@ -42,10 +47,9 @@ impl<'a> RequestedFix<'a> {
         self.released.is_some()
     }
 
-    /// Returns true if the request has exactly this package name. A pattern or a CVE ID names no package.
+    /// Returns true if the request names this package, and the node should install the package now.
     pub(super) fn names(self, package: &str) -> bool {
-        let mut targets = self.released.into_iter().flat_map(|lookup| &lookup.targets);
-        targets.any(|builds| builds.target == package)
+        self.released.is_some_and(|lookup| lookup.names(package))
     }
 
     /// Returns true if `item` is a requested fix that the node should install now.

@@ -7,7 +7,6 @@ use updates_api::api::{BlockCause, Drain, Reason};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::recall::Recall;
-use crate::input::etcd_reports;
 use crate::node_status::Cause;
 use crate::report::stalled;
 use crate::start::gates;
@@ -97,15 +96,12 @@ impl Assessor<'_> {
 
     /// Names the hosts of the control plane that smartup cannot patch.
     fn members_outside(&self) -> Option<Cause> {
-        if !self.node.server {
-            return None;
-        }
-        let names = Vec::from_iter(etcd_reports::members_outside(self.input.nodes));
-        if names.is_empty() {
+        let names = &self.goal.survey.members_outside;
+        if !self.node.server || names.is_empty() {
             return None;
         }
 
-        let names = config::shorten_list(&names, MAX_OUTSIDE, ", ");
+        let names = config::shorten_list(names, MAX_OUTSIDE, ", ");
         Some(Cause {
             remedy: Some("Update those hosts with their own tools, one at a time.".into()),
             is_of_cluster: true,
@@ -120,7 +116,7 @@ impl Assessor<'_> {
     fn kubernetes_updates(&self) -> Option<Cause> {
         let listing = self.listing().filter(|_| self.scope.is_managed)?;
         let blocked = listing.blocked.iter();
-        let blocked = blocked.filter(|blocked| self.is_left_to_cluster_tool(blocked));
+        let blocked = blocked.filter(|blocked| self.goal.is_left_to_cluster_tool(blocked));
         let mut newest = BTreeMap::new();
         for build in listing.available.iter().chain(blocked.map(|b| &b.update)) {
             if self.scope.is_cluster_managed(&build.name) {

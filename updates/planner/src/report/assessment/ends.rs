@@ -137,7 +137,7 @@ impl Assessor<'_> {
             .into_iter()
             .flat_map(|listing| &listing.blocked);
         for blocked in blocked.filter(|blocked| blocked.update.security.is_some()) {
-            if self.is_left_to_cluster_tool(blocked) {
+            if self.goal.is_left_to_cluster_tool(blocked) {
                 fixes.push((
                     blocked.update.fix_source(),
                     (FixStatus::ClusterManaged, None),

@@ -6,6 +6,7 @@ mod updates;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use updates_api::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, UpdateListing,
     Work,
@@ -182,7 +183,7 @@ impl<'a> Assessor<'a> {
             unchecked: self
                 .unchecked_packages()
                 .or_else(|| live_patches?.unchecked_reason(self.rules.now)),
-            oldest_missing_fix: self.listing().and_then(UpdateListing::oldest_missing_fix),
+            oldest_missing_fix: self.oldest_missing_fix(),
             has_unclassified: self.listing().is_some_and(UpdateListing::has_unclassified),
             skipped_checks: self
                 .node
@@ -422,14 +423,22 @@ impl<'a> Assessor<'a> {
             .unwrap_or_else(|| PatchStatus::of(Reason::Queued, None))
     }
 
-    /// Returns true for a package of Kubernetes that is held, or that is too new for the cluster.
-    fn is_left_to_cluster_tool(&self, blocked: &BlockedUpdate<PackageId>) -> bool {
-        blocked.cause != BlockCause::NotRunning
-            && self.scope.is_cluster_managed(&blocked.update.name)
+    /// An alert watches this time, so the packages of Kubernetes do not count.
+    fn oldest_missing_fix(&self) -> Option<Timestamp> {
+        let listing = self.listing()?;
+        let available = listing.available.iter();
+        let available = available.filter(|build| !self.scope.is_cluster_managed(&build.name));
+        let blocked = listing.blocked.iter();
+        let blocked = blocked.filter(|blocked| !self.goal.is_left_to_cluster_tool(blocked));
+
+        available
+            .chain(blocked.map(|blocked| &blocked.update))
+            .filter_map(AvailableUpdate::fix_since)
+            .min()
     }
 
     fn block_status(&self, blocked: &BlockedUpdate<PackageId>) -> PatchStatus {
-        if self.is_left_to_cluster_tool(blocked) {
+        if self.goal.is_left_to_cluster_tool(blocked) {
             return self.permission_status(Permission::ClusterManaged);
         }
         if blocked.cause != BlockCause::NotRunning && !self.rules.is_banned(&blocked.update.name) {
