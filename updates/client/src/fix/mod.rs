@@ -20,7 +20,7 @@ use updates_api::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
 pub(super) use self::lookup::request_lookup;
 pub use self::outcome::{FixOutcome, FixState, check_outcomes};
 use self::outcome::{NodeProgress, is_downloading};
-pub(super) use self::outcome::{describe_builds, describe_unnamed, find_not_running};
+pub(super) use self::outcome::{describe_builds, find_not_running};
 use system::BasicConsole;
 
 use super::node_requests::warn_about_outage;

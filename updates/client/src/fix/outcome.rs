@@ -12,6 +12,7 @@ use updates_api::api::{
 };
 
 use crate::node_requests::describe_phase;
+use crate::plan::blockers::describe_unnamed;
 
 /// The time after which an idle node without a lookup counts as unknown. The update agent stops a
 /// check after 15 minutes.
@@ -364,13 +365,6 @@ fn may_share_code(requested: &PackageId, other: &PackageId) -> bool {
 
 fn describe_failure(failure: &UpdateFailure) -> String {
     format!("{}: {}", failure.reason, failure.message)
-}
-
-pub fn describe_unnamed(package: &str) -> String {
-    format!(
-        "{package} belongs to the tool that upgrades Kubernetes, and is installed only with \
-         `--package {package}`"
-    )
 }
 
 pub fn describe_builds(builds: &[PackageId]) -> String {

@@ -117,6 +117,14 @@ pub(crate) fn describe_pauses(
         .collect()
 }
 
+/// Explains why a request that does not name a package of Kubernetes cannot install that package.
+pub(crate) fn describe_unnamed(package: &str) -> String {
+    format!(
+        "{package} belongs to the tool that upgrades Kubernetes, and is installed only with \
+         `--package {package}`"
+    )
+}
+
 /// Returns the blockers of one node. `rebooted` is the status of a host that may be rebooted.
 fn blockers_of(
     node: &str,

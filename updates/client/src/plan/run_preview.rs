@@ -9,9 +9,8 @@ use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUp
 use updates_planner::REQUEST_TTL;
 use updates_planner::simulation::{PassedOver, PlannedUpdate, UpdateForecast, simulate_updates};
 
-use super::blockers::{describe_pauses, find_blockers};
+use super::blockers::{describe_pauses, describe_unnamed, find_blockers};
 use super::{PlanSources, disruption_cells, disruptions};
-use crate::fix::describe_unnamed;
 use crate::objects::UpdateObjects;
 
 /// The number of updates that a row names, so that the table fits in a terminal.

@@ -28,36 +28,6 @@ use crate::{
     plan_with_instant_downloads, run_pass,
 };
 
-impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
-    /// Returns the planner's input for the node, without observations of pods or Jobs.
-    fn from(node: &'a SimulatedNode) -> Self {
-        Self {
-            node: node_status::StatusInput {
-                name: &node.name,
-                labels: &node.labels,
-                update: node.update.as_ref(),
-            },
-            uid: &node.uid,
-            ready: node.ready,
-            unready_since: node.unready_since,
-            other_maintenance: None,
-            server: node.server,
-            cordon: node.cordon,
-            run_requested: node.run_requested,
-            drain_observation: None,
-            baseline: None,
-            health: None,
-            moves: None,
-            sample: None,
-            job: None,
-            request: None,
-            plan: None,
-            watched_since: None,
-            quiet_since: None,
-        }
-    }
-}
-
 /// Number of predicted updates after which the simulation starts no further updates.
 const MAX_PLANNED_UPDATES: usize = 100;
 /// Length of the period that the forecast of upcoming updates covers.

@@ -8,6 +8,9 @@ use updates_api::api::NodeUpdate;
 use updates_api::api::{PlannedReboot, Reason};
 use updates_api::{BootId, NodeCordon, PackageId, PatchName, UpdateStage};
 
+use crate::input::NodeInput;
+use crate::node_status::StatusInput;
+
 /// Current state of a node, as input for the simulation.
 #[derive(Debug, Clone)]
 pub struct SimulatedNode {
@@ -25,6 +28,36 @@ pub struct SimulatedNode {
     pub run_requested: Option<Timestamp>,
     /// The node's `NodeUpdate`, or `None` if the object does not exist.
     pub update: Option<NodeUpdate>,
+}
+
+impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
+    /// Returns the planner's input for the node, without observations of pods or Jobs.
+    fn from(node: &'a SimulatedNode) -> Self {
+        Self {
+            node: StatusInput {
+                name: &node.name,
+                labels: &node.labels,
+                update: node.update.as_ref(),
+            },
+            uid: &node.uid,
+            ready: node.ready,
+            unready_since: node.unready_since,
+            other_maintenance: None,
+            server: node.server,
+            cordon: node.cordon,
+            run_requested: node.run_requested,
+            drain_observation: None,
+            baseline: None,
+            health: None,
+            moves: None,
+            sample: None,
+            job: None,
+            request: None,
+            plan: None,
+            watched_since: None,
+            quiet_since: None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
