@@ -3,8 +3,11 @@
 mod canaries;
 mod disruption;
 mod downloads;
+mod etcd_members;
 mod health_gate;
+mod left_to_others;
 mod outages;
+mod pauses;
 mod pending_taints;
 mod recovery;
 mod requested_fixes;

@@ -34,7 +34,7 @@ fn with_hook() -> Value {
 }
 
 /// Returns the test node `host` as it is after a drain: cordoned and without pods.
-fn drained(host: Host) -> Host {
+pub(super) fn drained(host: Host) -> Host {
     let observation = DrainObservation {
         at: now(),
         progressed_at: None,
