@@ -44,6 +44,7 @@ impl State {
         env: &BTreeMap<String, String>,
     ) {
         self.network_unit_started(host, unit);
+        self.kubeadm_unit_started(host, unit);
         if let Some(version) = argv
             .first()
             .and_then(|binary| self.k3s_version_of(host, binary))

@@ -118,7 +118,7 @@ impl Endpoint {
 
         let state = self.world.state();
         let (cluster, member) = state
-            .running_member(host)
+            .listening_member(host)
             .ok_or_else(|| self.unreachable("connection refused"))?;
         if member.learner && method != "status" {
             return Err(EtcdError::UnsupportedByLearner {

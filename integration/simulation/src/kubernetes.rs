@@ -30,6 +30,9 @@ impl State {
         if request.query.contains("watch=true") {
             return status(501, &self.unmodeled(format!("watch {}", request.path)));
         }
+        if let Some(response) = self.kubeadm_response(&request.path) {
+            return (200, response);
+        }
 
         let objects = &mut self.clusters[cluster].objects;
         match (request.method.as_str(), request.path.as_str()) {

@@ -99,6 +99,8 @@ pub struct State {
     pub hanging_version: Option<String>,
     /// A setting with which k3s reports readiness to systemd, and then does nothing.
     pub hanging_setting: Option<&'static str>,
+    /// Whether the hosts and the API show kubeadm instead of k3s.
+    is_kubeadm: bool,
     snapshots: Vec<Arc<Cluster>>,
     network: network::NetworkState,
     /// The servers that the current run has found healthy, and has not stopped since.
@@ -129,6 +131,10 @@ pub struct SimHost {
 pub struct Cluster {
     /// The etcd members, including members that are down.
     pub members: Vec<Member>,
+    /// The hosts that run a member without k3s, and are no Nodes.
+    outside_members: BTreeSet<HostId>,
+    /// The hosts whose member stays stopped, even after a boot.
+    stopped_members: BTreeSet<HostId>,
     /// The state of etcd apart from its members.
     pub etcd: etcd::EtcdState,
     pub objects: kubernetes_fake_api::Objects,
@@ -150,7 +156,7 @@ pub struct Cluster {
 pub struct Member {
     /// The member ID, which is unique in the world.
     pub id: u64,
-    /// The node name, a hyphen and eight hexadecimal digits.
+    /// With k3s, the node name, a hyphen and eight hexadecimal digits. Otherwise, the hostname.
     pub name: String,
     /// The host that has the address of the member.
     pub host: HostId,

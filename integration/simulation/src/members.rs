@@ -18,13 +18,50 @@ impl State {
         Some((cluster, member))
     }
 
+    /// Returns the member that accepts connections on a running `host`, with or without k3s, and its cluster.
+    pub(crate) fn listening_member(&self, host: HostId) -> Option<(usize, &Member)> {
+        let outside = || {
+            let cluster = (self.clusters.iter()).position(|c| c.outside_members.contains(&host))?;
+            let members = &self.clusters[cluster].members;
+            Some((cluster, members.iter().find(|member| member.host == host)?))
+        };
+        let (cluster, member) = self.running_member(host).or_else(outside)?;
+        let is_stopped = self.clusters[cluster].stopped_members.contains(&host);
+        (!is_stopped).then_some((cluster, member))
+    }
+
     pub fn is_up(&self, cluster: usize, member: &Member) -> bool {
-        let host = &self.hosts[member.host];
-        !host.is_isolated
-            && host
-                .k3s
-                .as_ref()
-                .is_some_and(|k3s| k3s.cluster == Some(cluster) && k3s.member == Some(member.id))
+        let (host, data) = (&self.hosts[member.host], &self.clusters[cluster]);
+        let has_process = match &host.k3s {
+            Some(k3s) => k3s.cluster == Some(cluster) && k3s.member == Some(member.id),
+            None => host.powered && data.outside_members.contains(&member.host),
+        };
+        has_process && !host.is_isolated && !data.stopped_members.contains(&member.host)
+    }
+
+    /// Adds a voting member on a host that has no k3s.
+    pub(crate) fn add_outside_member(&mut self, host: HostId) {
+        let id = self.next_id();
+        let cluster = self.cluster_mut();
+        cluster.outside_members.insert(host);
+        cluster.members.push(Member {
+            id,
+            name: NAMES[host].into(),
+            host,
+            learner: false,
+        });
+    }
+
+    /// Stops the member on `host`. The kubelet keeps running, and the API server loses its datastore.
+    pub(crate) fn stop_member(&mut self, host: HostId) {
+        self.cluster_mut().stopped_members.insert(host);
+        self.list_kubeadm_processes(host);
+    }
+
+    pub(crate) fn start_member(&mut self, host: HostId) {
+        if self.cluster_mut().stopped_members.remove(&host) {
+            self.list_kubeadm_processes(host);
+        }
     }
 
     /// Returns true if a majority of the voting members of `cluster` is running.

@@ -50,7 +50,7 @@ impl Cluster {
         )
     }
 
-    fn kubeconfig(&self, port: u16) -> String {
+    pub(crate) fn kubeconfig(&self, port: u16) -> String {
         format!(
             "apiVersion: v1
 kind: Config

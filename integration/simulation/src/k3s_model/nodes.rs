@@ -94,6 +94,7 @@ impl State {
             apply_merge_patch(&mut node["metadata"], &server);
         }
 
+        self.adapt_node(&mut node);
         self.clusters[cluster].objects.put(&path, node);
         self.send_heartbeat(cluster, name);
     }

@@ -3,6 +3,7 @@
 mod boot_units;
 mod commands;
 mod grub;
+mod kubeadm;
 mod os;
 mod systemd;
 mod unit_file;

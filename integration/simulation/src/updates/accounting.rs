@@ -5,8 +5,8 @@ use jiff::{SignedDuration, Timestamp};
 use super::cluster::{Kind, Pod, Software};
 use super::cost::{Arrival, Cost};
 use super::model::Model;
-use super::truth::Host;
-use crate::NAMES;
+use super::truth::{Host, KERNEL};
+use crate::{HostId, NAMES, State};
 
 /// The evictions that a good update may cause, in percent of its baseline.
 const MAX_EVICTIONS_PERCENT: usize = 120;
@@ -80,15 +80,45 @@ impl Model {
         }
     }
 
-    /// Checks that every host serves, and runs every good build.
+    /// Checks that every host serves, and runs every good build other than a kubelet.
     pub(super) fn expect_patched(&mut self, now: Timestamp) {
         let lagging = self.hosts.iter().filter(|(_, host)| {
-            let mut good = self.builds.iter().filter(|build| !build.is_bad());
+            let mut good = self
+                .builds
+                .iter()
+                .filter(|b| !b.is_bad() && !b.is_kubelet());
             host.is_cordoned || !host.harmed_by.is_empty() || !good.all(|build| host.has(build))
         });
         for name in lagging.map(|(id, _)| NAMES[*id]).collect::<Vec<_>>() {
             let text = format!("{name} does not serve with every good version");
             self.disappoint(now, "incomplete", text);
+        }
+    }
+
+    /// Checks that a host has exactly this version of a package. A kernel must also run.
+    pub(super) fn expect_version(&mut self, now: Timestamp, id: HostId, name: &str, version: u32) {
+        let host = &self.hosts[&id];
+        let found = if name == KERNEL {
+            host.booted[name]
+        } else {
+            host.installed[name]
+        };
+        if found != version {
+            let text = format!("{} has {name}={found} instead of {version}", NAMES[id]);
+            self.disappoint(now, "version", text);
+        }
+    }
+
+    /// Checks that an alarm, or else a note, of the status contains `text`.
+    pub(super) fn expect_finding(&mut self, state: &State, needs_action: bool, text: &str) {
+        let findings = match self.read_status(state) {
+            Some(status) if needs_action => status.alarms,
+            Some(status) => status.notes,
+            None => Vec::new(),
+        };
+        if !findings.iter().any(|finding| finding.contains(text)) {
+            let text = format!("`{text}` is in none of {findings:?}");
+            self.disappoint(state.now, "finding", text);
         }
     }
 

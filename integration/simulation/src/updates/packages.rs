@@ -3,7 +3,7 @@
 use system::{Machine, Result};
 use updates_packages::PackageManager;
 
-use super::truth::{Build, Effect, KERNEL, Versions, kernel_release};
+use super::truth::{Build, Effect, KERNEL, Versions, kernel_release, package_id, script_version};
 use crate::machine::update_grub;
 use crate::packages::{self, ModelManager, Repository, Script};
 use crate::{Disk, HostId, World};
@@ -75,7 +75,7 @@ pub(super) fn installed_versions(disk: &Disk) -> Versions {
             _ => Some((name, build)),
         });
     named
-        .map(|(name, build)| (name, build.version().parse().unwrap()))
+        .map(|(name, build)| (name, script_version(&build.version())))
         .collect()
 }
 
@@ -92,7 +92,10 @@ fn packages_of(build: &Build) -> Vec<packages::Build> {
     let mut found = if build.is_kernel() {
         packages::Build::kernel(&kernel_release(build.version), &build.version.to_string()).into()
     } else {
-        vec![packages::Build::new(&build.to_string())]
+        vec![packages::Build::new(&package_id(
+            &build.name,
+            build.version,
+        ))]
     };
 
     for package in &mut found {
@@ -102,7 +105,7 @@ fn packages_of(build: &Build) -> Vec<packages::Build> {
             build
                 .needs
                 .iter()
-                .map(|(name, version)| format!("{name}={version}").parse().unwrap()),
+                .map(|(name, version)| package_id(name, *version).parse().unwrap()),
         );
         if build.breaks(Effect::Script) {
             package.script = Script::Fails;

@@ -6,7 +6,9 @@ use kubernetes_fake_api::{ApiRequest, apply_merge_patch};
 use serde_json::{Value, json};
 use updates_api::api::{DiagnosisStatus, Overview};
 use updates_api::edit::{ManagerEdit, apply_edits};
-use updates_api::names::{CHECK_ANNOTATION, RELEASE_ANNOTATION, RUN_ANNOTATION, SUSPEND_LABEL};
+use updates_api::names::{
+    CHECK_ANNOTATION, FIX_ANNOTATION, RELEASE_ANNOTATION, RUN_ANNOTATION, SUSPEND_LABEL,
+};
 
 use super::api::write_custom_resource;
 use super::calendar::Windows;
@@ -15,7 +17,7 @@ use super::model::{Model, manager, manager_path, node_update};
 use super::promises::{Status, blocks_drains};
 use super::script::Command;
 use super::truth::{Effect, script_name};
-use crate::{HostId, NAMES, State};
+use crate::{HostId, NAMES, SERVERS, SPARE, State};
 
 /// The commands of `smartup updates` that a person does not run. The first three give up a fix or a node, and
 /// the next two are needless with the default settings. The others only read.
@@ -87,8 +89,9 @@ impl Model {
             }
 
             ["smartup", "updates", verb, ..] if SKIPPED_VERBS.contains(verb) => None,
-            // These give up a node, or only read.
+            // These give up a node, upgrade Kubernetes, or only read.
             ["smartup", "remove" | "reboot" | "doctor" | "upgrade", ..]
+            | ["smartup", "updates", "run", _, "--package", _]
             | ["kubectl", "get" | "-n", ..] => None,
             ["smartup" | "kubectl", ..] => panic!("no model handles the printed command `{text}`"),
             _ => None,
@@ -171,11 +174,14 @@ impl Model {
         self.apply_effects(state);
     }
 
-    /// Ends the faults of the hosts, the applications and the controller, and restores the default settings.
+    /// Ends the faults of the hosts, etcd, the applications and the controller, and restores the default settings.
     pub(super) fn end_faults(&mut self, state: &mut State) {
         (self.is_repaired, self.lacks_controller) = (true, false);
         for host in self.hosts.values_mut() {
             (host.own_fault, host.is_partitioned) = (None, false);
+        }
+        for id in SERVERS.into_iter().chain([SPARE]) {
+            state.start_member(id);
         }
         self.revive_hosts(state);
 
@@ -217,6 +223,14 @@ pub(super) fn request_update(state: &mut State, id: HostId) {
         id,
         &json!({ "metadata": { "annotations": annotations } }),
     );
+}
+
+/// Does what `smartup updates run HOST --package NAME` does after its preview.
+pub(super) fn request_package(state: &mut State, id: HostId, package: &str) {
+    let request = json!({ "at": state.now, "packages": [package], "install": true });
+    let rollout = json!({ "nodes": [NAMES[id]], "request": request });
+    let annotations = json!({ FIX_ANNOTATION: rollout.to_string() });
+    patch_manager(state, json!({ "metadata": { "annotations": annotations } }));
 }
 
 /// Does what `smartup updates check` does.

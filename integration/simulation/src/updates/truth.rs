@@ -7,10 +7,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 use strum::{EnumString, VariantNames};
 
-use crate::HostId;
+use crate::{HostId, K3S_VERSION};
 
 /// The package name with which a script publishes a kernel.
 pub(super) const KERNEL: &str = "kernel";
+pub(super) const KUBELET: &str = "kubelet";
+/// The version with which a script publishes the first kubelet that is newer than the API server. Each
+/// further multiple starts another minor version.
+pub(super) const NEXT_MINOR: u32 = 100;
 
 /// The version of each package of a script. The first version of every package is 1.
 pub(super) type Versions = BTreeMap<String, u32>;
@@ -127,6 +131,10 @@ impl Build {
         self.name == KERNEL
     }
 
+    pub fn is_kubelet(&self) -> bool {
+        self.name == KUBELET
+    }
+
     pub fn needs_reboot(&self) -> bool {
         self.is_kernel() || self.requests_reboot
     }
@@ -203,6 +211,28 @@ pub(super) fn kernel_version(release: &str) -> u32 {
         .trim_end_matches("-amd64")
         .parse()
         .unwrap()
+}
+
+/// Returns the name of a build in the repository. Only a kubelet needs a real version, for the version skew.
+pub(super) fn package_id(name: &str, version: u32) -> String {
+    if name != KUBELET {
+        return format!("{name}={version}");
+    }
+    let (minor, patch) = (api_minor() + version / NEXT_MINOR, version % NEXT_MINOR);
+    format!("{name}=1.{minor}.{patch}")
+}
+
+/// Reverts [`package_id`] for the version.
+pub(super) fn script_version(version: &str) -> u32 {
+    let numbers: Vec<u32> = version.split('.').map(|n| n.parse().unwrap()).collect();
+    match numbers[..] {
+        [1, minor, patch] => (minor - api_minor()) * NEXT_MINOR + patch,
+        _ => version.parse().unwrap(),
+    }
+}
+
+fn api_minor() -> u32 {
+    K3S_VERSION.split('.').nth(1).unwrap().parse().unwrap()
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -290,6 +320,7 @@ impl Host {
 pub(super) fn script_name(ban: &str) -> String {
     match ban.split_once('=') {
         Some((name, version)) if name.starts_with("linux-image-") => format!("{KERNEL}={version}"),
+        Some((KUBELET, version)) => format!("{KUBELET}={}", script_version(version)),
         _ => ban.to_owned(),
     }
 }

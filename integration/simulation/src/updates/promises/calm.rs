@@ -10,6 +10,8 @@ use crate::{HostId, NAMES};
 const MAX_REBOOTS_PER_DAY: usize = 20;
 /// The time for which `smartup updates run` says that its request is valid.
 const REQUEST_TTL: Duration = HOUR;
+/// The time for which a request with `--package` is valid.
+const PACKAGE_REQUEST_TTL: Duration = DAY;
 
 /// An entry in `smartup updates history`. Each trial has its own entry.
 #[derive(Debug, Clone, Copy)]
@@ -26,9 +28,13 @@ impl Judge {
             return;
         }
 
+        let has_package_request = self
+            .package_request
+            .is_some_and(|(host, at)| host == id && scene.now < at + PACKAGE_REQUEST_TTL);
         let job = Job {
             has_started_in_window: scene.windows.is_open(scene.now),
-            is_requested: is_within(self.requests.get(&id).copied(), REQUEST_TTL, scene.now),
+            is_requested: has_package_request
+                || is_within(self.requests.get(&id).copied(), REQUEST_TTL, scene.now),
         };
         self.jobs.insert(id, job);
     }

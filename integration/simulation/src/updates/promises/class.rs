@@ -51,6 +51,7 @@ impl Class {
             | Command::Cordon(_)
             | Command::PowerOff(_)
             | Command::Partition(_)
+            | Command::StopMember(_)
             | Command::RestartController
             | Command::StopController
             | Command::Faults(_) => self.has_other_fault = true,

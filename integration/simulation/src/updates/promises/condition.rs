@@ -11,6 +11,7 @@ pub enum Condition {
     MaxUnavailable,
     Pdb,
     EmergencyStop,
+    Kubelet,
 
     InstallationOutsideWindow,
     CordonOutsideWindow,
@@ -48,6 +49,7 @@ impl Condition {
             Self::MaxUnavailable => (Promise::Safe, "maxUnavailable"),
             Self::Pdb => (Promise::Safe, "PDB"),
             Self::EmergencyStop => (Promise::Safe, "emergency stop"),
+            Self::Kubelet => (Promise::Safe, "kubelet"),
 
             Self::InstallationOutsideWindow => (Promise::Calm, "installation"),
             Self::CordonOutsideWindow => (Promise::Calm, "cordon"),

@@ -10,6 +10,7 @@ mod condition;
 mod fair;
 mod harm;
 mod honest;
+mod kubelet;
 mod punctual;
 mod recovers;
 mod retry;
@@ -29,13 +30,14 @@ use self::class::Class;
 pub(super) use self::class::blocks_drains;
 pub use self::condition::Condition;
 use self::harm::Harm;
+use self::kubelet::Kubelets;
 use self::punctual::StatedDate;
 pub(super) use self::recovers::REST_TIMEOUT;
 use self::undoes::Course;
 use super::calendar::{HOUR, Windows};
 use super::cluster::Workloads;
 use super::script::Command;
-use super::truth::{Build, Host};
+use super::truth::{Build, Host, KUBELET};
 use super::violation::{Promise, Violation};
 use crate::HostId;
 
@@ -51,9 +53,13 @@ pub(super) struct Scene<'a> {
 }
 
 impl Scene<'_> {
-    /// Returns each security fix with each host that does not run the fix.
+    /// Returns each security fix with each host that does not run the fix. A fix of the kubelet is not
+    /// smartup's job.
     pub fn missing_fixes(&self) -> impl Iterator<Item = (&Build, HostId)> {
-        let fixes = self.builds.iter().filter(|build| build.is_security_fix);
+        let fixes = self
+            .builds
+            .iter()
+            .filter(|b| b.is_security_fix && !b.is_kubelet());
         fixes.flat_map(|fix| {
             let lacking = self.hosts.iter().filter(move |(_, host)| !host.has(fix));
             lacking.map(move |(id, _)| (fix, *id))
@@ -116,6 +122,13 @@ pub(super) struct Judge {
     stopped_at: Option<Timestamp>,
     /// The time of the last `smartup updates run` for each host.
     requests: BTreeMap<HostId, Timestamp>,
+    /// The host and the time of the last `smartup updates run --package`, which replaces any earlier one.
+    package_request: Option<(HostId, Timestamp)>,
+    kubelets: Kubelets,
+    /// True if etcd has a member that is no Node.
+    has_outside_member: bool,
+    /// The time since which the member of each host has been stopped.
+    stopped_members: BTreeMap<HostId, Timestamp>,
     jobs: BTreeMap<HostId, Job>,
     /// The first failure of each host since the start of its update.
     failed_updates: BTreeMap<HostId, Timestamp>,
@@ -152,8 +165,25 @@ impl Judge {
     /// Records a command of the script, after its effect.
     pub fn on_command(&mut self, scene: &Scene<'_>, command: &Command) {
         self.class.observe(scene, command);
-        if let Command::UpdateNow(host) = command {
-            self.requests.insert(*host, scene.now);
+        match command {
+            Command::UpdateNow(host) => {
+                self.requests.insert(*host, scene.now);
+            }
+            Command::UpdatePackage(host, name) => {
+                self.package_request = Some((*host, scene.now));
+                if name == KUBELET {
+                    self.kubelets.named.insert(*host, scene.now);
+                }
+            }
+            Command::AddOutsideMember => self.has_outside_member = true,
+            Command::StopMember(host) => {
+                self.stopped_members.entry(*host).or_insert(scene.now);
+            }
+            Command::StartMember(host) => {
+                self.stopped_members.remove(host);
+            }
+            Command::Recover(_) => self.stopped_members.clear(),
+            _ => {}
         }
 
         let settings = scene.settings;

@@ -8,7 +8,7 @@ use super::harm::{fails_probes, is_down, works};
 use super::{Action, Condition, Judge, Scene, is_within};
 use crate::updates::calendar::{DAY, HOUR};
 use crate::updates::truth::{Effect, Host, Power};
-use crate::{HostId, NAMES, SERVERS};
+use crate::{HostId, NAMES, SERVERS, SPARE};
 
 /// The age until which a fault does not count.
 const NOTICE_DELAY: Duration = Duration::from_secs(120);
@@ -29,6 +29,9 @@ impl Judge {
     ) {
         if action != Action::Cordon {
             self.check_stop(scene, id, action, started);
+        }
+        if matches!(action, Action::Installation | Action::Rollback) {
+            self.check_kubelet(scene, id);
         }
 
         match action {
@@ -76,21 +79,31 @@ impl Judge {
     }
 
     fn check_quorum(&mut self, scene: &Scene<'_>, id: HostId, action: Action) {
-        if !SERVERS.contains(&id) || !SERVERS.iter().all(|id| scene.hosts.contains_key(id)) {
+        let has_running_member = SERVERS.contains(&id) && !self.stopped_members.contains_key(&id);
+        if !has_running_member || !SERVERS.iter().all(|id| scene.hosts.contains_key(id)) {
             return;
         }
 
-        let is_lost = |other: &&HostId| {
-            let since = self.harm.failing_since(scene, **other);
-            is_down(scene, **other) && is_noticed(since, scene.now)
-                || self.is_rebooting(scene, **other)
-        };
-        // With two servers lost, no quorum is left to break.
-        let lost = SERVERS.iter().filter(|other| **other != id).filter(is_lost);
-        if lost.count() == 1 {
+        let mut members = SERVERS.to_vec();
+        members.extend(self.has_outside_member.then_some(SPARE));
+        let remaining = members
+            .iter()
+            .filter(|other| **other == id || !self.has_lost_member(scene, **other));
+        // With fewer members, no quorum is left to break.
+        if remaining.count() == members.len() / 2 + 1 {
             let text = format!("{} on {} breaks etcd's quorum", action.name(), NAMES[id]);
             self.violate(Condition::Quorum, text);
         }
+    }
+
+    fn has_lost_member(&self, scene: &Scene<'_>, id: HostId) -> bool {
+        let is_stopped = is_noticed(self.stopped_members.get(&id).copied(), scene.now);
+        if is_stopped || id == SPARE {
+            return is_stopped;
+        }
+
+        is_down(scene, id) && is_noticed(self.harm.failing_since(scene, id), scene.now)
+            || self.is_rebooting(scene, id)
     }
 
     fn check_unavailable(&mut self, scene: &Scene<'_>, id: HostId, action: Action) {

@@ -4,22 +4,23 @@
 //! happens, only the wall clock jumps ahead, as after a suspension of all hosts.
 
 mod setup;
+mod stops;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde_json::Value;
 use tokio::time::Instant;
 
 use self::setup::{enable_updates, new_cluster};
-use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, TICK_INTERVAL, WEEK};
-use super::cluster::{App, Storage};
+use self::stops::{next_stop, shares_status};
+use super::calendar::{MINUTE, START, TICK_INTERVAL, WEEK};
+use super::cluster::App;
 use super::cost::{Arrival, Cost};
 use super::footprint::{self, Footprint};
 use super::membership::detach;
-use super::model::{Model, Shared, manager, node_update};
+use super::model::{Model, Shared, node_update};
 use super::packages::{Packages, installed_versions};
 use super::person;
 use super::processes::Processes;
@@ -30,7 +31,7 @@ use super::upstream::SharedStatus;
 use super::violation::Violation;
 use crate::faults::{Effect, Position, Trigger};
 
-use crate::{HostId, State, World};
+use crate::{HostId, SPARE, World};
 
 /// The time for which the tasks run after a process has started or ended. The update agent polls its
 /// units every 100 ms.
@@ -98,8 +99,12 @@ impl Script {
 
     fn run_cluster(&self, upstream: SharedStatus, fault: Option<&(Effect, Position)>) -> Outcome {
         let hosts = self.first_hosts.iter().copied().chain(self.joining_hosts());
-        let world = new_cluster(&hosts.collect::<Vec<_>>());
+        let hosts: Vec<_> = hosts.collect();
+        let world = new_cluster(&hosts);
         world.state().has_fine_clock = true;
+        if self.is_kubeadm {
+            world.state().imitate_kubeadm(&hosts);
+        }
 
         world.run_without_clock(async || {
             // kube takes the jitter of its backoff from this generator.
@@ -269,6 +274,16 @@ impl Run {
                 let (mut model, state) = self.shared.lock();
                 model.expect_no_outage(state.now, *app);
             }
+            Command::ExpectVersion(name, version, hosts) => {
+                let (mut model, state) = self.shared.lock();
+                for id in hosts {
+                    model.expect_version(state.now, *id, name, *version);
+                }
+            }
+            Command::ExpectFinding { needs_action, text } => {
+                let (mut model, state) = self.shared.lock();
+                model.expect_finding(&state, *needs_action, text);
+            }
             Command::MeasureState => {
                 let (model, state) = self.shared.lock();
                 self.footprints
@@ -366,6 +381,7 @@ impl Run {
             Command::Release(version) => person::unban(&mut state, Some(version)),
             Command::Check => person::request_check(&mut state),
             Command::UpdateNow(host) => person::request_update(&mut state, *host),
+            Command::UpdatePackage(host, name) => person::request_package(&mut state, *host, name),
             Command::Join(host) => model.join(&mut state, *host, self.first.clone()),
             Command::Leave(host) => model.leave(&mut state, *host),
             Command::Attend => model.revive_hosts(&mut state),
@@ -404,6 +420,9 @@ impl Run {
             }
             Command::BreakHost(host, fault) => model.break_host(&mut state, *host, fault),
             Command::RepairHost(host) => model.repair_host(&mut state, *host),
+            Command::AddOutsideMember => state.add_outside_member(SPARE),
+            Command::StopMember(host) => state.stop_member(*host),
+            Command::StartMember(host) => state.start_member(*host),
             Command::StopController => model.lacks_controller = true,
             Command::StartController => model.lacks_controller = false,
             _ => {}
@@ -626,62 +645,4 @@ impl Run {
             shared_status: self.shared_status,
         }
     }
-}
-
-/// Returns true if the cluster publishes its rollout status.
-fn shares_status(state: &State) -> bool {
-    manager(state)["spec"]["rollout"]["shareStatus"] == true
-}
-
-/// Returns the next time at which the wall clock can make smartup or a fault act, or at which
-/// the judge must look.
-fn next_stop(model: &Model, state: &State) -> Timestamp {
-    let now = state.now;
-    let time = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
-    // The updates of a short window can outlast that window. A shared status expires after two hours.
-    let busy_until = model.windows.last_opening(now) + model.windows.duration.max(4 * HOUR);
-    let period = if now < busy_until || shares_status(state) {
-        HOUR
-    } else {
-        model.windows.period
-    };
-
-    let checks = model.hosts.keys().filter_map(|host| {
-        Some(time(&node_update(state, *host)["status"]["packages"]["checkedAt"])? + CHECK_INTERVAL)
-    });
-    // Outside a window, the end of a wait only changes the status.
-    let waits = manager(state)["status"]["nodes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|node| time(&node["rpmPackages"]["until"]))
-        .filter(|until| model.windows.is_open(*until));
-
-    let onsets = model
-        .hosts
-        .values()
-        .flat_map(|host| host.onsets.values().copied());
-
-    let experiments = model
-        .hosts
-        .keys()
-        .map(|host| &node_update(state, *host)["spec"]["watch"])
-        .filter(|watch| watch["subject"] != "Update")
-        .filter_map(|watch| time(&watch["until"]));
-    let rebuilds = model
-        .workloads
-        .storage
-        .iter()
-        .flat_map(Storage::rebuild_ends);
-    checks
-        .chain(waits)
-        .chain(rebuilds)
-        .chain(experiments)
-        .chain(onsets)
-        .chain(model.judge.deadlines())
-        .filter(|stop| now < *stop)
-        .fold(
-            calendar::next_multiple(now, period).min(now + CHECK_INTERVAL),
-            Timestamp::min,
-        )
 }

@@ -14,13 +14,15 @@ use self::words::{Words, host};
 use super::calendar::{DAY, Windows};
 use super::cluster::{App, Behavior, Provider, Storage};
 use super::cost::Cost;
-use super::truth::{Build, Effect, Fault, KERNEL, Versions};
-use crate::{A1, A2, HostId};
+use super::truth::{Build, Effect, Fault, KERNEL, KUBELET, NEXT_MINOR, Versions};
+use crate::{A1, A2, HostId, S3, SPARE};
 
 #[derive(Debug, Clone, Copy, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 enum Keyword {
     Cluster,
+    Distribution,
+    OutsideMember,
     NightlyWindows,
     Set,
     App,
@@ -52,6 +54,8 @@ enum Keyword {
     Heal,
     BreakHost,
     RepairHost,
+    StopMember,
+    StartMember,
     RestartController,
     StopController,
     StartController,
@@ -59,6 +63,9 @@ enum Keyword {
     Baseline,
     NoOutage,
     Patched,
+    ExpectVersion,
+    ExpectAlarm,
+    ExpectNote,
     MeasureState,
     Run,
 }
@@ -90,6 +97,8 @@ pub(super) enum Command {
     ResumeCluster,
     Approve,
     UpdateNow(HostId),
+    /// Requests the newest version of the package with this name for a host.
+    UpdatePackage(HostId, String),
     Join(HostId),
     Leave(HostId),
     /// Revives the hosts, and runs the commands that the status prints.
@@ -104,6 +113,10 @@ pub(super) enum Command {
     Heal(HostId),
     BreakHost(HostId, Fault),
     RepairHost(HostId),
+    /// Adds a member of etcd on [`SPARE`], which is no Node.
+    AddOutsideMember,
+    StopMember(HostId),
+    StartMember(HostId),
     RestartController,
     StopController,
     StartController,
@@ -118,6 +131,13 @@ pub(super) enum Command {
     /// Checks that the workload with this index has had no outage so far.
     NoOutage(usize),
     Patched,
+    /// Checks that these hosts run exactly this version of a package.
+    ExpectVersion(String, u32, Vec<HostId>),
+    /// Checks that a finding of the status contains `text`.
+    ExpectFinding {
+        needs_action: bool,
+        text: String,
+    },
     MeasureState,
 }
 
@@ -127,6 +147,8 @@ pub struct Script {
     pub(super) first_hosts: Vec<HostId>,
     /// The hosts after the last command.
     hosts: Vec<HostId>,
+    pub(super) is_kubeadm: bool,
+    has_outside_member: bool,
     pub(super) commands: Vec<(String, Command)>,
     pub(super) packages: Versions,
     pub vocabulary: Vocabulary,
@@ -148,6 +170,8 @@ impl FromStr for Script {
         let empty = |upstream| Self {
             first_hosts: crate::NODES.into(),
             hosts: crate::NODES.into(),
+            is_kubeadm: false,
+            has_outside_member: false,
             commands: Vec::new(),
             packages: [(KERNEL.into(), 1)].into(),
             stop_at: None,
@@ -199,10 +223,20 @@ impl Script {
         Ok(())
     }
 
+    fn set_distribution(&mut self, name: &str) -> Result<(), String> {
+        if name != "kubeadm" || !self.commands.is_empty() {
+            return Err("only kubeadm can replace k3s, and only before the first command".into());
+        }
+        self.is_kubeadm = true;
+        Ok(())
+    }
+
     /// Returns `None` for a declaration, which only changes the script.
     fn command(&mut self, words: &mut Words<'_>) -> Result<Option<Command>, String> {
         Ok(Some(match words.command()? {
             Keyword::Cluster => return self.set_hosts(words).map(|()| None),
+            Keyword::Distribution => return self.set_distribution(words.next()?).map(|()| None),
+            Keyword::OutsideMember => self.add_outside_member()?,
             Keyword::NightlyWindows => {
                 let windows = Windows {
                     period: DAY,
@@ -237,7 +271,13 @@ impl Script {
             },
             Keyword::EmergencyStop => Command::EmergencyStop,
             Keyword::Approve => Command::Approve,
-            Keyword::UpdateNow => Command::UpdateNow(host(words.next()?, &self.hosts)?),
+            Keyword::UpdateNow => {
+                let id = host(words.next()?, &self.hosts)?;
+                match self.newest(words.value("package"))? {
+                    Some((package, _)) => Command::UpdatePackage(id, package),
+                    None => Command::UpdateNow(id),
+                }
+            }
             Keyword::Join => self.join(words.next()?)?,
             Keyword::Leave => self.leave(words.next()?)?,
             Keyword::Attend => Command::Attend,
@@ -250,6 +290,8 @@ impl Script {
             Keyword::Heal => Command::Heal(host(words.next()?, &self.hosts)?),
             Keyword::BreakHost => self.break_host(words)?,
             Keyword::RepairHost => Command::RepairHost(host(words.next()?, &self.hosts)?),
+            Keyword::StopMember => Command::StopMember(self.member(words.next()?)?),
+            Keyword::StartMember => Command::StartMember(self.member(words.next()?)?),
             Keyword::RestartController => Command::RestartController,
             Keyword::StopController => Command::StopController,
             Keyword::StartController => Command::StartController,
@@ -257,6 +299,15 @@ impl Script {
             Keyword::Baseline => Command::Baseline(self.cost(words)?),
             Keyword::NoOutage => Command::NoOutage(self.app(words.next()?)?),
             Keyword::Patched => Command::Patched,
+            Keyword::ExpectVersion => self.expected_version(words)?,
+            Keyword::ExpectAlarm => Command::ExpectFinding {
+                needs_action: true,
+                text: words.text()?,
+            },
+            Keyword::ExpectNote => Command::ExpectFinding {
+                needs_action: false,
+                text: words.text()?,
+            },
             Keyword::MeasureState => Command::MeasureState,
             Keyword::Run => match words
                 .value("until")
@@ -300,6 +351,36 @@ impl Script {
 
         self.hosts.retain(|other| *other != id);
         Ok(Command::Leave(id))
+    }
+
+    fn add_outside_member(&mut self) -> Result<Command, String> {
+        if self.has_outside_member || !self.hosts.contains(&S3) {
+            return Err("only three servers can have a member outside, and only one".into());
+        }
+
+        self.has_outside_member = true;
+        Ok(Command::AddOutsideMember)
+    }
+
+    /// Returns the host of a member that can stop by itself. A member in k3s stops only with its node.
+    fn member(&self, name: &str) -> Result<HostId, String> {
+        let mut members = self.hosts.clone();
+        members.retain(|id| self.is_kubeadm && *id < A1);
+        members.extend(self.has_outside_member.then_some(SPARE));
+        host(name, &members).map_err(|_| format!("{name} has no member apart from k3s"))
+    }
+
+    fn expected_version(&self, words: &mut Words<'_>) -> Result<Command, String> {
+        let mut hosts = words.hosts("on", &self.hosts)?;
+        if hosts.is_empty() {
+            hosts.clone_from(&self.hosts);
+        }
+
+        let build = words.next()?.split_once('=');
+        let (name, version) = build.ok_or("expected NAME=VERSION")?;
+        let version = version.parse().map_err(|_| "a version is a number")?;
+        self.newest(Some(name))?;
+        Ok(Command::ExpectVersion(name.to_owned(), version, hosts))
     }
 
     /// Returns a new version of each package whose newest version is bad, or is one half of a bad pair.
@@ -418,8 +499,15 @@ impl Script {
         let is_security_fix = words.flag("security");
         let name = words.next()?.to_owned();
         let needs = self.newest(words.value("needs"))?;
+        if name == KUBELET && !self.is_kubeadm {
+            return Err("k3s has no kubelet package".into());
+        }
+
         let version = self.packages.entry(name.clone()).or_insert(1);
         *version += 1;
+        if name == KUBELET && words.flag("next-minor") {
+            *version = version.next_multiple_of(NEXT_MINOR);
+        }
 
         let mut build = Build {
             name,

@@ -46,6 +46,13 @@ impl<'a> Words<'a> {
         self.take(|_| true).ok_or("a word is missing".into())
     }
 
+    /// Takes all remaining words.
+    pub fn text(&mut self) -> Result<String, String> {
+        let mut words = vec![self.next()?];
+        words.append(&mut self.rest);
+        Ok(words.join(" "))
+    }
+
     /// Takes the word `name`, and returns true if the line has that word.
     pub fn flag(&mut self, name: &str) -> bool {
         let is_set = self.take(|word| word == name).is_some();

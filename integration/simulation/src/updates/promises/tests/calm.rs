@@ -50,3 +50,11 @@ pub fn reboot_loop(violates: bool) -> Stage {
     stage.act(S1, Action::Reboot);
     stage
 }
+
+pub fn installation_after_a_request_for_a_package_has_expired(violates: bool) -> Stage {
+    let mut stage = Stage::new("cluster servers=1\npublish tool\nupdate-now s1 package=tool");
+    stage.pass(if violates { "24h" } else { "23h59m" });
+    stage.start_job(S1);
+    stage.act(S1, Action::Installation);
+    stage
+}

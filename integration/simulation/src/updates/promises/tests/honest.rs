@@ -31,6 +31,15 @@ pub fn overdue_fix_is_not_excluded(violates: bool) -> Stage {
     status_after(&commands, None)
 }
 
+pub fn only_a_kubelet_is_never_overdue(violates: bool) -> Stage {
+    let package = if violates { "containerd" } else { "kubelet" };
+    let mut stage = Stage::new(&format!(
+        "cluster servers=1\ndistribution kubeadm\nrestart-controller\npublish security {package}\nrun 30d"
+    ));
+    stage.show_status(None);
+    stage
+}
+
 /// Shows the status two hours after an update has had this effect on a1.
 fn status_after_harm(app: &str, effect: &str, alarm: &str) -> Stage {
     let mut stage = Stage::new(CLUSTER);

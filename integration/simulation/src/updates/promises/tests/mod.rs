@@ -6,6 +6,7 @@
 mod calm;
 mod fair;
 mod honest;
+mod kubelet;
 mod punctual;
 mod recovers;
 mod safe;
@@ -48,6 +49,11 @@ scenes! {
         safe::reboot_while_a_failing_server_reboots,
         safe::reboot_of_the_last_server_but_one,
         safe::installation_that_disconnects_a_second_server,
+        safe::reboot_while_a_ready_server_has_no_member,
+        safe::reboot_before_a_member_starts_again,
+        safe::only_the_server_without_a_member_may_reboot,
+        safe::reboot_while_the_outside_member_is_stopped,
+        safe::reboot_of_the_third_of_four_members,
     ],
     MaxUnavailable: [
         safe::second_cordon,
@@ -76,9 +82,17 @@ scenes! {
         safe::stop_yields_only_to_a_request_for_the_node,
         safe::stop_yields_only_to_a_host_without_the_api,
     ],
+    Kubelet: [
+        kubelet::plain_request_names_no_kubelet,
+        kubelet::kubelet_is_named_for_another_host,
+        kubelet::kubelet_is_published_after_the_request,
+        kubelet::named_kubelet_is_too_new,
+        kubelet::named_kubelet_has_no_drain,
+    ],
     InstallationOutsideWindow: [
         calm::installation_of_a_job_that_starts_after_the_window,
         calm::installation_after_a_request_has_expired,
+        calm::installation_after_a_request_for_a_package_has_expired,
     ],
     CordonOutsideWindow: [calm::cordon_of_a_node_that_works_again],
     RollbackOutsideWindow: [calm::rollback_of_a_node_that_works_again],
@@ -88,6 +102,7 @@ scenes! {
         honest::fix_is_overdue_a_week_after_its_delay,
         honest::alarm_omits_the_overdue_fix,
         honest::overdue_fix_is_not_excluded,
+        honest::only_a_kubelet_is_never_overdue,
     ],
     UnreportedNode: [
         honest::alarm_omits_the_failing_node,

@@ -4,6 +4,7 @@ use crate::{A1, A2, S2, S3};
 
 /// Only the quorum limits the actions on these servers.
 const SERVERS: &str = "cluster servers=3\nset maxUnavailable=3";
+const KUBEADM: &str = "cluster servers=3\ndistribution kubeadm\nset maxUnavailable=3";
 /// The window is always open.
 const AGENTS: &str = "cluster servers=1 agents=2\nset maintenanceWindows=null";
 
@@ -52,6 +53,39 @@ pub fn installation_that_disconnects_a_second_server(violates: bool) -> Stage {
     stage.activate(S3, "tool");
     stage.act(S3, Action::Installation);
     stage
+}
+
+/// Reboots s3 of a kubeadm cluster after these commands.
+fn reboot_after(commands: &str) -> Stage {
+    let mut stage = Stage::new(&format!("{KUBEADM}\n{commands}"));
+    stage.act(S3, Action::Reboot);
+    stage
+}
+
+pub fn reboot_while_a_ready_server_has_no_member(violates: bool) -> Stage {
+    let time = if violates { "2m" } else { "1m50s" };
+    reboot_after(&format!("stop-member s2\nrun {time}"))
+}
+
+pub fn reboot_before_a_member_starts_again(violates: bool) -> Stage {
+    let start = if violates { "" } else { "start-member s2" };
+    reboot_after(&format!("stop-member s2\nrun 10m\n{start}"))
+}
+
+pub fn only_the_server_without_a_member_may_reboot(violates: bool) -> Stage {
+    let own = if violates { "" } else { "stop-member s3" };
+    reboot_after(&format!("power-off s2\n{own}\nrun 2m"))
+}
+
+pub fn reboot_while_the_outside_member_is_stopped(violates: bool) -> Stage {
+    let stop = if violates { "stop-member s4" } else { "" };
+    reboot_after(&format!("outside-member\n{stop}\nrun 2m"))
+}
+
+/// Two of four members have no quorum.
+pub fn reboot_of_the_third_of_four_members(violates: bool) -> Stage {
+    let stop = if violates { "" } else { "stop-member s4" };
+    reboot_after(&format!("outside-member\npower-off s2\n{stop}\nrun 2m"))
 }
 
 pub fn second_cordon(violates: bool) -> Stage {

@@ -84,7 +84,12 @@ impl Stage {
                 self.hosts.remove(id);
                 self.workloads.nodes.remove(id);
             }
-            Command::UpdateNow(_) | Command::RestartController => {}
+            Command::UpdateNow(_)
+            | Command::UpdatePackage(..)
+            | Command::AddOutsideMember
+            | Command::StopMember(_)
+            | Command::StartMember(_)
+            | Command::RestartController => {}
             _ => panic!("a stage cannot execute {command:?}"),
         }
     }
