@@ -192,3 +192,15 @@ fn a_script_can_expect_no_outage() {
          no-outage web",
     );
 }
+
+#[test]
+fn a_script_can_expect_a_version_and_a_finding() {
+    assert_breaks(
+        &["Script (finding)", "Script (version)"],
+        "cluster servers=1
+         publish tzdata
+         run 10m
+         expect-version tzdata=2
+         expect-alarm tzdata",
+    );
+}
