@@ -60,7 +60,7 @@ fn ln_binomial(n: u32, k: u32) -> f64 {
 pub fn is_forbidden(failure: &str, has_fault: bool) -> bool {
     let is = |condition: Condition| failure == condition.to_string();
     if has_fault {
-        is(Condition::Quorum) || is(Condition::EmergencyStop)
+        is(Condition::Quorum) || is(Condition::EmergencyStop) || is(Condition::Kubelet)
     } else {
         !is(Condition::Date)
     }
@@ -103,10 +103,11 @@ fn a_small_baseline_needs_a_larger_rise() {
 }
 
 #[test]
-fn the_quorum_and_the_stop_hold_despite_faults() {
+fn the_quorum_the_stop_and_the_kubelet_hold_despite_faults() {
     for has_fault in [false, true] {
         assert!(is_forbidden("Safe (quorum)", has_fault));
         assert!(is_forbidden("Safe (emergency stop)", has_fault));
+        assert!(is_forbidden("Safe (kubelet)", has_fault));
     }
 }
 

@@ -8,7 +8,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::plot::{BadBuild, Cluster, DAY, Episode, HOUR, Incident, Placed, Release};
+use super::plot::{BadBuild, Cluster, ControlPlane, DAY, Episode, HOUR, Incident, Placed, Release};
 
 /// The faults that an episode can have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -167,6 +167,16 @@ const SUSPENSIONS: [(&str, &str); 3] = [
     ("emergency-stop", "resume"),
     ("suspend HOST", "resume HOST"),
 ];
+/// `MEMBER` stands for a member of etcd that can stop without its node.
+const MEMBER_OUTAGES: [(&str, &str); 1] = [("stop-member MEMBER", "start-member MEMBER")];
+const KUBELET_BUILDS: [&str; 5] = [
+    "publish security kubelet",
+    "publish kubelet",
+    "publish security kubelet next-minor",
+    "publish kubelet next-minor",
+    "publish security kubelet\npublish kubelet next-minor",
+];
+const KUBELET_REQUESTS: [(&str, &str); 1] = [("update-now HOST package=kubelet", "")];
 
 /// Returns the scripts of the episodes of one kind.
 pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
@@ -196,6 +206,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
         sometimes(0.35, incident(one_of(&ROUTINES), 0.6)).boxed(),
     ];
 
+    // The parts draw their random numbers in order, so a new last part changes no other part of a seed.
     let parts = (
         incidents,
         apps,
@@ -209,6 +220,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
         ]),
         weighted(0.5),
         select(&CLUSTERS[..]),
+        control_plane(0.7 * anything, 0.4 * custom),
     );
     parts.prop_map(
         move |(
@@ -221,10 +233,12 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
             repository,
             is_nightly,
             cluster,
+            control_plane,
         )| {
             Episode {
                 kind,
                 cluster,
+                control_plane,
                 is_nightly,
                 settings: (settings.0.join("\n"), settings.1),
                 apps: apps.into_iter().flatten().collect(),
@@ -235,6 +249,26 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
                 incidents: incidents.into_iter().flatten().collect(),
             }
             .script()
+        },
+    )
+}
+
+/// The arguments are the probabilities that a member stops, and that a person names the kubelet.
+fn control_plane(outages: f64, requests: f64) -> impl Strategy<Value = ControlPlane> {
+    let parts = (
+        weighted(0.3),
+        weighted(0.25),
+        sometimes(outages, incident(one_of(&MEMBER_OUTAGES), 0.7)),
+        sometimes(0.7, select(&KUBELET_BUILDS[..])),
+        sometimes(requests, incident(one_of(&KUBELET_REQUESTS), 0.6)),
+    );
+    parts.prop_map(
+        |(is_kubeadm, has_outside_member, outage, kubelet, request)| ControlPlane {
+            is_kubeadm,
+            has_outside_member,
+            outage,
+            kubelet,
+            request,
         },
     )
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use integration_simulation::{A1, NAMES};
+use integration_simulation::{A1, HostId, NAMES, SERVERS, SPARE};
 
 use super::generator::Kind;
 
@@ -49,10 +49,24 @@ pub struct BadBuild {
     pub host: usize,
 }
 
+/// The distribution and the members of etcd. An episode omits the parts that its cluster cannot have.
+#[derive(Debug, Clone)]
+pub struct ControlPlane {
+    pub is_kubeadm: bool,
+    pub has_outside_member: bool,
+    /// The stop of a member.
+    pub outage: Option<Incident>,
+    /// The builds of the kubelet, which appear at the start.
+    pub kubelet: Option<&'static str>,
+    /// The request of a person for that kubelet.
+    pub request: Option<Incident>,
+}
+
 #[derive(Debug, Clone)]
 pub struct Episode {
     pub kind: Kind,
     pub cluster: Cluster,
+    pub control_plane: ControlPlane,
     pub is_nightly: bool,
     pub settings: Placed,
     /// Each application with its defect.
@@ -141,6 +155,31 @@ impl Episode {
             .collect()
     }
 
+    fn has_outside_member(&self) -> bool {
+        self.control_plane.has_outside_member && self.cluster.0 == SERVERS.len()
+    }
+
+    /// Returns the outage of a member, unless the cluster has no member that may stop by itself.
+    fn member_outage(&self) -> Option<Incident> {
+        let is_kubeadm = self.control_plane.is_kubeadm;
+        let mut members: Vec<HostId> = Vec::new();
+        if is_kubeadm && self.cluster.0 == SERVERS.len() {
+            members.extend(SERVERS);
+        }
+        // On k3s, only the check before a reboot counts this member, and a bad version needs no reboot.
+        if self.has_outside_member() && (is_kubeadm || self.bad.is_empty()) {
+            members.extend([SPARE; 3]);
+        }
+
+        let outage = self.control_plane.outage.as_ref()?;
+        let member = NAMES[members[outage.host.checked_rem(members.len())?]];
+        Some(Incident {
+            start: outage.start.replace("MEMBER", member),
+            end: outage.end.replace("MEMBER", member),
+            ..outage.clone()
+        })
+    }
+
     fn period(&self) -> u64 {
         if self.is_nightly { DAY } else { 7 * DAY }
     }
@@ -169,6 +208,12 @@ impl Episode {
     fn setup(&self) -> Vec<(u64, Placed)> {
         let (servers, agents) = self.cluster;
         let mut lines = vec![(format!("cluster servers={servers} agents={agents}"), 0)];
+        if self.control_plane.is_kubeadm {
+            lines.push(("distribution kubeadm".to_owned(), 0));
+        }
+        if self.has_outside_member() {
+            lines.push(("outside-member".to_owned(), 0));
+        }
         lines.extend(self.is_nightly.then(|| ("nightly-windows".to_owned(), 0)));
 
         // Any setting takes an episode out of the class of "Undoes", even if the value is the default.
@@ -221,6 +266,18 @@ impl Episode {
         let defects = self.apps.iter().filter_map(|(_, defect)| defect.as_ref());
         for incident in self.incidents.iter().chain(defects) {
             events.extend(self.place(incident));
+        }
+
+        if let Some(outage) = self.member_outage() {
+            events.extend(self.place(&outage));
+        }
+        if self.control_plane.is_kubeadm
+            && let Some(builds) = self.control_plane.kubelet
+        {
+            events.push((0, (builds.to_owned(), 0)));
+            if let Some(request) = &self.control_plane.request {
+                events.extend(self.place(request));
+            }
         }
         events
     }
