@@ -105,13 +105,18 @@ pub async fn run_agent(
     stop: &CancellationToken,
 ) -> Result<()> {
     let (sender, facts) = watch::channel(Box::pin(NodeFacts::observe(host)).await);
-    tokio::select! {
+    let is_disabled = tokio::select! {
         biased;
-        result = Box::pin(reconcile_until_stopped(host, clients, pod, health, facts, stop)) => result,
+        result = Box::pin(reconcile_until_stopped(host, clients, pod, health, facts, stop)) => result?,
         never = keep_current(host, sender) => match never {},
+    };
+    if is_disabled {
+        release_host(host).await?;
     }
+    Ok(())
 }
 
+/// Returns true if the update agent stops because smart updates are disabled.
 async fn reconcile_until_stopped(
     host: &K3sHost,
     clients: ClusterClients,
@@ -119,7 +124,7 @@ async fn reconcile_until_stopped(
     health: &AgentHealth,
     mut facts: watch::Receiver<NodeFacts>,
     stop: &CancellationToken,
-) -> Result<()> {
+) -> Result<bool> {
     let AgentHealth { heartbeat, metrics } = health;
     tracing::info!(
         node = pod.node,
@@ -219,11 +224,7 @@ async fn reconcile_until_stopped(
     }
 
     crash::record_run(host, false);
-    if updates_disabled(&client, &mut changes, deleted).await {
-        release_host(host).await
-    } else {
-        Ok(())
-    }
+    Ok(updates_disabled(&client, &mut changes, deleted).await)
 }
 
 /// Records the operator version on the host, so that a setup by another build keeps the image. The

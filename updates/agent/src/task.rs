@@ -13,11 +13,9 @@ use system::Machine;
 use updates_api::HostCommand;
 use updates_api::api::{
     FailureCause, FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase,
-    RebootNeed, RollbackForecast, RollbackTarget, Tristate, WithheldKernels,
+    RebootNeed, RollbackForecast, RollbackTarget, WithheldKernels,
 };
 use updates_api::{BootId, FoundUpdate, K3sUpdate, PackageId, PatchName, TransactionId};
-
-use super::outdated_services::OutdatedServices;
 
 /// A systemd unit on the host that runs tasks of the update agent. Each unit runs one task at a
 /// time.
@@ -364,27 +362,6 @@ impl CheckResult {
             recovery: None,
             reboot: RebootNeed::default(),
         }
-    }
-}
-
-/// Converts the host's reboot status, outdated services and reboot blocker to the API type.
-pub(super) fn reboot_need(
-    reboot: updates_packages::RebootStatus,
-    outdated: &OutdatedServices,
-    blocker: Option<String>,
-    kernel: Option<String>,
-) -> RebootNeed {
-    let (needed, message) = match reboot {
-        updates_packages::RebootStatus::Yes(reason) => (Tristate::Yes, Some(reason)),
-        updates_packages::RebootStatus::No => (Tristate::No, None),
-        updates_packages::RebootStatus::Unknown(reason) => (Tristate::Unknown, Some(reason)),
-    };
-    RebootNeed {
-        needed,
-        message: message.map(|reason| shorten_text(&reason)),
-        kernel,
-        outdated_services: outdated.names(),
-        blocked_by: blocker.map(|reason| shorten_text(&reason)),
     }
 }
 

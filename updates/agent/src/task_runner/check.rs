@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use system::{Context as _, Result};
-use updates_api::api::{HostRules, RebootNeed, WithheldKernels};
+use updates_api::api::{HostRules, RebootNeed, Tristate, WithheldKernels};
 use updates_api::{FoundUpdate, K3sUpdate, PackageId};
 use updates_packages::{
     AvailableUpgrades, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, needs_reboot,
@@ -16,7 +16,7 @@ use crate::node_runtime::packages::mark_updates;
 use crate::node_runtime::{K3sHost, RenewableCertificates, describe_node};
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::recovery::{kernel, rollback};
-use crate::task::{CheckResult, RecoveryOutlook, reboot_need, shorten_text};
+use crate::task::{CheckResult, RecoveryOutlook, shorten_text};
 use crate::update_check::{find_packages, is_locked, query_upgrades};
 
 /// The timeout for checking whether a reboot is needed or blocked. An installation does not finish
@@ -195,6 +195,27 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                 Err(e) => (None, blocker.or(Some(e.chain()))),
             };
         reboot_need(reboot, &outdated.unwrap_or_default(), blocker, kernel)
+    }
+}
+
+/// Converts the host's reboot status, outdated services and reboot blocker to the API type.
+fn reboot_need(
+    reboot: RebootStatus,
+    outdated: &OutdatedServices,
+    blocker: Option<String>,
+    kernel: Option<String>,
+) -> RebootNeed {
+    let (needed, message) = match reboot {
+        RebootStatus::Yes(reason) => (Tristate::Yes, Some(reason)),
+        RebootStatus::No => (Tristate::No, None),
+        RebootStatus::Unknown(reason) => (Tristate::Unknown, Some(reason)),
+    };
+    RebootNeed {
+        needed,
+        message: message.map(|reason| shorten_text(&reason)),
+        kernel,
+        outdated_services: outdated.names(),
+        blocked_by: blocker.map(|reason| shorten_text(&reason)),
     }
 }
 

@@ -52,12 +52,14 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             return Ok(TaskResult::Refused(shorten_text(&blocker)));
         }
         // The controller has decided from reports, which can be outdated.
-        if !rolls_back {
-            let runtime = describe_node(&self.host).await;
-            let obstacle = etcd::stop_obstacle(&self.host, &runtime, StopPurpose::Routine);
-            if let Some(reason) = obstacle.await {
-                return inhibited(reason);
-            }
+        let purpose = if rolls_back {
+            StopPurpose::Repair
+        } else {
+            StopPurpose::Routine
+        };
+        let runtime = describe_node(&self.host).await;
+        if let Some(reason) = etcd::stop_obstacle(&self.host, &runtime, purpose).await {
+            return inhibited(reason);
         }
         if let Err(e) = kernel::select(&self.host, rules, target).await {
             return Ok(TaskResult::Refused(shorten_text(&e.chain_with_hint())));
