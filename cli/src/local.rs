@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use cluster::console::ProgressOptions;
 use cluster::hosts::local::LocalHost;
+use host::distribution::{is_other_distribution, require_k3s};
 use k3s::K3sHost;
 use kubernetes::NetworkConnector;
 use system::{Machine, Result, RunMode};
@@ -30,4 +31,19 @@ pub async fn this_host(
         RunMode::Apply
     };
     LocalHost::new(host, Arc::new(Terminal), mode, progress)
+}
+
+/// Like [`this_host`], for a command that requires k3s.
+pub async fn this_k3s_host(
+    machine: &Machine,
+    dry_run: bool,
+    progress: ProgressOptions,
+) -> Result<LocalHost> {
+    require_k3s(&undiscovered_host(machine))?;
+    this_host(machine, dry_run, progress).await
+}
+
+/// Returns true if this host is a node of another Kubernetes distribution than k3s.
+pub fn runs_other_distribution() -> bool {
+    is_other_distribution(&undiscovered_host(&Machine::local()))
 }

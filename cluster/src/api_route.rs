@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use host::Membership;
+use host::distribution::admin_kubeconfig;
 use host::job::cluster::GetServerKubeconfig;
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -27,11 +28,11 @@ pub async fn from_hosts(remote: &RemoteHosts) -> Result<ApiRoute> {
 }
 
 /// Returns the route to the Kubernetes API of the first server of `remote`, which smartup does
-/// not have to manage. The route is an SSH tunnel, because the kubeconfig of k3s has a loopback
-/// address.
+/// not have to manage. The route is an SSH tunnel, because the server's kubeconfig can have a
+/// loopback address.
 ///
 /// # Errors
-/// Fails if the host is unreachable, or is not a k3s server.
+/// Fails if the host is unreachable, or is not a control plane node.
 pub async fn through_server(remote: &RemoteHosts) -> Result<ApiRoute> {
     let server = remote.cluster.servers().next();
     let (Some(server), Some(ssh)) = (server, remote.transport.ssh_options()) else {
@@ -91,20 +92,12 @@ pub fn external_url(route: &ApiRoute, targets_this_host: bool) -> Result<String>
     })
 }
 
-/// Returns the path of the kubeconfig that k3s writes on a server.
+/// Returns the path of the administrator's kubeconfig on this host.
 ///
 /// # Errors
-/// Fails if this host is not a k3s server.
+/// Fails if this host is not a control plane node.
 pub fn local_kubeconfig() -> Result<PathBuf> {
-    let path = Path::new(k3s::paths::KUBECONFIG);
-    if path.exists() {
-        return Ok(path.to_owned());
-    }
-    Err(Error::refused(format!(
-        "this host is not a k3s server: {} not found",
-        path.display()
-    ))
-    .hint("run the command as root on a server, or pass `-f FILE` or `--kubeconfig PATH`"))
+    admin_kubeconfig(&k3s::K3sHost::at("/")).map(Path::to_owned)
 }
 
 /// Returns true if the host of `url` is `127.0.0.1`, `[::1]` or `localhost`.

@@ -7,6 +7,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use config::SshDestination;
+use host::distribution::{OTHER_KUBECONFIGS, is_other_distribution};
 use system::platform::require_linux;
 use system::{Error, Host, Result};
 
@@ -23,7 +24,7 @@ pub enum Target {
     /// The target is the API server of a context in these kubeconfig files, which are merged in
     /// order.
     Kubeconfig(Vec<PathBuf>),
-    /// The target is the API server on this k3s server, which smartup reaches over SSH.
+    /// The target is the API server on this control plane node, which smartup reaches over SSH.
     Server(SshDestination),
     /// The target is the host on which smartup runs.
     Local,
@@ -43,8 +44,8 @@ pub enum Scope {
     /// Like `ConfigOrLocal`, for a command that deletes a cluster without a prompt. Only `-f` can
     /// select a cluster config.
     Unconfirmed,
-    /// Like `Api`, for a command that does more with access to the hosts. A k3s node takes
-    /// precedence over its `~/.kube/config` and over the kubeconfig of k3s.
+    /// Like `Api`, for a command that does more with access to the hosts. A node takes precedence
+    /// over its `~/.kube/config` and over its admin kubeconfig.
     HostsOrApi,
     /// Like `HostsOrApi`, for a command that installs or uninstalls the operator. Only a flag can
     /// decide between `$KUBECONFIG` and `./cluster.yaml`.
@@ -87,17 +88,16 @@ impl Scope {
                      to select this host",
                 )
             }
-            Self::Api | Self::HostsOrApi | Self::Operator if is_kubectl_plugin => {
-                Error::invalid("no kubeconfig found, and this host is not a k3s node")
-                    .hint("pass `--kubeconfig PATH` or `-f FILE`, or set $KUBECONFIG")
-            }
-            Self::Api | Self::HostsOrApi | Self::Operator => Error::invalid(
-                "no cluster config or kubeconfig found, and this host is not a k3s node",
+            Self::Api | Self::HostsOrApi | Self::Operator if is_kubectl_plugin => Error::invalid(
+                "no kubeconfig found",
             )
-            .hint(
-                "pass `-f FILE` or `--kubeconfig PATH`, set $SMARTUP_CONFIG or $KUBECONFIG, or \
-                 pass `--local` to select this host",
-            ),
+            .hint("pass `--kubeconfig PATH`, `--server HOST` or `-f FILE`, or set $KUBECONFIG"),
+            Self::Api | Self::HostsOrApi | Self::Operator => {
+                Error::invalid("no kubeconfig or cluster config found").hint(
+                    "pass `--kubeconfig PATH`, `--server HOST` or `-f FILE`, set $KUBECONFIG or \
+                 $SMARTUP_CONFIG, or pass `--local` to select this host",
+                )
+            }
         }
     }
 }
@@ -115,7 +115,8 @@ pub struct Environment {
     pub default_config: Option<PathBuf>,
     /// The path `~/.kube/config`, or `None` if the file does not exist.
     pub default_kubeconfig: Option<PathBuf>,
-    /// True if smartup has changed this host, or if k3s is installed.
+    /// True if smartup has changed this host, or if k3s is installed. A node of another distribution
+    /// counts only for root, because other users commonly have their own `~/.kube/config` there.
     pub is_node: bool,
     /// True if smartup runs as `kubectl smartup`.
     pub is_kubectl_plugin: bool,
@@ -130,6 +131,16 @@ impl Environment {
         let kubeconfigs = std::env::var_os("KUBECONFIG").unwrap_or_default();
         let kubeconfigs: Vec<_> = std::env::split_paths(&kubeconfigs).filter(is_set).collect();
 
+        let this_host = k3s::K3sHost::at("/");
+        let is_node = if is_other_distribution(&this_host) {
+            this_host.is_root()
+        } else {
+            [Host::STATE, "/etc/rancher/node"]
+                .iter()
+                .any(|path| Path::new(path).exists())
+                || k3s::host_binary(&this_host).is_ok()
+        };
+
         Self {
             config_variable: std::env::var_os("SMARTUP_CONFIG")
                 .map(PathBuf::from)
@@ -139,10 +150,7 @@ impl Environment {
             default_kubeconfig: std::env::home_dir()
                 .map(|home| home.join(".kube/config"))
                 .filter(exists),
-            is_node: [Host::STATE, "/etc/rancher/node"]
-                .iter()
-                .any(|path| Path::new(path).exists())
-                || k3s::host_binary(&k3s::K3sHost::at("/")).is_ok(),
+            is_node,
             is_kubectl_plugin: std::env::args_os()
                 .next()
                 .is_some_and(|argv0| is_kubectl_plugin(&argv0)),
@@ -177,8 +185,10 @@ fn choose(flag: Option<Target>, scope: Scope, environment: Environment) -> Optio
         .default_kubeconfig
         .map(|path| Target::Kubeconfig(vec![path]));
     let this_node = environment.is_node.then_some(Target::Local);
-    let has_own_kubeconfig =
-        kubeconfig_variable == Some(Target::Kubeconfig(vec![k3s::paths::KUBECONFIG.into()]));
+    let has_own_kubeconfig = OTHER_KUBECONFIGS
+        .into_iter()
+        .chain([k3s::paths::KUBECONFIG])
+        .any(|path| kubeconfig_variable == Some(Target::Kubeconfig(vec![path.into()])));
 
     flag.or(match scope {
         Scope::Local => Some(Target::Local),
@@ -336,12 +346,14 @@ mod tests {
     }
 
     #[test]
-    fn the_kubeconfig_of_k3s_does_not_hide_the_host() {
-        let server = Environment {
-            kubeconfig_variable: Some(vec![k3s::paths::KUBECONFIG.into()]),
-            ..environment("node")
-        };
-        assert_eq!(choose(None, Scope::HostsOrApi, server), Some(Target::Local));
+    fn the_admin_kubeconfig_does_not_hide_the_host() {
+        for path in [k3s::paths::KUBECONFIG, OTHER_KUBECONFIGS[0]] {
+            let server = Environment {
+                kubeconfig_variable: Some(vec![path.into()]),
+                ..environment("node")
+            };
+            assert_eq!(choose(None, Scope::HostsOrApi, server), Some(Target::Local));
+        }
     }
 
     #[test]

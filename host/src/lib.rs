@@ -9,6 +9,7 @@ mod apply_status;
 pub mod availability;
 pub mod daemon;
 pub mod disruption;
+pub mod distribution;
 pub mod doctor;
 pub mod drill;
 mod error_log;

@@ -60,5 +60,5 @@ pub use transport::kube_client::{
 };
 pub use transport::proto as etcd_proto;
 pub use transport::tls::{install_tls_provider, tls_provider};
-pub use version::{is_version_at_least, parse_minor as minor_version};
+pub use version::{is_other_distribution, is_version_at_least, parse_minor as minor_version};
 pub use volumes::volumes_on;

@@ -9,6 +9,7 @@ use system::Result;
 
 use crate::api_error::api_failure;
 use crate::node_attributes::MANAGED_ATTRIBUTES_ANNOTATION;
+use crate::version::is_other_distribution;
 
 /// Parts of the kubelet's message for a container runtime that has no CNI configuration.
 const MISSING_CNI: [&str; 2] = ["NetworkPluginNotReady", "cni plugin not initialized"];
@@ -74,6 +75,16 @@ impl NodeInfo {
     /// Returns true if the node is Ready, or only waits for a CNI plugin.
     pub fn is_running(&self) -> bool {
         self.is_ready() || self.awaits_cni()
+    }
+
+    /// Returns true if the node has the label of the control plane.
+    pub fn runs_api(&self) -> bool {
+        self.role == Role::Server && !self.witness
+    }
+
+    /// Returns true if the cluster of `nodes` runs another distribution than k3s.
+    pub fn show_other_distribution(nodes: &[Self]) -> bool {
+        is_other_distribution(nodes.iter().map(|node| node.version.as_str()))
     }
 
     pub fn from_node(node: &Node) -> Self {

@@ -22,6 +22,7 @@ use updates_client::objects::UpdateObjects;
 
 use super::audited_hosts::AuditedHosts;
 use super::target::{TARGET_OPTIONS, TargetArgs};
+use crate::local::runs_other_distribution;
 use crate::output::Terminal;
 
 /// The target flags of a command that only needs the Kubernetes API.
@@ -47,8 +48,8 @@ pub struct ApiTargetArgs {
         help_heading = TARGET_OPTIONS
     )]
     context: Option<String>,
-    /// Any server of the cluster, as `[USER@]HOST[:PORT]` for SSH. Replaces a kubeconfig for a k3s
-    /// cluster that smartup does not manage
+    /// Any control plane node, as `[USER@]HOST[:PORT]` for SSH. Replaces a kubeconfig for a cluster
+    /// that smartup has not set up
     #[arg(
         long,
         value_name = "SERVER",
@@ -205,6 +206,14 @@ impl ApiTargetArgs {
     /// # Errors
     /// Fails if there is no target, or if the kubeconfig is invalid.
     pub async fn api_client(&self, scope: Scope) -> Result<Option<Client>> {
+        // The checks of the hosts are for k3s, so any other node offers only its admin kubeconfig.
+        if scope == Scope::HostsOrApi && runs_other_distribution() {
+            return match self.resolve()? {
+                Target::Config(_) => Ok(None),
+                _ => self.open_client(REQUEST_TIMEOUT).await.map(Some),
+            };
+        }
+
         match self.resolve_in(scope)? {
             Target::Kubeconfig(_) | Target::Server(_) => {
                 self.open_client(REQUEST_TIMEOUT).await.map(Some)

@@ -5,12 +5,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::adopt::upstream_cluster::upstream_hosts;
+use cluster::adopt::upstream_cluster::{LoadHosts, other_hosts, upstream_hosts};
 use cluster::api_route::local_kubeconfig;
-use cluster::apply::operator_setup::{describe_windows, install_operator, install_question};
+use cluster::apply::operator_setup::{
+    describe_windows, install_images_from_node, install_operator, install_question,
+};
 use cluster::config::input::{read_file, read_notify_url};
 use cluster::config::updates_config::manager_manifest;
 use cluster::hosts::prompt_target;
+use cluster::hosts::remote::RemoteHosts;
 use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
 use cluster::updates::enable::prepare;
@@ -19,6 +22,7 @@ use host::Membership;
 use jiff::tz::TimeZone;
 use kubernetes::route::{ApiRoute, REQUEST_TIMEOUT};
 use serde_json::Value;
+use system::version::Build;
 use system::{BasicConsole as _, Error, Machine, Result};
 use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, upgrade_plan};
 use updates_installer::api_installer::{ApiInstaller, prefer_registry, read_operator};
@@ -30,6 +34,7 @@ use updates_installer::outcome::summary;
 
 use super::api_target::ApiTargetArgs;
 use super::args::{ConfirmArgs, DryRunArgs, parse_duration};
+use crate::local::runs_other_distribution;
 use crate::output::{self, OutputArgs, ProgressDisplay, Terminal};
 use crate::release::released_image;
 
@@ -179,7 +184,8 @@ impl EnableUpdatesCommand {
             output::require_terminal()?;
         }
 
-        // Without cluster.yaml, only `init` and `join` import the image.
+        // A host that smartup has set up got the image from `init` or `join`, like its other nodes.
+        let mut others = None;
         if request.needs_imported_image()
             && hosts.is_local()
             && Membership::load(machine)?.is_none()
@@ -188,9 +194,16 @@ impl EnableUpdatesCommand {
             let client = route.with_timeout(REQUEST_TIMEOUT).into_client()?;
             let installed = read_operator(&client).await?;
             prefer_registry(&mut request, &installed, released_image(), &Terminal)?;
+
+            let has_image = installed.build.as_deref().map(Build::parse) == Some(Build::own());
+            if request.needs_imported_image() && !has_image && runs_other_distribution() {
+                let connect = self.target.host_args().connect();
+                let load: LoadHosts<'_> = &|file, _| connect.load_hosts(file, !dry_run);
+                others = Some(Box::new(Box::pin(other_hosts(&*hosts, load)).await?));
+            }
         }
 
-        let done = self.enable(&*hosts, request, verbose).await;
+        let done = Box::pin(self.enable(&*hosts, others.as_deref(), request, verbose)).await;
         self.print(done, hosts.planned(), verbose)
     }
 
@@ -274,9 +287,11 @@ impl EnableUpdatesCommand {
         Ok((self.any_time || !windows.is_empty()).then_some(windows))
     }
 
+    /// `others` are the remaining nodes if this host must give all nodes the operator's image.
     async fn enable(
         &self,
         hosts: &dyn HostSet,
+        others: Option<&RemoteHosts>,
         request: EnableRequest,
         verbose: u8,
     ) -> Result<EnableResult> {
@@ -289,7 +304,14 @@ impl EnableUpdatesCommand {
         let job = self.confirmed_job(&target, &preview, request)?;
 
         let progress = ProgressDisplay::start(self.output.events, verbose > 0, false);
-        let done = install_operator(hosts, &surveyed, &job, &progress.reporter()).await;
+        let done = Box::pin(async {
+            let reporter = progress.reporter();
+            if let Some(others) = others {
+                install_images_from_node(hosts, others, &reporter).await?;
+            }
+            install_operator(hosts, &surveyed, &job, &reporter).await
+        })
+        .await;
         progress.finish().await;
         done
     }

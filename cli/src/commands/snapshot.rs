@@ -24,7 +24,7 @@ use system::{Machine, Result};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs, parse_duration};
 use crate::exit;
-use crate::local::this_host;
+use crate::local::this_k3s_host;
 use crate::output::{self, OutputArgs};
 
 /// Save and restore etcd snapshots
@@ -397,7 +397,8 @@ impl RestoreCommand {
 impl StopCommand {
     async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         require_linux("smartup snapshot stop")?;
-        let host = this_host(machine, self.dry_run.enabled, self.output.progress(verbose)).await?;
+        let host =
+            this_k3s_host(machine, self.dry_run.enabled, self.output.progress(verbose)).await?;
         if !self.confirm.yes && !host.is_dry_run() {
             output::require_confirmation(
                 &prompt_target::hosts(&host),
@@ -430,7 +431,8 @@ impl RejoinCommand {
             timeout: self.timeout,
         };
 
-        let host = this_host(machine, self.dry_run.enabled, self.output.progress(verbose)).await?;
+        let host =
+            this_k3s_host(machine, self.dry_run.enabled, self.output.progress(verbose)).await?;
         print_done(&host, host.change(&host.spec, &job).await, &self.output)
     }
 }

@@ -7,9 +7,11 @@ use cluster::console::ProgressOptions;
 use cluster::hosts::remote::RemoteHosts;
 use cluster::hosts::set::HostSet;
 use cluster::target::{Environment, Scope, Target, config_path};
+use host::distribution::require_k3s;
 use system::{Error, Machine, Result};
 
 use super::connect::ConnectArgs;
+use crate::local::{this_host, this_k3s_host, undiscovered_host};
 
 /// The heading under which `--help` lists the flags that select the target cluster or host, such as
 /// `-f` and `--local`.
@@ -44,7 +46,7 @@ impl ConfigFileArgs {
 pub struct TargetArgs {
     #[command(flatten)]
     config: ConfigFileArgs,
-    /// Act on this host instead of the hosts in a cluster config. This is the default on a k3s node
+    /// Act on this host instead of the hosts in a cluster config. This is the default on a node
     /// that has no cluster config (or kubeconfig, for commands that accept one)
     #[arg(long, conflicts_with = "file", help_heading = TARGET_OPTIONS)]
     local: bool,
@@ -85,7 +87,10 @@ impl TargetArgs {
             .or(self.local.then_some(Target::Local))
             .or(kubeconfig.map(|path| Target::Kubeconfig(vec![path.to_owned()])));
         let target = cluster::target::resolve(flag, scope, environment)?;
-        if self.connect.is_some() && !matches!(target, Target::Config(_)) {
+        // A control plane node imports the operator's image on the other nodes.
+        let uses_ssh = matches!(target, Target::Config(_))
+            || (target == Target::Local && scope == Scope::Operator);
+        if self.connect.is_some() && !uses_ssh {
             return Err(Error::invalid("SSH options require a cluster config")
                 .hint("pass `-f FILE`, or remove the SSH options"));
         }
@@ -95,7 +100,8 @@ impl TargetArgs {
     /// Returns the hosts of the cluster config, or only this host. A read-only command is a dry run.
     ///
     /// # Errors
-    /// Fails if there is no target, or if the cluster config is unreadable or invalid.
+    /// Fails if there is no target, or if the cluster config is unreadable or invalid. Refuses a node
+    /// of another distribution than k3s, except for the scope `Operator`.
     pub async fn hosts(
         &self,
         machine: &Machine,
@@ -105,7 +111,10 @@ impl TargetArgs {
     ) -> Result<Box<dyn HostSet>> {
         Ok(match self.load_remote_in(scope, !dry_run)? {
             Some(remote) => Box::new(remote),
-            None => Box::new(crate::local::this_host(machine, dry_run, progress).await?),
+            None if scope == Scope::Operator => {
+                Box::new(this_host(machine, dry_run, progress).await?)
+            }
+            None => Box::new(this_k3s_host(machine, dry_run, progress).await?),
         })
     }
 
@@ -113,16 +122,21 @@ impl TargetArgs {
     /// is true, the uploaded smartup binary remains on the hosts.
     ///
     /// # Errors
-    /// Fails if there is no target, or if the cluster config is unreadable or invalid.
+    /// Fails if there is no target, or if the cluster config is unreadable or invalid. Refuses a node
+    /// of another distribution than k3s.
     pub fn load_remote(&self, keep: bool) -> Result<Option<RemoteHosts>> {
-        self.load_remote_in(Scope::ConfigOrLocal, keep)
+        let remote = self.load_remote_in(Scope::ConfigOrLocal, keep)?;
+        if remote.is_none() {
+            require_k3s(&undiscovered_host(&Machine::local()))?;
+        }
+        Ok(remote)
     }
 
     /// Loads the hosts of the cluster config like [`Self::load_remote`], but `scope` restricts the
     /// kinds of target that the command accepts.
     ///
     /// # Errors
-    /// See [`Self::load_remote`].
+    /// Fails if there is no target, or if the cluster config is unreadable or invalid.
     pub fn load_remote_in(&self, scope: Scope, keep: bool) -> Result<Option<RemoteHosts>> {
         match self.resolve(scope, None)? {
             Target::Config(file) => self.connect().load_hosts(&file, keep).map(Some),

@@ -11,7 +11,7 @@ use system::platform::require_linux;
 use system::{Error, Machine, Result};
 
 use super::args::{DryRunArgs, RoleArg};
-use crate::local::this_host;
+use crate::local::this_k3s_host;
 use crate::output::{self, OutputFormat, print_dry_run};
 
 /// Create a join token for a new node
@@ -57,7 +57,7 @@ impl CreateTokenCommand {
             );
         }
 
-        let host = this_host(machine, self.dry_run.enabled, ProgressOptions::default()).await?;
+        let host = this_k3s_host(machine, self.dry_run.enabled, ProgressOptions::default()).await?;
         let Some(join_token) = create_join_token(&host, role, &self.node_ip).await? else {
             return print_dry_run(host.planned(), OutputFormat::Table);
         };

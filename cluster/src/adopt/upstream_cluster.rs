@@ -1,14 +1,16 @@
-//! Discovers the hosts of a k3s cluster that another tool installed.
+//! Discovers the hosts of a cluster that another tool installed.
 
 use std::path::Path;
 
 use config::{ApiAddress, SshDestination};
 use host::job::describe::DescribeCluster;
+use host::job::host::GetHostInfo;
 use remote::protocol::ClusterDescription;
 use system::{Context as _, Error, Result};
 
 use crate::adopt::generated_config::{generate_config, ssh_lines};
 use crate::hosts::remote::RemoteHosts;
+use crate::hosts::set::HostSet;
 
 /// A placeholder VIP from the IPv6 discard prefix (RFC 6666). A cluster that another tool installed
 /// has no VIP, but a cluster config must specify an API address.
@@ -23,8 +25,8 @@ pub type LoadHosts<'a> = &'a dyn Fn(&Path, bool) -> Result<RemoteHosts>;
 /// for the next job.
 ///
 /// # Errors
-/// Fails if the host is unreachable. Refuses a host that is not a server of a k3s cluster that
-/// another tool installed.
+/// Fails if the host is unreachable. Refuses a host that is not a server of a cluster that another
+/// tool installed.
 pub async fn describe_cluster(
     server: &SshDestination,
     api: Option<ApiAddress>,
@@ -64,7 +66,41 @@ fn discovery_config(server: &SshDestination) -> String {
 /// Fails if [`describe_cluster`] fails.
 pub async fn upstream_hosts(server: &SshDestination, load: LoadHosts<'_>) -> Result<RemoteHosts> {
     let cluster = describe_cluster(server, None, load, false).await?;
-    let config = generate_config(server, &ApiAddress::Vip(NO_VIP.parse()?), &cluster);
+    load_described(server, &cluster, load)
+}
+
+/// Discovers the other hosts of the cluster of which `local` is a control plane node. The SSH
+/// configuration selects the user.
+///
+/// # Errors
+/// Fails if [`DescribeCluster`] fails.
+pub async fn other_hosts(local: &dyn HostSet, load: LoadHosts<'_>) -> Result<RemoteHosts> {
+    let own = local
+        .local()
+        .ok_or_else(|| Error::failed("the command does not act on this host"))?;
+    let cluster = local.call(own, &DescribeCluster { api: None }).await?;
+    let addresses = local.call(own, &GetHostInfo).await?.addresses;
+
+    let server = SshDestination {
+        user: None,
+        host: own.host.clone(),
+        port: None,
+    };
+    let mut hosts = load_described(&server, &cluster, load)?;
+    let others = &mut hosts.cluster.hosts;
+    others.retain(|host| {
+        host.addr()
+            .is_none_or(|address| !addresses.contains(&address))
+    });
+    Ok(hosts)
+}
+
+fn load_described(
+    server: &SshDestination,
+    cluster: &ClusterDescription,
+    load: LoadHosts<'_>,
+) -> Result<RemoteHosts> {
+    let config = generate_config(server, &ApiAddress::Vip(NO_VIP.parse()?), cluster);
 
     let mut hosts = load_text(&config.text, load, false)?;
     // The generated name comes from the placeholder VIP.

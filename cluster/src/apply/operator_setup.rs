@@ -294,6 +294,35 @@ pub async fn install_operator(
         .unwrap_or_default())
 }
 
+/// Installs the operator's image on this host, and over SSH on the `others` of its cluster.
+///
+/// # Errors
+/// Fails if any host cannot get the image.
+pub async fn install_images_from_node(
+    local: &dyn HostSet,
+    others: &dyn HostSet,
+    reporter: &EventReporter,
+) -> Result<()> {
+    let surveyed = others.survey(others.all()).await?;
+    install_images(others, &surveyed, reporter)
+        .await
+        .map_err(|e| {
+            e.hint(
+                "fix these errors, or pass `--server HOST` on a machine that has SSH access to all \
+             nodes. Or pass `--image IMAGE` with an image in a registry",
+            )
+        })?;
+    for change in others.planned() {
+        local.plan(change);
+    }
+
+    let job = InstallImage::new(None);
+    for host in local.all() {
+        local.change_reporting(host, &job, reporter).await?;
+    }
+    Ok(())
+}
+
 async fn install_images(
     remote: &dyn HostSet,
     hosts: &[SurveyedHost<'_>],

@@ -175,7 +175,7 @@ impl dyn HostSet + '_ {
         }
 
         Err(Error::failed(format!(
-            "cannot reach any server in cluster.yaml:\n  {}",
+            "cannot reach any server:\n  {}",
             failures.join("\n  ")
         ))
         .hint(UNREACHABLE_HINT))

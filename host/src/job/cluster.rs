@@ -15,6 +15,7 @@ use system::{Context as _, Result};
 use super::{Job, JobContext};
 use crate::apply_status::write_apply_status;
 use crate::disruption::admin_client;
+use crate::distribution::admin_kubeconfig;
 use crate::membership::Membership;
 
 /// A job that returns the administrator's kubeconfig of a server, together with the API address and
@@ -26,7 +27,7 @@ impl Job for GetKubeconfig {
     type Output = KubeconfigResponse;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let text = read_kubeconfig(&context.k3s)?;
+        let text = read_kubeconfig(&context.k3s, Path::new(k3s::paths::KUBECONFIG))?;
         let membership = Membership::require(&context.k3s)?;
         Ok(KubeconfigResponse {
             text,
@@ -37,8 +38,8 @@ impl Job for GetKubeconfig {
     }
 }
 
-/// A job that returns the administrator's kubeconfig as k3s has written it. The user names the
-/// server, so the server can belong to any cluster.
+/// A job that returns the administrator's kubeconfig as the distribution has written it. The user
+/// names the server, so the server can belong to any cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct GetServerKubeconfig;
 
@@ -47,14 +48,16 @@ impl Job for GetServerKubeconfig {
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        read_kubeconfig(&context.k3s).map_err(|e| e.hint("specify a host that runs a k3s server"))
+        let path = admin_kubeconfig(&context.k3s)
+            .map_err(|e| e.hint("specify a control plane node, or pass `--kubeconfig PATH`"))?;
+        read_kubeconfig(&context.k3s, path)
     }
 }
 
-fn read_kubeconfig(k3s: &K3sHost) -> Result<WireSecret> {
-    let path = k3s::paths::KUBECONFIG;
+fn read_kubeconfig(k3s: &K3sHost, path: &Path) -> Result<WireSecret> {
     let text = k3s.fs.read_to_string(path);
-    text.map(WireSecret).context(format!("cannot read {path}"))
+    text.map(WireSecret)
+        .context(format!("cannot read {}", path.display()))
 }
 
 /// A job that lists the Nodes through the API of the server that runs the job.

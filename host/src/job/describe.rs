@@ -1,4 +1,4 @@
-//! The job that describes a k3s cluster that smartup does not manage yet.
+//! The job that describes a cluster that smartup has not set up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,9 +8,11 @@ use k3s::{EffectiveSettings, Installation, K3sFlags, K3sHost, Origin};
 use remote::protocol::{ClusterDescription, DescribedNode};
 use serde::{Deserialize, Serialize};
 use system::{Error, Result};
+use updates_installer::require_controller_node;
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::disruption::admin_client;
+use crate::distribution::{control_plane_client, is_other_distribution, require_k3s};
 use crate::membership::Membership;
 use crate::setup::existing_vrrp_settings;
 
@@ -39,7 +41,7 @@ const PROXY_VARIABLES: [&str; 9] = [
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DescribeCluster {
     /// The VIP or the endpoint of the planned adoption. If `None`, the description contains the
-    /// port and the nodes, but no k3s settings and no secrets.
+    /// port and the nodes, but no k3s settings and no secrets. An adoption requires k3s.
     pub api: Option<ApiAddress>,
 }
 
@@ -50,17 +52,16 @@ impl Job for DescribeCluster {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         // `execute` ignores a failed discovery for this job, but the user needs the cause.
         let k3s = &context.k3s.rediscover().await?;
+        if self.api.is_none() && is_other_distribution(k3s) {
+            return describe_other_distribution(k3s).await;
+        }
+        require_k3s(k3s)?;
         let server = unmanaged_server(k3s)?;
         let settings = server.settings(k3s)?;
 
-        let mut description = ClusterDescription {
-            port: api_port(&settings)?,
-            nodes: describe_nodes(k3s, &server.unit, self.api.is_some()).await?,
-            env: BTreeMap::new(),
-            unicast: false,
-            has_registries: false,
-            other_tools: Vec::new(),
-        };
+        let port = api_port(&settings)?;
+        let nodes = describe_nodes(k3s, &server.unit, self.api.is_some()).await?;
+        let mut description = without_settings(port, nodes);
         let Some(api) = self.api else {
             return Ok(description);
         };
@@ -82,6 +83,34 @@ impl Job for DescribeCluster {
 
         Ok(description)
     }
+}
+
+fn without_settings(port: TcpPort, nodes: Vec<DescribedNode>) -> ClusterDescription {
+    ClusterDescription {
+        port,
+        nodes,
+        env: BTreeMap::new(),
+        unicast: false,
+        has_registries: false,
+        other_tools: Vec::new(),
+    }
+}
+
+/// Lists only the nodes. The jobs on such a cluster take the API's port from the admin kubeconfig.
+async fn describe_other_distribution(host: &K3sHost) -> Result<ClusterDescription> {
+    let nodes = kubernetes::list_nodes(&control_plane_client(host).await?).await?;
+    require_controller_node(&nodes)?;
+
+    let nodes = nodes.into_iter().map(|node| DescribedNode {
+        name: node.name,
+        role: node.role,
+        witness: node.witness,
+        address: node.address,
+        docker: false,
+        config: K3sConfig::default(),
+        ignored: Vec::new(),
+    });
+    Ok(without_settings(TcpPort::API, nodes.collect()))
 }
 
 /// Returns the port on which a server with these settings serves the API. k3s's default is 6443.

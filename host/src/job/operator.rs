@@ -10,18 +10,20 @@ use serde::{Deserialize, Serialize};
 use system::version::Build;
 use system::{Context as _, Error, Result, RunMode, StepPlan, StepRun};
 use updates_agent::auto_updates::{describe_takeover, held_services, release_services};
+use updates_agent::describe_node;
 use updates_api::api::HostRules;
 use updates_installer::image::operator_image;
 use updates_installer::life_cycle::{
     self, DISABLE_TIMEOUT, DisableResult, DisableUpdates, EnablePreview, EnableRequest,
     EnableResult, EnableUpdates, InstalledOperator, Server,
 };
+use updates_installer::takeovers::Takeover;
 
 use super::{Job, JobContext};
-use crate::disruption::admin_client;
+use crate::distribution::{control_plane_client, is_other_distribution, node_name};
 use crate::lock::lock_host;
 use crate::membership::Membership;
-use crate::operator_image::{IMPORT_TIMEOUT, ImageStep, check_build};
+use crate::operator_image::{IMPORT_TIMEOUT, ImageStep, ImageStore, ImageStoreStep, check_build};
 
 /// A job that installs the operator's container image on the host. The job returns true if the
 /// image was missing. The job refuses if the binary is dynamically linked, or if another smartup
@@ -29,7 +31,7 @@ use crate::operator_image::{IMPORT_TIMEOUT, ImageStep, check_build};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct InstallImage {
     /// The container runtime that receives the operator's image. `None` selects the runtime of the
-    /// host's setup, or otherwise containerd.
+    /// host's setup, or of the kubelet on another distribution, or otherwise the containerd of k3s.
     pub runtime: Option<ContainerRuntime>,
     /// The build ID of the smartup binary that sends the job.
     pub build: String,
@@ -57,14 +59,20 @@ impl Job for InstallImage {
 
         let runtime = self
             .runtime
-            .or(Membership::load(&context.k3s)?.and_then(|m| m.settings.runtime))
-            .unwrap_or_default();
+            .or(Membership::load(&context.k3s)?.and_then(|m| m.settings.runtime));
+        let image = operator_image(&host)?;
         let mut plan = StepPlan::default();
-        plan.push(ImageStep {
-            k3s: context.k3s.clone(),
-            image: operator_image(&host)?,
-            runtime,
-        });
+        if runtime.is_none()
+            && let Some(store) = ImageStore::find(&context.k3s).await?
+        {
+            plan.push(ImageStoreStep { store, image });
+        } else {
+            plan.push(ImageStep {
+                k3s: context.k3s.clone(),
+                image,
+                runtime: runtime.unwrap_or_default(),
+            });
+        }
         let mut run = StepRun::new(&host, RunMode::Apply, plan.0.len());
         run.run_part(&plan).await?;
 
@@ -73,16 +81,26 @@ impl Job for InstallImage {
 }
 
 /// This host, as the server that installs or uninstalls the operator.
-struct K3sServer<'a>(&'a K3sHost);
+struct ThisServer<'a> {
+    k3s: &'a K3sHost,
+    name: Result<NodeName>,
+}
+
+impl<'a> ThisServer<'a> {
+    async fn of(k3s: &'a K3sHost) -> Self {
+        let name = node_name(k3s).await;
+        Self { k3s, name }
+    }
+}
 
 #[async_trait(?Send)]
-impl Server for K3sServer<'_> {
+impl Server for ThisServer<'_> {
     fn node_name(&self) -> Result<NodeName> {
-        self.0.node_name()
+        self.name.clone()
     }
 
     async fn etcd_members(&self) -> Result<Vec<MemberState>> {
-        let k3s = self.0;
+        let k3s = self.k3s;
         // A cluster that smartup did not create may use another datastore than embedded etcd.
         if k3s.fs.exists(k3s::paths::etcd(k3s))? && !k3s.uses_sqlite()? {
             k3s::etcd_members(k3s).await
@@ -98,8 +116,9 @@ impl Job for EnableUpdates {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
-        let client = admin_client(&context.k3s, None).await?;
-        Box::pin(self.install(client, Some(&K3sServer(&context.k3s)), &host.waiter())).await
+        let client = control_plane_client(&context.k3s).await?;
+        let server = ThisServer::of(&context.k3s).await;
+        Box::pin(self.install(client, Some(&server), &host.waiter())).await
     }
 }
 
@@ -115,7 +134,7 @@ impl Job for PreviewUpdates {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
         let host = context.open_host(PREVIEW_TIMEOUT).await?;
-        let client = admin_client(&context.k3s, None).await?;
+        let client = control_plane_client(&context.k3s).await?;
         life_cycle::preview_updates(client, &host.waiter(), &self.0).await
     }
 }
@@ -129,7 +148,7 @@ impl Job for GetOperatorBuild {
     type Output = Option<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let client = admin_client(&context.k3s, None).await?;
+        let client = control_plane_client(&context.k3s).await?;
         InstalledOperator::read(&client)
             .await
             .map(|operator| operator.build)
@@ -149,23 +168,29 @@ pub struct PreviewTakeover {
 }
 
 impl Job for PreviewTakeover {
-    type Output = Option<String>;
+    type Output = Option<Takeover>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         if !self.pilot_nodes.is_empty()
             && !self
                 .pilot_nodes
-                .contains(&context.k3s.node_name()?.to_string())
+                .contains(&node_name(&context.k3s).await?.to_string())
         {
             return Ok(None);
         }
         if !held_services(&context.k3s)?.is_empty() {
             return Ok(None);
         }
+        if is_other_distribution(&context.k3s)
+            && let Some(fact) = Box::pin(describe_node(&context.k3s)).await.missing_fact
+        {
+            return Ok(Some(Takeover::LacksFact(fact)));
+        }
         let Ok(manager) = updates_packages::detect(&context.k3s) else {
             return Ok(None);
         };
-        Ok(describe_takeover(&context.k3s, &*manager, &self.host).await)
+        let updater = describe_takeover(&context.k3s, &*manager, &self.host).await;
+        Ok(updater.map(Takeover::Replaces))
     }
 }
 
@@ -174,10 +199,11 @@ impl Job for DisableUpdates {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let mut host = context.open_host(DISABLE_TIMEOUT).await?.waiter();
-        let client = admin_client(&context.k3s, None).await?;
+        let client = control_plane_client(&context.k3s).await?;
+        let server = ThisServer::of(&context.k3s).await;
         life_cycle::disable_updates(
             client,
-            Some(&K3sServer(&context.k3s)),
+            Some(&server),
             &mut host,
             self.manifest.as_deref(),
             self.now,

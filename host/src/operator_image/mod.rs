@@ -1,7 +1,9 @@
 //! Imports the operator image on this host.
 
 mod containerd;
+mod image_store;
 mod step;
+mod store_step;
 
 use std::time::Duration;
 
@@ -9,10 +11,12 @@ use system::version::Build;
 use system::{Error, ErrorKind, Machine, Result};
 use updates_installer::image::{OperatorImage, operator_image};
 
+pub(crate) use self::image_store::ImageStore;
 pub(crate) use self::step::{ImageStep, JOURNAL_COMPONENT, undo_image};
+pub(crate) use self::store_step::ImageStoreStep;
 
-/// The timeout for a host to write the operator image and import the image into containerd or
-/// Docker.
+/// The timeout for a host to write the operator image and import the image into its container
+/// runtime.
 pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Checks that this binary has the build ID of the binary that sent a job. Otherwise, the image

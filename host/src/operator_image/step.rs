@@ -1,4 +1,4 @@
-//! The step that imports the operator image on a host.
+//! The step that imports the operator image on a k3s host, and the commands of the container runtimes.
 
 use std::fs;
 use std::io::{self, BufWriter, Write as _};
@@ -34,10 +34,8 @@ const IMPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The labels that k3s sets on the images that k3s imports. The first label exempts an image from
 /// the kubelet's garbage collection. The second label makes k3s remove both labels at the first
 /// start after the archive is deleted.
-const PIN_LABELS: [&str; 2] = [
-    "io.cri-containerd.pinned=pinned",
-    "io.cattle.k3s.pinned=pinned",
-];
+const PIN_LABELS: [&str; 2] = [PIN_LABEL, "io.cattle.k3s.pinned=pinned"];
+pub(super) const PIN_LABEL: &str = "io.cri-containerd.pinned=pinned";
 
 /// A step that imports the operator image on this host, so that the operator pods never pull from a
 /// registry.
@@ -71,13 +69,12 @@ impl Step for ImageStep {
     async fn check(&self, host: &Host) -> Result<StepState> {
         let reference = self.image.reference();
         if self.runtime == ContainerRuntime::Docker {
-            let found = find_docker_image(host, reference).await;
-            return self.compare(found.as_deref(), |digest| self.image.has_digest(digest));
+            return check_engine(host, "docker", &self.image).await;
         }
 
         let archive = archive_path(&self.k3s, reference.tag());
         if !host.fs.exists(&archive)? {
-            return self.compare(None, |_| Ok(false));
+            return compare(reference, None, |_| Ok(false));
         }
 
         let found = match containerd::find_image(host, &reference.to_string()).await? {
@@ -86,7 +83,7 @@ impl Step for ImageStep {
             ContainerdImage::Missing => None,
             ContainerdImage::Digest(digest) => Some(digest),
         };
-        self.compare(found.as_deref(), |digest| {
+        compare(reference, found.as_deref(), |digest| {
             let archived = archived_digest(host.fs.open(&archive)?)?;
             Ok(archived.as_deref() == Some(digest))
         })
@@ -105,11 +102,7 @@ impl Step for ImageStep {
         })?;
 
         if self.runtime == ContainerRuntime::Docker {
-            let file = Path::new(Host::STATE).join("operator.tar");
-            self.write_archive(&file)?;
-            let loaded = import_archive(host, "docker", &["load", "--input"], &file).await;
-            host.fs.remove_file(&file)?;
-            return loaded;
+            return load_into_engine(host, "docker", &self.image).await;
         }
 
         let file = archive_path(&self.k3s, reference.tag());
@@ -117,7 +110,7 @@ impl Step for ImageStep {
         host.fs
             .create_dir_all(&directory)
             .context(format!("cannot create directory {}", directory.display()))?;
-        self.write_archive(&file)?;
+        write_archive(host, &self.image, &file)?;
         remove_older_archives(&self.k3s, &file)?;
 
         let name = reference.to_string();
@@ -131,49 +124,82 @@ impl Step for ImageStep {
     }
 }
 
-impl ImageStep {
-    /// Compares the digest that the container runtime reports for the image name with the desired
-    /// image. The name alone is not sufficient, because a pod may have pulled another image with
-    /// that name from a registry or a mirror.
-    fn compare(
-        &self,
-        found: Option<&str>,
-        is_desired: impl FnOnce(&str) -> io::Result<bool>,
-    ) -> Result<StepState> {
-        let reference = self.image.reference();
-        let Some(digest) = found else {
-            return Ok(StepState::drifted(format!("import image {reference}")));
-        };
-        let is_same = is_desired(digest).context(format!("cannot read image {reference}"))?;
-        Ok(if is_same {
-            StepState::InSync
-        } else {
-            StepState::drifted(format!(
-                "replace image {reference} (unexpected digest {digest})"
-            ))
-        })
-    }
-
-    fn write_archive(&self, file: &Path) -> Result<()> {
-        self.k3s
-            .fs
-            .replace_file(file, 0o600, |to| self.write_buffered(to))
-            .context(format!("cannot write {}", file.display()))
-    }
-
-    fn write_buffered(&self, file: &mut fs::File) -> io::Result<()> {
-        let mut buffered = BufWriter::with_capacity(1 << 18, file);
-        self.image.write_archive(&mut buffered)?;
-        buffered.flush()
-    }
+/// Compares the digest that the container runtime reports for the image name with the desired
+/// image. The name alone is not sufficient, because a pod may have pulled another image with
+/// that name from a registry or a mirror.
+pub(super) fn compare(
+    reference: &ImageReference,
+    found: Option<&str>,
+    is_desired: impl FnOnce(&str) -> io::Result<bool>,
+) -> Result<StepState> {
+    let Some(digest) = found else {
+        return Ok(StepState::drifted(format!("import image {reference}")));
+    };
+    let is_same = is_desired(digest).context(format!("cannot read image {reference}"))?;
+    Ok(if is_same {
+        StepState::InSync
+    } else {
+        StepState::drifted(format!(
+            "replace image {reference} (unexpected digest {digest})"
+        ))
+    })
 }
 
-/// Returns the Docker image ID for `reference`, or `None` if the lookup fails.
-async fn find_docker_image(machine: &Machine, reference: &ImageReference) -> Option<String> {
-    let name = reference.to_string();
+fn write_archive(machine: &Machine, image: &OperatorImage, file: &Path) -> Result<()> {
+    machine
+        .fs
+        .replace_file(file, 0o600, |to| write_buffered(image, to))
+        .context(format!("cannot write {}", file.display()))
+}
+
+fn write_buffered(image: &OperatorImage, file: &mut fs::File) -> io::Result<()> {
+    let mut buffered = BufWriter::with_capacity(1 << 18, file);
+    image.write_archive(&mut buffered)?;
+    buffered.flush()
+}
+
+/// Writes an archive that the caller deletes after the import, and returns its path.
+pub(super) fn write_temporary_archive(machine: &Machine, image: &OperatorImage) -> Result<PathBuf> {
+    machine
+        .fs
+        .create_private_dir_all(Host::STATE)
+        .context(format!("cannot create directory {}", Host::STATE))?;
+    let file = Path::new(Host::STATE).join("operator.tar");
+    write_archive(machine, image, &file)?;
+    Ok(file)
+}
+
+/// Compares the image in `engine`, which is `docker` or `podman`. A failed lookup causes an import,
+/// which reports the error.
+pub(super) async fn check_engine(
+    machine: &Machine,
+    engine: &str,
+    image: &OperatorImage,
+) -> Result<StepState> {
+    let name = image.reference().to_string();
     let args = ["image", "inspect", "--format", "{{.Id}}", &name];
-    let output = machine.run("docker", &args, COMMAND_TIMEOUT).await.ok()?;
-    output.success().then(|| output.stdout.trim().to_owned())
+    let found = match machine.run(engine, &args, COMMAND_TIMEOUT).await {
+        Ok(output) if output.success() => {
+            // Podman omits the algorithm.
+            let hash = output.stdout.trim().trim_start_matches("sha256:");
+            Some(format!("sha256:{hash}"))
+        }
+        _ => None,
+    };
+    compare(image.reference(), found.as_deref(), |digest| {
+        image.has_digest(digest)
+    })
+}
+
+pub(super) async fn load_into_engine(
+    machine: &Machine,
+    engine: &str,
+    image: &OperatorImage,
+) -> Result<()> {
+    let file = write_temporary_archive(machine, image)?;
+    let loaded = import_archive(machine, engine, &["load", "--input"], &file).await;
+    machine.fs.remove_file(&file)?;
+    loaded
 }
 
 /// Imports an archive into containerd, and pins the image `name`. A failed import is retried.
@@ -190,22 +216,30 @@ async fn import_and_pin(
         let Some(k3s) = running_k3s().await? else {
             return Ok(());
         };
-        import_into_containerd(machine, &k3s, file).await?;
+        import_into_containerd(machine, &k3s, &["ctr"], file).await?;
         let pin = [["ctr", "images", "label", name].as_slice(), &PIN_LABELS].concat();
-        run_runtime_command(machine, &k3s, &pin).await
+        run_runtime_command(machine, &k3s, &pin).await.map(drop)
     };
     RetryPolicy::attempts(IMPORT_ATTEMPTS, IMPORT_RETRY_DELAY)
         .run(attempt, |_| true)
         .await
 }
 
-/// Imports an archive with `k3s ctr`. Like k3s, this function uses `--local`, which takes a third
-/// of the time of the transfer service in containerd 2. Versions before containerd 1.7 lack the
-/// flag, so the import is then repeated without the flag.
-async fn import_into_containerd(machine: &Machine, k3s: &str, file: &Path) -> Result<()> {
-    match import_archive(machine, k3s, &["ctr", "images", "import", "--local"], file).await {
+/// Imports an archive with `ctr`, which `binary` and the leading arguments `ctr_args` select. Like
+/// k3s, this function uses `--local`, which takes a third of the time of the transfer service in
+/// containerd 2. Versions before containerd 1.7 lack the flag, so the import is then repeated
+/// without the flag.
+pub(super) async fn import_into_containerd(
+    machine: &Machine,
+    binary: &str,
+    ctr_args: &[&str],
+    file: &Path,
+) -> Result<()> {
+    let import = [ctr_args, &["images", "import"]].concat();
+    let local = [import.as_slice(), &["--local"]].concat();
+    match import_archive(machine, binary, &local, file).await {
         Err(e) if e.message.contains("flag provided but not defined: -local") => {
-            import_archive(machine, k3s, &["ctr", "images", "import"], file).await
+            import_archive(machine, binary, &import, file).await
         }
         imported => imported,
     }
@@ -213,14 +247,19 @@ async fn import_into_containerd(machine: &Machine, k3s: &str, file: &Path) -> Re
 
 async fn import_archive(machine: &Machine, binary: &str, args: &[&str], file: &Path) -> Result<()> {
     let path = file.to_string_lossy();
-    run_runtime_command(machine, binary, &[args, &[path.as_ref()]].concat()).await
+    run_runtime_command(machine, binary, &[args, &[path.as_ref()]].concat()).await?;
+    Ok(())
 }
 
-/// Runs a Docker or `ctr` command. Fails on a non-zero exit code.
-async fn run_runtime_command(machine: &Machine, binary: &str, args: &[&str]) -> Result<()> {
+/// Runs a command of a container runtime, and returns stdout. Fails on a non-zero exit code.
+pub(super) async fn run_runtime_command(
+    machine: &Machine,
+    binary: &str,
+    args: &[&str],
+) -> Result<String> {
     let output = machine.run(binary, args, COMMAND_TIMEOUT).await?;
     if output.success() {
-        return Ok(());
+        return Ok(output.stdout);
     }
     Err(Error::failed(format!(
         "{binary} {} failed: {}",
@@ -230,19 +269,23 @@ async fn run_runtime_command(machine: &Machine, binary: &str, args: &[&str]) -> 
     .hint("check that the disk has free space and that the container runtime is running"))
 }
 
-/// Returns the archive of the image that the update agent on this host runs, or `None` if the host
-/// has no update agent.
-fn archive_in_use(k3s: &K3sHost) -> Result<Option<PathBuf>> {
+/// Returns the tag of the image that the update agent on this host runs, or `None` if the host has no
+/// update agent.
+pub(super) fn tag_in_use(machine: &Machine) -> Result<Option<String>> {
     let record = Path::new(Host::STATE)
         .join(Host::UPDATES)
         .join(AGENT_VERSION_FILE);
-    let Some(text) = k3s.fs.read_text(&record)? else {
+    let Some(text) = machine.fs.read_text(&record)? else {
         return Ok(None);
     };
 
     let tag: String =
         serde_json::from_str(&text).context(format!("cannot parse {}", record.display()))?;
-    Ok(Some(archive_path(k3s, &tag)))
+    Ok(Some(tag))
+}
+
+fn archive_in_use(k3s: &K3sHost) -> Result<Option<PathBuf>> {
+    Ok(tag_in_use(k3s)?.map(|tag| archive_path(k3s, &tag)))
 }
 
 /// Deletes all operator image archives except `newest` and the archive that the operator uses. The
@@ -313,14 +356,14 @@ fn docker_removal_error(output: &CommandOutput) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use updates_installer::image::StaticBinary;
 
     use super::*;
 
     /// Creates an image from a fake binary, which consists of the ELF headers of a static x86-64
     /// binary followed by `payload`.
-    fn image(payload: &[u8]) -> (tempfile::NamedTempFile, OperatorImage) {
+    pub(crate) fn image(payload: &[u8]) -> (tempfile::NamedTempFile, OperatorImage) {
         let mut headers = [0; 120];
         headers[..6].copy_from_slice(b"\x7fELF\x02\x01");
         // The machine, the offset, size and number of the segments, and the type of the only segment.
@@ -379,14 +422,9 @@ mod tests {
     fn an_image_with_the_same_name_and_another_digest_is_replaced() {
         let (_file, image) = image(b"x");
         let digest = image.write_archive(std::io::sink()).unwrap();
-        let step = ImageStep {
-            k3s: K3sHost::at("/nonexistent"),
-            image,
-            runtime: ContainerRuntime::Containerd,
-        };
-        let compare = |found| step.compare(found, |d| Ok(d == digest)).unwrap();
-        assert_eq!(compare(Some(&digest)), StepState::InSync);
-        let drift = |found| match compare(found) {
+        let state = |found| compare(image.reference(), found, |d| Ok(d == digest)).unwrap();
+        assert_eq!(state(Some(&digest)), StepState::InSync);
+        let drift = |found| match state(found) {
             StepState::Drifted(changes) => changes[0].description.clone(),
             StepState::InSync => panic!("{found:?} was accepted as the desired image"),
         };
@@ -445,6 +483,7 @@ mod tests {
             let result = import_into_containerd(
                 &Machine::local(),
                 k3s.to_str().unwrap(),
+                &["ctr"],
                 Path::new("a.tar"),
             )
             .await;

@@ -55,7 +55,7 @@ use self::recovery::guard_link;
 use self::state_dir::StateDir;
 
 pub use self::history::{StoredHistory, UpdateRecord};
-pub use self::node_runtime::{Kubelet, NodeRuntime, describe_node};
+pub use self::node_runtime::{Kubelet, NodeRuntime, command_flag, describe_node};
 pub use self::recovery::{LocalRollback, extend_trial_boot, remove_recovery_files, run_guard};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};

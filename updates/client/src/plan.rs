@@ -23,7 +23,7 @@ use updates_api::{
     names, time_format, window_at,
 };
 use updates_health::drain_check::{describe_kept_pods, drain_rules};
-use updates_installer::takeovers::describe_takeovers;
+use updates_installer::takeovers::{Takeover, describe_takeovers};
 use updates_planner::simulation::{
     PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
@@ -316,8 +316,12 @@ impl ShownPlan {
         });
 
         let updaters = sources.nodes.iter().filter_map(|node| {
-            let listing = node.update.as_ref()?.status.as_ref()?.packages.as_ref()?;
-            Some((node.name.as_str(), Ok(listing.replaced_updater.clone())))
+            let status = node.update.as_ref()?.status.as_ref()?;
+            let takeover = match &status.missing_fact {
+                Some(fact) => Takeover::LacksFact(fact.clone()),
+                None => Takeover::Replaces(status.packages.as_ref()?.replaced_updater.clone()?),
+            };
+            Some((node.name.as_str(), Ok(Some(takeover))))
         });
 
         let mut shown = Self {

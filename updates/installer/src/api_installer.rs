@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use kube::Client;
+use kubernetes::NodeInfo;
 use system::version::Build;
 use system::{BasicConsole, Error, EventReporter, Machine, Result, Waiter};
 use tokio::time::Instant;
@@ -15,6 +16,7 @@ use crate::life_cycle::{
     EnableUpdates, InstalledOperator, disable_updates, preview_updates,
 };
 use crate::outcome::{require_released, warnings};
+use crate::supported::require_controller_node;
 
 const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -68,16 +70,13 @@ impl<'a> ApiInstaller<'a> {
                 let current = installed
                     .image
                     .map(|image| format!(", which would replace {image},"));
+                let nodes = kubernetes::list_nodes(&self.client).await?;
+                require_controller_node(&nodes)?;
                 return Err(Error::invalid(format!(
                     "cannot import the operator's image{} on the hosts through a kubeconfig",
                     current.unwrap_or_default()
                 ))
-                .hint(format!(
-                    "pass `--image IMAGE` with an image of this version in a registry, or pass \
-                     `--server HOST` or `-f FILE` to import the image over SSH. If every host \
-                     already has the image, pass `--image {}`",
-                    own.reference()
-                )));
+                .hint(import_hint(&nodes, own.reference())));
             }
         }
 
@@ -137,6 +136,24 @@ impl<'a> ApiInstaller<'a> {
             deadline: Instant::now() + timeout,
         }
     }
+}
+
+/// Returns the ways to give the nodes the image `own`.
+fn import_hint(nodes: &[NodeInfo], own: &ImageReference) -> String {
+    let server = nodes
+        .iter()
+        .find(|node| node.runs_api() && !node.address.is_empty());
+    let host = server.map_or("HOST", |node| node.address.as_str());
+    let config = if NodeInfo::show_other_distribution(nodes) {
+        ""
+    } else {
+        " or `-f FILE`"
+    };
+    format!(
+        "to import the image over SSH, pass `--server root@{host}`{config} instead of the \
+         kubeconfig. Or pass `--image IMAGE` with an image of this version in a registry. If every \
+         host already has the image, pass `--image {own}`"
+    )
 }
 
 /// Reads the version of the installed operator.
@@ -232,5 +249,20 @@ mod tests {
             assert_eq!(chosen.as_deref(), Some(MIRRORED));
             assert_eq!(choice(Some((&imported, &build)), released), None);
         }
+    }
+
+    #[test]
+    fn the_hint_names_a_control_plane_node() {
+        let node = serde_json::json!({
+            "metadata": { "labels": { "node-role.kubernetes.io/control-plane": "" } },
+            "status": { "addresses": [{ "type": "InternalIP", "address": "10.0.0.11" }] },
+        });
+        let node = NodeInfo {
+            version: "v1.34.3".into(),
+            ..NodeInfo::from_node(&serde_json::from_value(node).unwrap())
+        };
+
+        let hint = import_hint(&[node], &RELEASED.parse().unwrap());
+        assert!(hint.contains("`--server root@10.0.0.11` instead"), "{hint}");
     }
 }

@@ -11,7 +11,7 @@ mod supported;
 pub mod takeovers;
 
 pub use manifest::{ManifestOptions, render_chart, render_manifest, render_plans_manifest};
-pub use supported::OLDEST_FOR_OPERATOR;
+pub use supported::{OLDEST_FOR_OPERATOR, require_controller_node};
 
 /// The smartup version, which is the prefix of the operator version.
 const VERSION: &str = env!("CARGO_PKG_VERSION");

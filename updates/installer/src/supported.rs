@@ -1,5 +1,6 @@
-//! The oldest Kubernetes version that the operator supports.
+//! The clusters on which the operator can run.
 
+use kubernetes::NodeInfo;
 use system::{Error, Result};
 
 /// The oldest minor version of Kubernetes on which the operator runs. Earlier versions lack the
@@ -24,8 +25,29 @@ pub fn require_operator_support(version: &str) -> Result<()> {
     .hint("upgrade the cluster before you enable updates"))
 }
 
+/// Checks that the scheduler can place the controller of the built-in manifest.
+///
+/// # Errors
+/// Returns `Refused` if the cluster has nodes, but no control plane node.
+pub fn require_controller_node(nodes: &[NodeInfo]) -> Result<()> {
+    if nodes.is_empty() || nodes.iter().any(NodeInfo::runs_api) {
+        return Ok(());
+    }
+
+    Err(Error::refused(
+        "the controller cannot be scheduled, because no node has the label \
+         node-role.kubernetes.io/control-plane",
+    )
+    .hint(
+        "to run the controller on any node, install the Helm chart with \
+         `--set controller.affinity.nodeAffinity=null`. Each node that runs the controller can use \
+         its permissions, so select trusted nodes with the value `controller.nodeSelector`",
+    ))
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use system::ErrorKind;
 
     use super::*;
@@ -41,5 +63,18 @@ mod tests {
             assert_eq!(error.kind, ErrorKind::Refused, "{version}");
         }
         assert!(require_operator_support("").is_err());
+    }
+
+    #[test]
+    fn the_controller_requires_a_control_plane_node() {
+        let node = |role: &str| {
+            let labels = json!({ format!("node-role.kubernetes.io/{role}"): "" });
+            let node = json!({ "metadata": { "labels": labels } });
+            NodeInfo::from_node(&serde_json::from_value(node).unwrap())
+        };
+
+        require_controller_node(&[node("worker"), node("control-plane")]).unwrap();
+        let error = require_controller_node(&[node("worker"), node("etcd")]).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Refused);
     }
 }

@@ -20,4 +20,5 @@ pub(crate) use self::k3s_node::{
     K3sHost, KEEPALIVED_UNIT, RenewableCertificates, connect, data_directory, discover_k3s,
     installed_version, kubelet_client, reconnect, vital_certificates_expiry,
 };
+pub use self::process::flag as command_flag;
 pub use self::value::{Kubelet, NodeRuntime};

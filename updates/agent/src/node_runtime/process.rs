@@ -79,7 +79,7 @@ impl Process {
 }
 
 /// Returns the value of the last flag with this name. Accepts `--name=value` and `--name value`.
-pub(crate) fn flag<'a>(arguments: &'a [String], name: &str) -> Option<&'a str> {
+pub fn flag<'a>(arguments: &'a [String], name: &str) -> Option<&'a str> {
     let mut value = None;
     for (index, argument) in arguments.iter().enumerate() {
         let Some(flag) = argument.strip_prefix('-') else {

@@ -87,6 +87,13 @@ pub(crate) struct EtcdTls {
     pub key_file: PathBuf,
 }
 
+impl Kubelet {
+    /// Returns the paths of the binaries of the kubelet and of its supervisor.
+    pub fn binary_paths(&self) -> impl Iterator<Item = &str> {
+        self.binaries.iter().map(String::as_str)
+    }
+}
+
 impl NodeRuntime {
     /// Returns true if another tool than smartup upgrades Kubernetes on this node.
     pub fn has_upgrade_tool(&self) -> bool {

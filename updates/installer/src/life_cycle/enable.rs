@@ -372,9 +372,9 @@ async fn await_job(
 fn deployment_hint(image: Option<ImageFailure>, namespace: &str) -> String {
     match image {
         Some(ImageFailure::NotImported) => {
-            "to import the image on every host, run `smartup enable-updates` with `-f cluster.yaml` or \
-             `--server HOST`. Without SSH, run the same `smartup init` or `smartup join` command again \
-             on the affected host"
+            "to import the image on every host, run `smartup enable-updates` with `--server HOST`. If \
+             smartup has set up the cluster, pass `-f FILE` instead, or run the same `smartup init` or \
+             `smartup join` command again on the affected host"
                 .into()
         }
         Some(ImageFailure::NotPulled) => {
