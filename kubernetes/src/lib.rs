@@ -4,6 +4,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod api_error;
+mod api_servers;
 mod drain;
 mod etcd;
 mod kured;
@@ -21,6 +22,7 @@ mod version;
 mod volumes;
 
 pub use api_error::{api_failure, describe_api_error, is_transient};
+pub use api_servers::describe_outside_api_servers;
 pub use drain::{
     ABANDONED_POD_INTERVAL, ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DeploymentName,
     DrainFailure, DrainForecast, DrainObstacles, DrainOptions, DrainProgress, DrainResult,

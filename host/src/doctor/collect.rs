@@ -220,17 +220,18 @@ pub(super) async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<D
 
 pub(super) async fn update_check_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
-    operator_findings(&client, examined.k3s.now()).await
+    operator_findings(&client, examined.k3s.now(), false).await
 }
 
 pub(super) async fn operator_findings(
     client: &kube::Client,
     now: jiff::Timestamp,
+    is_other_distribution: bool,
 ) -> Result<Vec<DoctorFinding>> {
     let mut found = vec![update_checks::check_patching(client, now).await?];
     found.extend(update_checks::check_skipped(client).await?);
     found.extend(update_checks::check_kured(client).await?);
-    found.push(notifications::check_target(client).await?);
+    found.push(notifications::check_target(client, is_other_distribution).await?);
     Ok(found)
 }
 

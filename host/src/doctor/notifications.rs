@@ -3,7 +3,7 @@
 use kube::Client;
 use system::Result;
 use updates_installer::life_cycle::InstalledOperator;
-use updates_installer::life_cycle::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url};
+use updates_installer::life_cycle::notify_secret::{NO_TARGET, has_url, no_target_hint};
 
 use super::finding::DoctorFinding;
 
@@ -13,7 +13,10 @@ const CHECK: &str = "notifications";
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects a request.
-pub(super) async fn check_target(client: &Client) -> Result<DoctorFinding> {
+pub(super) async fn check_target(
+    client: &Client,
+    is_other_distribution: bool,
+) -> Result<DoctorFinding> {
     let failure =
         |e: kube::Error| kubernetes::api_failure("cannot read the notification target", &e);
 
@@ -24,7 +27,7 @@ pub(super) async fn check_target(client: &Client) -> Result<DoctorFinding> {
     } else if has_url(client).await.map_err(failure)? {
         DoctorFinding::ok(CHECK, "a notification target is set")
     } else {
-        DoctorFinding::warn(CHECK, NO_TARGET, NO_TARGET_HINT)
+        DoctorFinding::warn(CHECK, NO_TARGET, no_target_hint(is_other_distribution))
     })
 }
 
@@ -45,24 +48,24 @@ mod tests {
         let api = FakeApi::default();
         let client = api.client();
         assert_eq!(
-            check_target(&client).await.unwrap().verdict,
+            check_target(&client, false).await.unwrap().verdict,
             DoctorVerdict::Ok
         );
 
         let labels = json!({ "app.kubernetes.io/version": "0.1.0" });
         api.put(AGENTS, json!({ "metadata": { "labels": labels } }));
         assert_eq!(
-            check_target(&client).await.unwrap().verdict,
+            check_target(&client, false).await.unwrap().verdict,
             DoctorVerdict::Warn
         );
 
         api.put(SECRET, json!({ "data": { "url": "aHR0cDovL2E=" } }));
         assert_eq!(
-            check_target(&client).await.unwrap().verdict,
+            check_target(&client, false).await.unwrap().verdict,
             DoctorVerdict::Ok
         );
 
         api.fail("GET", SECRET, 403);
-        assert!(check_target(&client).await.is_err());
+        assert!(check_target(&client, false).await.is_err());
     }
 }

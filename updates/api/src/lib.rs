@@ -64,7 +64,7 @@ pub use stored_spec::StoredSpec;
 pub use values::health_expression::HealthExpression;
 pub use values::hook_key::HookKey;
 pub use values::int_or_percent::IntOrPercent;
-pub use values::k3s_release::check_k3s_release;
+pub use values::k3s_release::{K3S_VERSION_WITHOUT_K3S, check_k3s_release};
 pub use values::notify_template::{NotifyTemplate, NotifyValues};
 pub use values::patch_name::PatchName;
 pub use values::pattern_types::{

@@ -32,6 +32,7 @@ use self::blockers::{Blocker, Disruption, describe_pauses, find_blockers};
 use self::recovery::{NodeRecovery, format_recovery, predict_recovery};
 use super::edits::patch_manager;
 use super::objects::{UpdateObjects, api_error};
+use super::readiness::outside_api_servers;
 
 /// Computes the updates of the next seven days, and lists their current blockers.
 ///
@@ -68,6 +69,7 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     shown
         .warnings
         .extend(describe_pauses(&sources.status, |_| true));
+    shown.warnings.extend(outside_api_servers(&client).await?);
     Ok(shown)
 }
 
@@ -236,8 +238,8 @@ pub struct ShownPlan {
     /// The applications that are down if their node is drained, according to the current place of their pods.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     outages: Vec<kubernetes::Outage>,
-    /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them, and the causes
-    /// that pause drains and reboots.
+    /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them, the causes
+    /// that pause drains and reboots, and the API servers that the operator cannot patch.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
     /// Whether each node can undo its planned updates.

@@ -13,6 +13,9 @@ use super::objects::api_error;
 #[derive(Debug, Serialize)]
 pub struct DrainReadiness {
     drains: Vec<DrainForecast>,
+    /// The API servers that the operator could not patch.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 /// Predicts the drain of each node with the operator's default settings, and changes nothing.
@@ -24,7 +27,10 @@ pub async fn check_readiness(client: &Client) -> Result<DrainReadiness> {
     let context = "cannot check the drains of the nodes";
 
     match Box::pin(kubernetes::forecast_drains(client, &rules)).await {
-        Ok(drains) => Ok(DrainReadiness { drains }),
+        Ok(drains) => {
+            let warnings = outside_api_servers(client).await?.into_iter().collect();
+            Ok(DrainReadiness { drains, warnings })
+        }
         Err(e) if matches!(&e, kube::Error::Api(status) if status.code == 403) => {
             Err(api_error(context, e).hint(
                 "use a kubeconfig that has the ClusterRole `view` in all namespaces, and may read \
@@ -33,6 +39,12 @@ pub async fn check_readiness(client: &Client) -> Result<DrainReadiness> {
         }
         Err(e) => Err(api_error(context, e)),
     }
+}
+
+pub(super) async fn outside_api_servers(client: &Client) -> Result<Option<String>> {
+    Box::pin(kubernetes::describe_outside_api_servers(client))
+        .await
+        .map_err(|e| api_error("cannot list the API servers", e))
 }
 
 /// Formats a summary, and one paragraph for each node.
@@ -53,6 +65,7 @@ pub fn format_readiness(readiness: &DrainReadiness) -> String {
     if drains.iter().any(|drain| drain.admission_unchecked) {
         paragraphs.push(format!("Warning: {}.", kubernetes::ADMISSION_UNCHECKED));
     }
+    paragraphs.extend(readiness.warnings.iter().map(|w| format!("Warning: {w}.")));
     paragraphs.join("\n\n")
 }
 
@@ -110,8 +123,9 @@ mod tests {
                 ..DrainForecast::default()
             },
         ];
+        let warnings = vec!["10.0.0.9 is no Node".into()];
 
-        insta::assert_snapshot!(format_readiness(&DrainReadiness { drains }), @"
+        insta::assert_snapshot!(format_readiness(&DrainReadiness { drains, warnings }), @"
         Smart updates are not enabled. Found a lasting drain blocker on 1 of 2 nodes.
 
         h1:
@@ -123,6 +137,8 @@ mod tests {
         h2: no blocker or outage found
 
         Warning: no permission to check whether the API would admit the replacements of the pods.
+
+        Warning: 10.0.0.9 is no Node.
         ");
     }
 }

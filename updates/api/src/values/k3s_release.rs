@@ -11,6 +11,10 @@ use serde::{Deserialize as _, Deserializer};
 
 const PATTERN: &str = r"^v1\.[0-9]{1,3}\.[0-9]{1,4}(-rc[0-9]{1,3})?\+k3s[0-9]{1,3}$";
 
+/// The message about the setting `k3sVersion` in a cluster of another distribution.
+pub const K3S_VERSION_WITHOUT_K3S: &str =
+    "`k3sVersion` has no effect, because the cluster does not run k3s";
+
 /// Checks that the API accepts `version` as a k3s release.
 ///
 /// # Errors

@@ -4,19 +4,23 @@ use std::collections::BTreeSet;
 
 use config::SecretText;
 use config::json::{lenient, read_or_default, spec_of};
+use k8s_openapi::api::core::v1::Node;
 use kube::Client;
-use kube::api::{Api, DynamicObject};
+use kube::api::{Api, DynamicObject, ListParams};
+use kubernetes::NodeInfo;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use system::version::{Build, refuse_downgrade};
 use system::{ChangeKind, Clock, Error, Machine, Result, StateChange, Waiter};
-use updates_api::{MaintenanceWindow, ObjectName, PlanNamespace, TimeZoneName, names};
+use updates_api::{
+    K3S_VERSION_WITHOUT_K3S, MaintenanceWindow, ObjectName, PlanNamespace, TimeZoneName, names,
+};
 use updates_health::drain_check::describe_kept_pods;
 
 use super::api::{ApiObjects, DryRun};
 use super::installed_operator::InstalledOperator;
 use super::manifest::{ManifestObject, OperatorManifest, is_marked_custom};
-use super::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url, secret_object};
+use super::notify_secret::{NO_TARGET, has_url, no_target_hint, secret_object};
 use super::ownership::is_applied_by_smartup;
 use super::pilot::{PILOT_NODES, check_pilot, choose_pilot};
 use super::plans::{PlansRequest, current_namespace};
@@ -92,7 +96,7 @@ impl EnablePreview {
         if request.notify_url.is_some() {
             changes.push(creation(secret_object(None)));
         } else {
-            warnings.push(no_target_warning());
+            warnings.push(no_target_warning(false));
         }
 
         Self {
@@ -107,8 +111,8 @@ impl EnablePreview {
     }
 }
 
-fn no_target_warning() -> String {
-    format!("{NO_TARGET}; {NO_TARGET_HINT}")
+fn no_target_warning(is_other_distribution: bool) -> String {
+    format!("{NO_TARGET}; {}", no_target_hint(is_other_distribution))
 }
 
 /// A planned installation of the operator, which combines the request with the current state of the
@@ -133,6 +137,8 @@ pub(super) struct Installation {
     pub(super) current_manager: Option<Value>,
     /// True if the cluster already has smartup's operator.
     pub is_installed: bool,
+    /// True if the nodes run another distribution than k3s.
+    is_other_distribution: bool,
 }
 
 impl Installation {
@@ -189,10 +195,10 @@ impl Installation {
         };
 
         let custom_manifest = request.manifest.as_deref();
-        if plans.is_some()
-            && read_custom_manifest(objects.host, custom_manifest, names::OPERATOR_MANIFEST)?
-                .is_some()
-        {
+        let is_custom =
+            read_custom_manifest(objects.host, custom_manifest, names::OPERATOR_MANIFEST)?
+                .is_some();
+        if plans.is_some() && is_custom {
             return Err(Error::refused(
                 "upgrade Plans (the system-upgrade-controller API) are not supported with a \
                  custom operator manifest",
@@ -206,6 +212,14 @@ impl Installation {
         };
         let manifest = operator_manifest(objects.host, request, &options)?;
         manifest.job()?;
+
+        let api = Api::<Node>::all(objects.client.clone());
+        let list = async || api.list(&ListParams::default()).await;
+        let listed = objects.retry_request("listing the nodes", list).await?;
+        let nodes: Vec<_> = listed.items.iter().map(NodeInfo::from_node).collect();
+        if !is_custom {
+            crate::supported::require_controller_node(&nodes)?;
+        }
 
         let pilot_nodes =
             choose_pilot(request.pilot_nodes.as_deref(), [desired, current.as_ref()])?;
@@ -238,6 +252,7 @@ impl Installation {
             previous_plans,
             current_manager: current,
             is_installed: installed.image.is_some(),
+            is_other_distribution: NodeInfo::show_other_distribution(&nodes),
         })
     }
 
@@ -411,7 +426,7 @@ pub(super) async fn compare_with_cluster(
             .retry_request("reading the notification target", read)
             .await?
         {
-            warnings.push(no_target_warning());
+            warnings.push(no_target_warning(installation.is_other_distribution));
         }
     }
 
@@ -420,6 +435,14 @@ pub(super) async fn compare_with_cluster(
         let read = async || describe_kept_pods(&objects.client, &drain, &clock).await;
         let kept = objects.retry_request("checking the PodDisruptionBudgets", read);
         warnings.extend(kept.await?);
+
+        let read = async || kubernetes::describe_outside_api_servers(&objects.client).await;
+        let outside = objects.retry_request("listing the API servers", read);
+        warnings.extend(Box::pin(outside).await?);
+    }
+
+    if installation.is_other_distribution && spec["k3sVersion"].is_string() {
+        warnings.push(K3S_VERSION_WITHOUT_K3S.into());
     }
 
     Ok(EnablePreview {

@@ -12,10 +12,20 @@ use super::manifest::ManifestObject;
 
 pub const NO_TARGET: &str =
     "no notification target is set, so a failed update or a missing fix can go unnoticed";
-pub const NO_TARGET_HINT: &str = "save the URL of a webhook in a file, and set \
-    `updates.notify.urlFile` in cluster.yaml or run `smartup enable-updates --notify FILE`. With \
-    Helm, instead run `kubectl -n vz-maintenance-operator create secret generic smartup-notify \
-    --from-file=url=FILE`";
+
+/// Returns the ways to set a notification target. Only a k3s cluster can have a cluster config.
+pub fn no_target_hint(is_other_distribution: bool) -> String {
+    let config = if is_other_distribution {
+        ""
+    } else {
+        "set `updates.notify.urlFile` in cluster.yaml or "
+    };
+    format!(
+        "save the URL of a webhook in a file, and {config}run `smartup enable-updates --notify FILE`. \
+         With Helm, instead run `kubectl -n vz-maintenance-operator create secret generic \
+         smartup-notify --from-file=url=FILE`"
+    )
+}
 
 pub(super) fn secret_object(url: Option<&SecretText>) -> ManifestObject {
     let gvk = GroupVersionKind::gvk("", "v1", "Secret");
