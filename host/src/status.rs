@@ -83,7 +83,12 @@ impl ApiReport {
     pub fn render(&self) -> String {
         let mut text = Vec::from_iter(self.updates.as_ref().map(format_updates));
         text.push(format_nodes(&self.nodes));
-        text.push("\nTo also see etcd and the hosts, pass `-f FILE` or `--local`.".into());
+        let hint = if NodeInfo::show_other_distribution(&self.nodes) {
+            "To also check etcd, run `smartup doctor`."
+        } else {
+            "To also see etcd and the hosts, pass `-f FILE` or `--local`."
+        };
+        text.push(format!("\n{hint}"));
         text.join("\n")
     }
 }

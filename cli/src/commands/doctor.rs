@@ -7,6 +7,7 @@ use clap::builder::PossibleValuesParser;
 use cluster::doctor::examination::{examine_cluster, examine_this_host};
 use cluster::target::Scope;
 use host::doctor::{CHECKS, DoctorVerdict, examine_api};
+use kubernetes::NodeInfo;
 use system::Result;
 
 use super::api_target::ApiTargetArgs;
@@ -16,10 +17,13 @@ use crate::signals::stop_on_signal;
 
 /// Diagnose problems with the hosts and the cluster
 ///
-/// Checks the host configuration, the kernel and firewall state, the virtual IP (VIP) or the
-/// endpoint, the certificates, the Kubernetes API, the nodes and etcd. With a cluster config,
+/// On any cluster, checks the Nodes and the patching. On other distributions than k3s, also checks
+/// the members of etcd, which requires the operator.
+///
+/// On k3s hosts, also checks the host configuration, the kernel and firewall state, the virtual IP
+/// (VIP) or the endpoint, the certificates, the Kubernetes API and etcd. With a cluster config,
 /// smartup also checks that the hosts have matching settings and can reach each other on the
-/// required ports. With a kubeconfig, smartup checks only the Nodes and the patching.
+/// required ports. A kubeconfig gives no access to the hosts.
 ///
 /// The command prints the problems, notes on lasting conditions, and a count. With -v, and in JSON
 /// or YAML, the output also has the checks that passed.
@@ -68,9 +72,13 @@ impl DoctorCommand {
             None => {
                 let found = if let Some(client) = &client {
                     let target = self.target.describe_target()?;
-                    anstream::eprintln!(
-                        "Checking {target}. To also check the hosts, pass `-f FILE` or `--local`."
-                    );
+                    anstream::eprintln!("Checking {target}.");
+                    let nodes = kubernetes::list_nodes(client).await?;
+                    if !NodeInfo::show_other_distribution(&nodes) {
+                        anstream::eprintln!(
+                            "To also check the hosts, pass `-f FILE` or `--local`."
+                        );
+                    }
                     Box::pin(examine_api(client, &self.checks, jiff::Timestamp::now())).await?
                 } else {
                     let k3s = k3s::K3sHost::local_or_recorded().await;

@@ -119,7 +119,7 @@ fn check_clock_offset(offset_ms: Option<i64>) -> DoctorFinding {
 /// The fields of a Node that the checks `nodes` and `node-ip` use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddresses {
-    info: NodeInfo,
+    pub(super) info: NodeInfo,
     /// The addresses at which other nodes reach the node, each with the field or annotation that
     /// contains the address.
     addresses: Vec<(String, String)>,
@@ -294,12 +294,13 @@ fn not_ready(node: &NodeAddresses) -> DoctorFinding {
             node.info.name
         ),
     };
-    DoctorFinding::fail(
-        NODES,
-        message,
-        "check that the node can reach the API address, and read `journalctl -u 'k3s*'` on the \
-         node",
-    )
+    let log = if kubernetes::is_other_distribution([node.info.version.as_str()]) {
+        "the log of the kubelet"
+    } else {
+        "`journalctl -u 'k3s*'`"
+    };
+    let hint = format!("check that the node can reach the API address, and read {log} on the node");
+    DoctorFinding::fail(NODES, message, hint)
 }
 
 #[cfg(test)]

@@ -351,9 +351,9 @@ pub const CHECKS: &[DoctorCheck] = &[
         name: "update-checks",
         scope: CheckScope::Cluster,
         description: "Warns if a health check was skipped for the latest update of a node, because \
-            the check already failed before the update. Notes lasting conditions, such as outdated \
-            services, a newer k3s or the end of support. Skipped on agent nodes and etcd-only \
-            servers.",
+            the check already failed before the update, or if smartup cannot identify the kubelet \
+            of a node. Notes lasting conditions, such as outdated services, a newer k3s or the end \
+            of support. Skipped on agent nodes and etcd-only servers.",
     },
     DoctorCheck {
         name: "notifications",
@@ -366,7 +366,8 @@ pub const CHECKS: &[DoctorCheck] = &[
         scope: CheckScope::Cluster,
         description: "Checks that every etcd member is healthy and responds within 4 seconds. \
             Warns if a member is still a learner (non-voting), or if the server uses SQLite \
-            instead of etcd. Servers only.",
+            instead of etcd. Servers only. On other distributions than k3s, uses the reports of the \
+            update agents.",
     },
     DoctorCheck {
         name: "etcd-space",

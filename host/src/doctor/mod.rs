@@ -14,6 +14,7 @@ mod identity;
 mod live_state;
 mod local;
 mod notifications;
+mod other_distribution;
 pub mod port_probe;
 mod redundancy;
 mod snapshots;
@@ -338,7 +339,13 @@ pub async fn examine_api(
 ) -> Result<Vec<DoctorFinding>> {
     let nodes = api::list_nodes(client).await?;
     let mut found = api::check_nodes(system::OptionSyntax::Flag, &nodes, None, None, false);
-    match operator_findings(client, now).await {
+    let is_other = kubernetes::is_other_distribution(nodes.iter().map(|n| n.info.version.as_str()));
+    let updates = if is_other {
+        Box::pin(other_distribution::examine(client, &nodes, now)).await
+    } else {
+        operator_findings(client, now, false).await
+    };
+    match updates {
         Ok(findings) => found.extend(findings),
         Err(error) => found.extend(DoctorProbe::UpdateChecks.error_findings(&error, true)),
     }
@@ -346,12 +353,12 @@ pub async fn examine_api(
     found.retain(|f| only.is_empty() || only.contains(&f.check));
     for check in only {
         if !found.iter().any(|f| f.check == *check) {
-            let hint = Some("pass `-f FILE` or `--local`".to_owned());
-            found.push(DoctorFinding::unknown(
-                check,
-                "this check requires access to the hosts",
-                hint,
-            ));
+            found.push(if is_other {
+                DoctorFinding::unknown(check, "this check requires k3s", None)
+            } else {
+                let hint = Some("pass `-f FILE` or `--local`".to_owned());
+                DoctorFinding::unknown(check, "this check requires access to the hosts", hint)
+            });
         }
     }
 

@@ -62,22 +62,22 @@ async fn check_without_overview(client: &Client) -> Result<DoctorFinding> {
     ))
 }
 
-/// Returns a warning for each distinct set of skipped checks, followed by the notes on the updates.
+/// Calls `visit` for each valid `NodeUpdate`. Finds none if the operator is not installed.
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
-pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>> {
+pub(super) async fn visit_node_updates(
+    client: &Client,
+    mut visit: impl FnMut(NodeUpdate),
+) -> Result<()> {
     let resource = ApiResource::erase::<NodeUpdate>(&());
     let api = Api::<DynamicObject>::namespaced_with(client.clone(), names::NAMESPACE, &resource);
     let mut params = ListParams::default().limit(PAGE_SIZE);
 
-    let mut skipped = BTreeMap::<String, Vec<String>>::new();
-    let mut hosts_by_note = BTreeMap::<String, Vec<String>>::new();
     loop {
         let page = match api.list(&params).await {
             Ok(page) => page,
-            // The operator is not installed.
-            Err(kube::Error::Api(status)) if status.code == 404 => break,
+            Err(kube::Error::Api(status)) if status.code == 404 => return Ok(()),
             Err(error) => {
                 return Err(kubernetes::api_failure(
                     "cannot list the NodeUpdates",
@@ -87,33 +87,48 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
         };
 
         // `smartup updates status` reports an invalid object.
-        for update in page
-            .items
-            .into_iter()
+        let updates = page.items.into_iter();
+        updates
             .flat_map(DynamicObject::try_parse::<NodeUpdate>)
-        {
-            if let Some(checks) = update
-                .status
-                .as_ref()
-                .and_then(|status| update.spec.skipped_checks(status))
-            {
-                let checks = checks.replace(char::is_control, " ");
-                skipped.entry(checks).or_default().push(update.name_any());
-            }
-            for note in host_notes(&update) {
-                let note = note.replace(char::is_control, " ");
-                hosts_by_note
-                    .entry(note)
-                    .or_default()
-                    .push(update.name_any());
-            }
-        }
+            .for_each(&mut visit);
 
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
-            break;
+            return Ok(());
         }
     }
+}
+
+/// Returns a warning for each distinct set of skipped checks and for each fact that an update agent
+/// lacks, followed by the notes on the updates.
+///
+/// # Errors
+/// Fails if the API is unreachable or rejects the request.
+pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>> {
+    let mut skipped = BTreeMap::<String, Vec<String>>::new();
+    let mut hosts_by_fact = BTreeMap::<String, Vec<String>>::new();
+    let mut hosts_by_note = BTreeMap::<String, Vec<String>>::new();
+    visit_node_updates(client, |update| {
+        let add = |nodes_by_text: &mut BTreeMap<String, Vec<String>>, text: &str| {
+            let text = text.replace(char::is_control, " ");
+            nodes_by_text
+                .entry(text)
+                .or_default()
+                .push(update.name_any());
+        };
+        if let Some(status) = &update.status {
+            if let Some(checks) = update.spec.skipped_checks(status) {
+                add(&mut skipped, checks);
+            }
+            if let Some(fact) = &status.missing_fact {
+                add(&mut hosts_by_fact, fact);
+            }
+        }
+        for note in host_notes(&update) {
+            add(&mut hosts_by_note, &note);
+        }
+    })
+    .await?;
 
     let warnings = skipped.into_iter().map(|(checks, nodes)| {
         let nodes = config::shorten_list(&nodes, MAX_LISTED_NODES, ", ");
@@ -132,6 +147,11 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
         ));
     }
 
+    for (fact, nodes) in hosts_by_fact {
+        let nodes = config::shorten_list(&nodes, MAX_LISTED_NODES, ", ");
+        let message = format!("smartup neither updates nor reboots {nodes}");
+        found.push(DoctorFinding::warn(CHECK, message, fact));
+    }
     for (note, nodes) in hosts_by_note {
         let nodes = config::shorten_list(&nodes, MAX_LISTED_NODES, ", ");
         found.push(DoctorFinding::note(

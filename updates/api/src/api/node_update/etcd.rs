@@ -1,5 +1,7 @@
 //! The members of etcd, as one host sees them.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -41,5 +43,61 @@ impl EtcdReport {
 
     pub fn is_healthy(&self, id: &str) -> bool {
         self.members.iter().any(|own| own.id == id && own.healthy)
+    }
+
+    /// Returns each member that a report lists, ordered by name. A member is healthy if a host
+    /// confirms that, and no host denies it. This view is for display, and permits no reboot.
+    pub fn combine<'a>(reports: impl IntoIterator<Item = &'a Self>) -> Vec<EtcdMember> {
+        let mut by_id = BTreeMap::<&str, (&EtcdMember, Option<bool>)>::new();
+        for report in reports {
+            // A host whose own member has failed may reach no other member either.
+            let sees_others = report.local.as_ref().is_none_or(|id| report.is_healthy(id));
+            for member in &report.members {
+                let (_, healthy) = by_id.entry(&member.id).or_insert((member, None));
+                if sees_others || report.local.as_ref() == Some(&member.id) {
+                    *healthy = Some(member.healthy && *healthy != Some(false));
+                }
+            }
+        }
+
+        let combined = by_id.into_values().map(|(member, healthy)| EtcdMember {
+            healthy: healthy == Some(true),
+            ..member.clone()
+        });
+        let mut members: Vec<_> = combined.collect();
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        members
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(local: &str, members: &[(&str, bool)]) -> EtcdReport {
+        let members = members.iter().map(|&(id, healthy)| EtcdMember {
+            id: id.into(),
+            name: id.into(),
+            healthy,
+        });
+        EtcdReport {
+            members: members.collect(),
+            local: Some(local.into()),
+            error: None,
+        }
+    }
+
+    #[test]
+    fn a_host_with_a_failed_member_judges_only_that_member() {
+        let stale = report("a", &[("a", true), ("b", true), ("c", true)]);
+        let failed = report("b", &[("a", false), ("b", false), ("d", false)]);
+
+        let members = EtcdReport::combine([&failed, &stale]);
+
+        let health: Vec<_> = members.iter().map(|m| (&*m.name, m.healthy)).collect();
+        assert_eq!(
+            health,
+            [("a", true), ("b", false), ("c", true), ("d", false)]
+        );
     }
 }
