@@ -77,6 +77,20 @@ pub struct Notified {
 }
 
 impl Overview {
+    /// Replaces the remedies that name a command for k3s, for a cluster of another distribution.
+    pub fn replace_k3s_commands(&mut self) {
+        for finding in &mut self.findings {
+            if let Some(node) = finding.nodes.first()
+                && finding.remedy == Reason::NodeNotReady.remedy(node)
+            {
+                finding.remedy = format!(
+                    "Start or repair {node}. If the host is gone for good, remove the node with the \
+                     tool that has installed the cluster."
+                );
+            }
+        }
+    }
+
     /// Returns the overview of a cluster in which no controller keeps `stored` up to date.
     pub fn without_controller(stored: Option<Self>, since: Time) -> Self {
         let cluster = stored.map_or_else(|| "smartup".to_owned(), |stored| stored.cluster);

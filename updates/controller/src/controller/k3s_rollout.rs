@@ -11,7 +11,7 @@ use k3s::{RunningNode, plan_upgrade_path};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{Error, Result};
 use updates_api::api::{K3sRequest, K3sRollout};
-use updates_api::{K3sTarget, check_k3s_release};
+use updates_api::{K3S_VERSION_WITHOUT_K3S, K3sTarget, check_k3s_release};
 
 use super::observed::{NodeView, ObservedCluster};
 
@@ -131,6 +131,9 @@ fn target_since(before: Option<&K3sRollout>, release: Option<&K3sVersion>, now: 
 }
 
 fn running_nodes(cluster: &ObservedCluster) -> Result<Vec<RunningNode>> {
+    if cluster.is_other_distribution() {
+        return Err(Error::failed(K3S_VERSION_WITHOUT_K3S));
+    }
     cluster
         .nodes
         .iter()
@@ -310,6 +313,7 @@ mod tests {
         insta::assert_snapshot!(next("latest", &[("s1", between), ("s2", between), ("a1", old)]), @"v1.37.1+k3s1: s1=v1.37.1+k3s1 s2=v1.37.1+k3s1");
         insta::assert_snapshot!(next("v1.40", &[("s1", old)]), @"k3s release channel v1.40 does not exist or has no release");
         insta::assert_snapshot!(next("patch", &[("s1", old), ("a1", "unknown")]), @"cannot parse the k3s version of node a1: 'unknown'");
+        insta::assert_snapshot!(next("patch", &[("s1", "v1.36.1+rke2r1")]), @"`k3sVersion` has no effect, because the cluster does not run k3s");
     }
 
     #[test]

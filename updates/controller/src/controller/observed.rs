@@ -463,6 +463,11 @@ impl ObservedCluster {
         })
     }
 
+    /// Returns true if the nodes run another distribution than k3s.
+    pub(super) fn is_other_distribution(&self) -> bool {
+        kubernetes::is_other_distribution(self.nodes.values().map(|node| node.version.as_str()))
+    }
+
     /// Returns the phase of a node's update, or `None` if no update is in progress.
     pub(super) fn phase_of(&self, name: &str) -> Option<Phase> {
         Some(self.updates.get(name)?.spec.transaction.as_ref()?.phase())

@@ -13,7 +13,7 @@ use updates_api::api::{
     WithheldKernels, make_condition,
 };
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
-use updates_api::{Notice, names};
+use updates_api::{K3S_VERSION_WITHOUT_K3S, Notice, names};
 use updates_planner::node_status::{
     self, Cause, desired_specs, manager_conditions, summarize_nodes,
 };
@@ -261,10 +261,23 @@ fn overview_of(
             .iter()
             .filter_map(notice_cause)
             .chain(unknown_nodes_cause(cluster))
+            .chain(k3s_version_cause(cluster, manager))
             .collect(),
         before: before.map_or(&[], |before| &before.findings),
     };
-    overview(&input, now)
+    let mut overview = overview(&input, now);
+    if cluster.is_other_distribution() {
+        overview.replace_k3s_commands();
+    }
+    overview
+}
+
+fn k3s_version_cause(cluster: &ObservedCluster, manager: &ManagerView) -> Option<Cause> {
+    let is_set = manager.spec.as_ref().ok()?.k3s_version.is_some();
+    (is_set && cluster.is_other_distribution()).then(|| Cause {
+        remedy: Some("Remove the setting from the UpdateManager.".into()),
+        ..Cause::new(None, K3S_VERSION_WITHOUT_K3S)
+    })
 }
 
 /// Converts a notice, unless the notice only reports missing information, which can be permanent.

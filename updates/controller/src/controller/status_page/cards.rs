@@ -5,9 +5,9 @@ use config::shorten_list;
 use jiff::{SignedDuration, Timestamp};
 use kubernetes::Quorum;
 use templates::status_page::{HealthCard, PageVerdict, Severity};
-use updates_api::api::{BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, Phase};
+use updates_api::api::{BUDGETS_RESPECTED, EtcdReport, NOTIFICATIONS_DELIVERED, Phase};
 use updates_api::time_format::{in_utc, time_ago};
-use updates_planner::EtcdState;
+use updates_planner::{EtcdState, EtcdVoter};
 
 use super::super::observed::ObservedCluster;
 
@@ -23,26 +23,34 @@ const MAX_NAMES: usize = 5;
 /// The severity, the headline and the detail text of a health card on the status page.
 type CardState = (Severity, String, String);
 
-/// Returns all health cards of the status page in display order.
+/// Returns all health cards of the status page in display order. smartup manages the API address, the
+/// certificates and the snapshots only on k3s.
 pub(super) fn health_cards(
     cluster: &ObservedCluster,
     etcd: &EtcdState,
     now: Timestamp,
 ) -> Vec<HealthCard> {
-    [
-        ("Nodes", nodes_card(cluster)),
-        ("etcd", etcd_card(etcd)),
-        api_address_card(cluster),
-        ("Certificates", certificates_card(cluster, now)),
-        ("etcd snapshots", snapshots_card(cluster, now)),
-    ]
-    .map(|(title, (severity, headline, detail))| HealthCard {
-        title,
-        severity,
-        headline,
-        detail,
-    })
-    .into()
+    let mut cards = vec![("Nodes", nodes_card(cluster))];
+    if cluster.is_other_distribution() {
+        cards.push(("etcd", reported_etcd_card(cluster)));
+    } else {
+        cards.extend([
+            ("etcd", etcd_card(etcd)),
+            api_address_card(cluster),
+            ("Certificates", certificates_card(cluster, now)),
+            ("etcd snapshots", snapshots_card(cluster, now)),
+        ]);
+    }
+
+    cards
+        .into_iter()
+        .map(|(title, (severity, headline, detail))| HealthCard {
+            title,
+            severity,
+            headline,
+            detail,
+        })
+        .collect()
 }
 
 fn unknown(reason: &str) -> CardState {
@@ -111,6 +119,31 @@ pub(super) fn verdict(cluster: &ObservedCluster) -> PageVerdict {
             .chain(unmet.map(|c| format!("{}: {}.", c.reason, c.message)))
             .collect(),
     }
+}
+
+/// Shows the members that the update agents of the control plane report.
+fn reported_etcd_card(cluster: &ObservedCluster) -> CardState {
+    let reports = || {
+        let servers = cluster.server_reports();
+        servers.filter_map(|(node, status)| Some((node, status.etcd.as_ref()?)))
+    };
+    let members = EtcdReport::combine(reports().map(|(_, report)| report));
+    if members.is_empty() {
+        let failure = reports().find_map(|(node, report)| Some((node, report.error.as_ref()?)));
+        return match failure {
+            Some((node, error)) => unknown(&format!("{node} cannot list the members: {error}.")),
+            None => unknown("No node has reported the members of etcd."),
+        };
+    }
+
+    let names: Vec<_> = members.iter().map(|member| &member.name).collect();
+    let names = shorten_list(&names, MAX_NAMES, ", ");
+    let voters = members.into_iter().map(|member| EtcdVoter {
+        node: member.name,
+        healthy: member.healthy,
+    });
+    let (severity, headline, detail) = etcd_card(&EtcdState::Voters(voters.collect()));
+    (severity, headline, format!("Members: {names}. {detail}"))
 }
 
 fn etcd_card(etcd: &EtcdState) -> CardState {

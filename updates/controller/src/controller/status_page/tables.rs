@@ -258,7 +258,7 @@ fn fleet_table(cluster: &ObservedCluster) -> PageTable {
     TableLayout {
         id: "nodes",
         title: "Node versions",
-        columns: &["Stage", "k3s", "Kernel", "Count", "Nodes"],
+        columns: &["Stage", "Kubernetes", "Kernel", "Count", "Nodes"],
         if_empty: "The cluster has no nodes.",
         command: "smartup updates status",
     }

@@ -151,6 +151,36 @@ fn the_endpoint_of_a_server_replaces_the_vip() {
 }
 
 #[test]
+fn another_distribution_shows_the_reported_members_and_nothing_of_k3s() {
+    let mut cluster = cluster_with(&json!({}), &json!({}));
+    let member = |id: &str, healthy: bool| json!({ "id": id, "name": id, "healthy": healthy });
+    let members = [member("a", true), member("b", true), member("c", false)];
+    let status = json!({ "etcd": { "members": members, "local": "a" } });
+    add_node(&mut cluster, "server1", json!({}), status);
+    add_node(&mut cluster, "lost-agent", json!({}), json!({}));
+    for node in cluster.nodes.values_mut() {
+        Arc::make_mut(node).version = "v1.34.3".into();
+    }
+    let now = NOW.parse().unwrap();
+    let decided = NodeDecisions::for_test(&cluster, now);
+    let write = plan_writes(&cluster, &decided, None, now).status_write;
+    Arc::make_mut(cluster.manager.as_mut().unwrap()).status = write.unwrap().status;
+
+    let page = page_of(&cluster);
+    assert_eq!(page.cards[1].headline, "2 of 3 members healthy");
+    assert!(
+        page.cards[1]
+            .detail
+            .starts_with("Members: a, b, c. Unhealthy: c.")
+    );
+    let html = page.render().unwrap();
+    assert!(html.contains("Start or repair lost-agent"), "{html}");
+    for word in ["k3s", "VIP", "cluster.yaml", "smartup remove"] {
+        assert!(!html.contains(word), "{word}");
+    }
+}
+
+#[test]
 fn text_from_a_node_is_html_escaped() {
     let html = page_of(&degraded_cluster()).render().unwrap();
     assert!(html.contains("&lt;b&gt;no"));
