@@ -50,7 +50,7 @@ pub fn missing_modules(machine: &Machine, release: &str) -> Result<Vec<BootProbl
 
     Ok(vec![BootProblem {
         problem: format!(
-            "the kernel {release} lacks modules that k3s needs ({})",
+            "the kernel {release} lacks modules that Kubernetes needs ({})",
             missing.join(", ")
         ),
         remedy: "install kernel-modules-extra or linux-modules-extra for that kernel".into(),

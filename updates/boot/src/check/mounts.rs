@@ -56,7 +56,7 @@ pub async fn temporary_mounts(
         if !layout.is_restored(machine, point).await? {
             findings.push(BootProblem {
                 problem: format!(
-                    "k3s needs the mount {point}, which the next boot would not restore"
+                    "Kubernetes needs the mount {point}, which the next boot would not restore"
                 ),
                 remedy:
                     "add the mount to /etc/fstab with an existing device and without the option \
@@ -74,7 +74,7 @@ async fn run_detached<T: Send + 'static>(
     timeout: Duration,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    const FAILURE: &str = "cannot resolve the paths of the mounts that k3s needs";
+    const FAILURE: &str = "cannot resolve the paths of the mounts that Kubernetes needs";
 
     let (sender, receiver) = tokio::sync::oneshot::channel();
     std::thread::Builder::new()
