@@ -1,4 +1,4 @@
-//! smartup patches the hosts of a k3s cluster, and can also build the cluster.
+//! smartup patches the hosts of a Kubernetes cluster, and can also build a k3s cluster.
 
 mod commands;
 mod exit;

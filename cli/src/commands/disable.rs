@@ -22,7 +22,7 @@ use crate::output::{self, OutputArgs, ProgressDisplay, Terminal};
 /// smartup suspends updates and waits up to one hour for the updates in progress. smartup then
 /// deletes the operator, its node labels and the update settings (the UpdateManager resource). The
 /// settings include all maintenance windows and banned packages. Each host keeps its update history.
-/// The hosts' own automatic updates, such as unattended-upgrades, can run again. k3s keeps running.
+/// The hosts' own automatic updates, such as unattended-upgrades, can run again. Kubernetes keeps running.
 ///
 /// To pause updates and keep the settings, run `smartup updates suspend` instead.
 #[derive(Debug, Args)]
@@ -32,7 +32,7 @@ Examples:
   smartup disable --dry-run
 
   # Uninstall the operator without a prompt
-  smartup disable -f cluster.yaml --yes")]
+  smartup disable --yes")]
 pub struct DisableCommand {
     /// Manifest that the operator was installed from
     /// [default: /usr/share/smart-updates/maintenance-operator.yaml on the server if the file

@@ -40,11 +40,14 @@ use crate::release::released_image;
 
 /// Install the operator, which keeps the nodes patched
 ///
-/// The smartup operator drains, patches and reboots the nodes. The operator disables the hosts' own
-/// automatic updates, such as unattended-upgrades, and keeps their allowed origins and excluded
-/// packages. With a kubeconfig, the nodes pull the operator's image from the registry of the release.
-/// With a cluster config or --server, smartup first installs the image on every host. The command
-/// then waits up to a minute for the first check for updates, and prints the verdict.
+/// The smartup operator drains, patches and reboots the nodes of a kubeadm, kubespray, RKE2 or k3s
+/// cluster. The operator disables the hosts' own automatic updates, such as unattended-upgrades, and
+/// keeps their allowed origins and excluded packages. The command waits up to a minute for the first
+/// check for updates, and prints the verdict.
+///
+/// With a kubeconfig, the nodes pull the operator's image from the registry of the release. With
+/// --server or a cluster config, smartup first imports the image on every host over SSH. On a control
+/// plane node of kubeadm, kubespray or RKE2, a build from source also imports the image.
 ///
 /// By default, the command proposes a maintenance window from 01:00 to 05:00 every night, in this
 /// machine's time zone. To choose another time, pass --window, --any-time or --update-manager, or
@@ -63,8 +66,11 @@ Examples:
   # Allow updates at any time
   smartup enable-updates -f cluster.yaml --any-time
 
-  # Patch one node of an existing k3s cluster, without adopting the cluster
+  # Patch one node of an existing cluster
   smartup enable-updates --kubeconfig ~/.kube/config --pilot node3
+
+  # Patch one node without a registry, by importing the image over SSH
+  smartup enable-updates --server root@node1 --pilot node3
 
   # End the pilot, and patch all nodes
   smartup enable-updates --kubeconfig ~/.kube/config --all-nodes")]

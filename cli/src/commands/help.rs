@@ -7,11 +7,18 @@ use super::Cli;
 /// The headings of the top-level help, each with the names of its commands.
 const GROUPS: [(&str, &[&str]); 6] = [
     (
-        "Updates",
-        &["updates", "enable-updates", "disable", "ui", "operator"],
+        "Updates (any cluster)",
+        &[
+            "updates",
+            "enable-updates",
+            "disable",
+            "reboot",
+            "ui",
+            "operator",
+        ],
     ),
     (
-        "Cluster",
+        "Cluster (k3s)",
         &[
             "apply",
             "plan",
@@ -22,12 +29,13 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "kubeconfig",
             "token",
             "certificates",
+            "drill",
             "reset",
         ],
     ),
-    ("Nodes", &["join", "reboot", "run", "remove"]),
-    ("Backup", &["snapshot"]),
-    ("Diagnostics", &["status", "doctor", "drill", "support"]),
+    ("Nodes (k3s)", &["join", "run", "remove"]),
+    ("Backup (k3s)", &["snapshot"]),
+    ("Diagnostics", &["status", "doctor", "support"]),
     ("Other", &["completion"]),
 ];
 
@@ -69,11 +77,12 @@ const SHORT_HELP_FLAGS: [(&str, &[&str]); 4] = [
             "dry-run",
             "file",
             "kubeconfig",
+            "server",
         ],
     ),
     (
         "disable",
-        &["dry-run", "yes", "no-wait", "file", "kubeconfig"],
+        &["dry-run", "yes", "no-wait", "file", "kubeconfig", "server"],
     ),
 ];
 
@@ -185,19 +194,20 @@ mod tests {
     fn top_level_help_is_grouped() {
         let help = command_with_grouped_help().term_width(110).render_help();
         insta::assert_snapshot!(help.to_string(), @"
-        smartup patches the hosts of a k3s cluster, one node at a time. If an update breaks a node, smartup rolls the
-        node back, bans the bad version, and installs the rest
+        smartup patches the hosts of a Kubernetes cluster, one node at a time. If an update breaks a node, smartup
+        rolls the node back, bans the bad version, and installs the rest
 
         Usage: smartup [OPTIONS] <COMMAND>
 
-        Updates:
+        Updates (any cluster):
           updates         Manage the automatic patching of the nodes
           enable-updates  Install the operator, which keeps the nodes patched
           disable         Uninstall the operator and stop patching the nodes
+          reboot          Drain and reboot nodes safely (requires the operator)
           ui              Open the status page in a browser (requires the operator)
           operator        Generate the manifest, the Helm chart or the image of the operator
 
-        Cluster:
+        Cluster (k3s):
           apply           Create or update a cluster from a cluster config
           plan            Show the changes that `smartup apply` would make
           adopt           Take over a cluster created by the k3s install script, k3sup or k3s-ansible
@@ -207,21 +217,20 @@ mod tests {
           kubeconfig      Print the admin kubeconfig, or merge it into your kubeconfig
           token           Create join tokens, and rotate the server and agent tokens
           certificates    Manage the k3s certificates
+          drill           Test failover on a live cluster and measure the API downtime
           reset           Uninstall k3s and revert smartup's changes to the hosts
 
-        Nodes:
+        Nodes (k3s):
           join            Join this host to a cluster as a server, agent node or witness
-          reboot          Drain and reboot nodes safely (requires the operator)
           run             Run a command on all hosts, in parallel or as a rolling operation
           remove          Remove a running or dead node from the cluster
 
-        Backup:
+        Backup (k3s):
           snapshot        Save and restore etcd snapshots
 
         Diagnostics:
           status          Show the status of the cluster and its hosts
           doctor          Diagnose problems with the hosts and the cluster
-          drill           Test failover on a live cluster and measure the API downtime
           support         Create a support bundle with secrets redacted
 
         Other:

@@ -53,18 +53,19 @@ pub use usage_tip::parse_command_line;
 /// The help heading of the flags that every command accepts.
 const GLOBAL_OPTIONS: &str = "Global options";
 
-/// smartup patches the hosts of a k3s cluster, one node at a time. If an update breaks a node,
+/// smartup patches the hosts of a Kubernetes cluster, one node at a time. If an update breaks a node,
 /// smartup rolls the node back, bans the bad version, and installs the rest.
 ///
-/// To see what would block an update, run `smartup updates plan`. To patch one node first, run
-/// `smartup enable-updates --pilot NODE`. Both commands accept a kubeconfig.
+/// Patching works on kubeadm, kubespray, RKE2 and k3s. To see what would block an update, run
+/// `smartup updates plan`. To patch one node first, run `smartup enable-updates --pilot NODE`. Both
+/// commands accept a kubeconfig, or SSH access to a control plane node with --server.
 ///
-/// smartup can also build a highly available cluster. Run `smartup init` on the first server, or
-/// write a config with `smartup config example`, and then run `smartup apply`.
+/// smartup can also build, upgrade and back up a highly available k3s cluster. Run `smartup init` on
+/// the first server, or write a config with `smartup config example`, and then run `smartup apply`.
 ///
 /// Commands for hosts connect over SSH to the hosts in a cluster config, a YAML file that describes
 /// the cluster. smartup takes the path of the config from -f or `$SMARTUP_CONFIG`, and otherwise
-/// reads ./cluster.yaml. On a k3s node without a config, smartup acts on the local host.
+/// reads ./cluster.yaml. On a node without a config, smartup acts on the local host.
 #[derive(Debug, Parser)]
 #[command(
     name = "smartup",

@@ -73,12 +73,12 @@ Examples:
     },
     /// Save the container image of the operator to a tar archive
     ///
-    /// The image contains only the smartup binary. k3s, `ctr images import` and `docker load` can
-    /// import the archive.
+    /// The image contains only the smartup binary. k3s, `ctr images import`, `podman load` and
+    /// `docker load` can import the archive.
     ///
     /// You need the archive only to publish the image in your own registry, or to import the image
-    /// manually. `smartup apply`, `smartup init` and `smartup join` already install the image on each
-    /// host.
+    /// manually. `smartup enable-updates --server HOST`, `smartup apply`, `smartup init` and
+    /// `smartup join` already install the image on each host.
     #[command(after_help = "\
 Examples:
   # Save the image to a file

@@ -16,8 +16,9 @@ use crate::output;
 ///
 /// The smartup operator, which `smartup enable-updates` installs, reboots one node at a time. To
 /// reboot several nodes at once, raise `maxUnavailable` in the UpdateManager resource. For each
-/// node, the operator checks the etcd quorum, moves the API traffic to the other servers, drains
-/// the node, and reboots the host. The node is uncordoned after the health checks pass.
+/// node, the operator checks the etcd quorum, drains the node, and reboots the host. If smartup has
+/// set up the cluster, the API traffic first moves to the other servers. The node is uncordoned after
+/// the health checks pass.
 ///
 /// The reboots do not wait for a maintenance window. If a node fails, the operator skips the
 /// remaining nodes.

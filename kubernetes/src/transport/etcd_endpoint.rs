@@ -149,7 +149,7 @@ impl From<EtcdError> for system::Error {
                  with `smartup status` and repair them",
             ),
             EtcdError::Unreachable { .. } => Some(
-                "check that k3s is running on that server and that the firewall allows 2379/tcp",
+                "check that etcd is running on that server and that the firewall allows 2379/tcp",
             ),
             _ => None,
         };

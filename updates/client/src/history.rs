@@ -166,7 +166,7 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
         .filter_map(|past| past.record.run())
         .any(|run| run.changes_omitted)
     {
-        let note = "Some versions are omitted. To read them from the hosts, pass `-f FILE`.";
+        let note = "Some versions are omitted. To read them from the hosts, pass `--local` on a host, or `-f FILE`.";
         sections.push(note.to_owned());
     }
     sections.join("\n\n")
@@ -230,7 +230,7 @@ mod tests {
         TIME          NODE   FROM   TO         OUTCOME
         11-21 01:02   h1     5.1    bash=5.2   Installed
 
-        Some versions are omitted. To read them from the hosts, pass `-f FILE`.
+        Some versions are omitted. To read them from the hosts, pass `--local` on a host, or `-f FILE`.
         ");
         let none = |only: &[&str]| {
             format_history(

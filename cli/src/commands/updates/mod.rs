@@ -28,8 +28,8 @@ use super::args::DryRunArgs;
 /// The smartup operator installs package updates and reboots the nodes. The update settings are
 /// stored in a custom resource, the UpdateManager, which you can also edit with kubectl.
 ///
-/// To get started, run `smartup enable-updates`. The subcommands need only the Kubernetes API and
-/// accept a kubeconfig. With a cluster config, NODE can also be the name of a host in the config.
+/// To get started, run `smartup enable-updates`. The subcommands need only the Kubernetes API, and
+/// accept a kubeconfig or --server. With a cluster config, NODE can also be the name of a host in the config.
 #[derive(Debug, Args)]
 pub struct UpdatesCommand {
     #[command(subcommand)]
@@ -162,8 +162,9 @@ Examples:
     /// Report the missing security fixes, or whether the nodes are affected by a CVE
     ///
     /// Shows one row for each source package, with its CVEs, its severity and the date of the fix.
-    /// Also reports a newer k3s patch release, and the end of support for the distribution or for
-    /// Kubernetes. JSON, YAML and CSV add the versions and the installed fixes.
+    /// Also reports the end of support for the Linux distribution. On k3s, also reports a newer patch
+    /// release and the end of support for Kubernetes. JSON, YAML and CSV add the versions and the
+    /// installed fixes.
     ///
     /// With --host, --local or a cluster config, the command works without the operator and without
     /// a cluster. Each host then refreshes its package lists. The command installs nothing.

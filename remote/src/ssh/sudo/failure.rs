@@ -60,7 +60,7 @@ impl SudoFailure {
     /// the name of the host.
     pub(in crate::ssh) fn into_error(self, user: &str) -> Error {
         let rule = format!("`{user} ALL=(ALL) NOPASSWD: ALL`");
-        let as_root = "log in as root with `ssh: {user: root}` in cluster.yaml";
+        let as_root = "log in as root, with `root@HOST` or `ssh: {user: root}`";
         let (description, hint) = match self {
             Self::PasswordRequired => (
                 format!("sudo requires a password for user {user}"),

@@ -86,7 +86,7 @@ pub struct UpdateManagerSpec {
     /// Desired k3s version: `patch` (the latest patch release of the running minor version), a
     /// release channel (`stable`, `latest`, `v1.37`), or a release, e.g. `v1.37.3+k3s1`. The
     /// operator upgrades k3s like a package, starting with the servers. If unset, the operator does
-    /// not change the k3s version.
+    /// not change the k3s version. Has no effect on other distributions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "K3sTarget")]
     pub k3s_version: Option<K3sTarget>,

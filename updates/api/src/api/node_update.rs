@@ -406,11 +406,11 @@ pub struct NodeUpdateStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub reboot_inhibitor: Option<String>,
-    /// True if the host holds the virtual IP (VIP) of the Kubernetes API.
+    /// True if the host holds the virtual IP (VIP) that smartup manages for the Kubernetes API.
     #[serde(default)]
     pub has_vip: bool,
     /// URL of the load balancer or DNS name of the Kubernetes API. Set only on the servers of a
-    /// cluster that uses `endpoint` instead of a VIP.
+    /// cluster that smartup has set up with `endpoint` instead of a VIP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_endpoint: Option<String>,
     /// Earliest expiry time of the certificates that k3s requires on the host. Unset if the host

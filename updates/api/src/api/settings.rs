@@ -189,12 +189,12 @@ impl PackageSelection {
 choice! {
     /// Check that a host can boot without a person at its console.
     BootCheck, "boot check", "Check that a host can boot." {
-        /// The required devices in `/etc/fstab` exist, and the boot mounts the data of k3s.
+        /// The required devices in `/etc/fstab` exist, and the boot mounts the data of Kubernetes.
         #[default]
         Fstab = "fstab",
         /// No required volume in `/etc/crypttab` needs a passphrase.
         Crypttab = "crypttab",
-        /// The new kernel has the modules that k3s uses with the running kernel.
+        /// The new kernel has the modules that Kubernetes uses with the running kernel.
         Modules = "modules",
         /// The new kernel has the DKMS modules of the running kernel.
         Dkms = "dkms",
@@ -252,8 +252,8 @@ pub struct HostRules {
     #[schemars(with = "HostCommand")]
     pub post_update_command: Option<HostCommand>,
     /// Additional systemd services, e.g. `postgresql.service`, that must be running after an update
-    /// if they were running before it. The services for k3s, the container runtime, the VIP, the
-    /// node daemon, SSH, the firewall and time synchronization are always checked.
+    /// if they were running before it. The services for Kubernetes, the container runtime, the API
+    /// address, the node daemon, SSH, the firewall and time synchronization are always checked.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub critical_services: Vec<ServiceName>,
@@ -368,7 +368,7 @@ pub struct PhaseTimeouts {
     /// Timeout for draining the node, excluding `drain.drainDelay` and `drain.rebootDelay`.
     /// Defaults to `30m`.
     pub drain: WindowDuration,
-    /// Timeout for moving the VIP to another server. The same timeout applies again to the
+    /// Timeout for moving a VIP that smartup manages to another server. The same timeout applies again to the
     /// pre-drain hooks, `host.preDrainCommand` and `hooks.preDrainJob`. Defaults to `5m`.
     pub pre_drain: WindowDuration,
     /// Maximum time that an installation may run without progress. An installation that exceeds
