@@ -16,6 +16,7 @@ mod identity;
 mod inheritance;
 mod invariants;
 mod operator;
+mod other_distribution;
 mod package_model;
 mod remedies;
 mod removal;
