@@ -1,0 +1,24 @@
+# Counts the failed requests to the application of web.yaml.
+#
+# Each request goes to all nodes at once, and fails if no node responds. A load balancer would likewise avoid the node that reboots.
+
+start_requests() {
+  local node urls=()
+  for node in "${NODES[@]}"; do urls+=(-o /dev/null "http://$(address "$node"):30080/"); done
+  local request=(curl --silent --no-progress-meter --parallel --parallel-immediate --max-time 2 --write-out ' %{http_code}' "${urls[@]}")
+
+  wait_for 120 'the application responds' responds "${request[@]}"
+  touch "$WORK/measuring"
+  lab shell -- env -i --chdir "$WORK" "${WORKSTATION_ENV[@]}" \
+    bash -c 'while [ -e measuring ]; do printf "%(%T)T"; "$@"; echo; sleep 0.2; done' bash "${request[@]}" > "$WORK/requests" &
+  CLIENT=$!
+}
+
+responds() { [[ $(workstation "$@") == *200* ]]; }
+
+expect_no_failed_request() {
+  rm "$WORK/measuring"
+  wait "$CLIENT"
+  expect "none of $(wc -l < "$WORK/requests") requests has failed" \
+    awk '!/ 200/ { print; failed++ } END { print failed + 0, "failed"; exit failed || NR == 0 }' "$WORK/requests"
+}
