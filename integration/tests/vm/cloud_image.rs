@@ -13,7 +13,8 @@ use crate::common::{VIP, WAIT_TIMEOUT};
 pub const K3S_VERSION: &str = "v1.36.3+k3s1";
 
 /// Prints the recent logs and SELinux denials.
-pub const DIAGNOSTICS: &str = "journalctl --no-pager -n 100 -u keepalived -u 'k3s*' -u 'smartup*'
+pub const DIAGNOSTICS: &str =
+    "journalctl --no-pager -n 100 -u keepalived -u 'k3s*' -u 'rke2*' -u 'smartup*'
     grep -s 'avc: *denied' /var/log/audit/audit.log | tail -n 50";
 
 /// Boots the cloud image. The VM runs until the lab is dropped.

@@ -1,8 +1,8 @@
 //! Installs the real security fixes that a VM lacks, together with one bad test package. Only that
 //! package may be banned.
 //!
-//! A cloud image is the only node of a released k3s. The lab's VM is an agent node of the k3s
-//! stand-in, because an emulated CPU is too slow for a server.
+//! A cloud image is the only node of a released k3s, or of the RKE2 release in `SMARTUP_VM_RKE2`. The
+//! lab's VM is an agent node of the k3s stand-in, because an emulated CPU is too slow for a server.
 
 use std::process::Command;
 use std::time::Duration;
@@ -27,6 +27,23 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs a shell script on the server of the cluster, and returns the standard output.
 type Server<'a> = &'a dyn Fn(&str) -> Result<String>;
 
+/// The commands on the server that depend on the Kubernetes distribution.
+#[derive(Clone, Copy)]
+struct Commands {
+    kubectl: &'static str,
+    enable_updates: &'static str,
+}
+
+const K3S: Commands = Commands {
+    kubectl: "k3s kubectl",
+    enable_updates: "smartup enable-updates",
+};
+/// Only a connection over SSH imports the operator's image.
+const RKE2: Commands = Commands {
+    kubectl: "/var/lib/rancher/rke2/bin/kubectl",
+    enable_updates: "smartup enable-updates --server root@127.0.0.1 --accept-new-host-keys",
+};
+
 #[test]
 #[ignore = "requires SMARTUP_VM_IMAGE, KVM and internet access"]
 fn a_cloud_image_gets_its_fixes() -> Result<()> {
@@ -34,11 +51,19 @@ fn a_cloud_image_gets_its_fixes() -> Result<()> {
 
     // unattended-upgrades stays configured, but must not install the fixes before smartup does.
     vm.sh("! command -v apt-get || systemctl stop apt-daily.timer apt-daily-upgrade.timer")?;
-    vm.sh(include_str!("prepare-server.sh"))?;
-    prepare_host(&vm)?;
 
-    vm.sh(&format!("smartup init --k3s-version {K3S_VERSION}"))?;
-    patch(&vm, &|script| vm.sh(script))
+    let commands = if let Ok(version) = std::env::var("SMARTUP_VM_RKE2") {
+        prepare_host(&vm)?;
+        let script = include_str!("install-rke2.sh");
+        vm.sh(&format!("version='{version}'\n{script}"))?;
+        RKE2
+    } else {
+        vm.sh(include_str!("prepare-server.sh"))?;
+        prepare_host(&vm)?;
+        vm.sh(&format!("smartup init --k3s-version {K3S_VERSION}"))?;
+        K3S
+    };
+    patch(&vm, &|script| vm.sh(script), commands)
 }
 
 #[test]
@@ -57,7 +82,7 @@ fn the_debian_vm_gets_its_fixes() -> Result<()> {
         "smartup join --role agent --join-token-file -",
         create_join_token(server, "agent")?.as_bytes(),
     )?;
-    patch(&vm, &|script| server.sh(script))
+    patch(&vm, &|script| server.sh(script), K3S)
 }
 
 /// Returns the lab's stopped VM to the last point release of Debian. The kernel stays, because the
@@ -128,10 +153,11 @@ fn install_smartup(vm: &Vm) -> Result<()> {
     .map(drop)
 }
 
-fn patch(vm: &Vm, server: Server<'_>) -> Result<()> {
+fn patch(vm: &Vm, server: Server<'_>, commands: Commands) -> Result<()> {
+    let kubectl = commands.kubectl;
     let run = || {
-        enable_updates(server)?;
-        wait_for_ban_and_fixes(server)?;
+        enable_updates(server, commands)?;
+        wait_for_ban_and_fixes(server, kubectl)?;
         check_host(vm)
     };
     let result = run();
@@ -141,8 +167,8 @@ fn patch(vm: &Vm, server: Server<'_>) -> Result<()> {
     }
     if result.is_err() {
         print(server(&format!(
-            "k3s kubectl -n {NAMESPACE} get nodeupdates -o yaml
-             k3s kubectl get nodes,pods -A -o wide"
+            "{kubectl} -n {NAMESPACE} get nodeupdates -o yaml
+             {kubectl} get nodes,pods -A -o wide"
         )));
         print(vm.sh(cloud_image::DIAGNOSTICS));
     }
@@ -154,11 +180,15 @@ fn print(output: Result<String>) {
 }
 
 /// Enables the updates of all repositories, without delays, windows or a watch.
-fn enable_updates(server: Server<'_>) -> Result<()> {
+fn enable_updates(server: Server<'_>, commands: Commands) -> Result<()> {
+    let (kubectl, enable) = (commands.kubectl, commands.enable_updates);
+
     // The operator would skip a check that already fails before the update.
     until("CoreDNS is ready", TIMEOUT, || {
-        server("k3s kubectl -n kube-system rollout status deployment coredns --timeout=10s")
-            .map(Some)
+        server(&format!(
+            "{kubectl} -n kube-system wait pods -l k8s-app=kube-dns --for=condition=Ready --timeout=10s"
+        ))
+        .map(Some)
     })?;
 
     let delays = json!({ "fast": 0, "slow": 0, "stable": 0 });
@@ -175,14 +205,14 @@ fn enable_updates(server: Server<'_>) -> Result<()> {
     });
     server(&format!(
         "echo '{manager}' > /root/updates.yaml
-         smartup enable-updates --yes --timeout 20m --update-manager /root/updates.yaml"
+         {enable} --yes --timeout 20m --update-manager /root/updates.yaml"
     ))
     .map(drop)
 }
 
 /// Waits until the VM is idle, lacks no fix, and the only withheld version is that of the bad
 /// package. Fails early after another ban, or if the VM stays idle without that result.
-fn wait_for_ban_and_fixes(server: Server<'_>) -> Result<()> {
+fn wait_for_ban_and_fixes(server: Server<'_>, kubectl: &str) -> Result<()> {
     let query = |script: &str| -> Result<Value> { Ok(serde_json::from_str(&server(script)?)?) };
     let node = Vm::NAME;
     let start = now();
@@ -191,7 +221,7 @@ fn wait_for_ban_and_fixes(server: Server<'_>) -> Result<()> {
     until("the bad package is banned", SEARCH_TIMEOUT, || {
         std::thread::sleep(POLL_INTERVAL);
         let update = query(&format!(
-            "k3s kubectl -n {NAMESPACE} --request-timeout=10s get nodeupdate {node} -o json"
+            "{kubectl} -n {NAMESPACE} --request-timeout=10s get nodeupdate {node} -o json"
         ))?;
 
         let phase = text(&update["spec"]["transaction"]["phase"]);
