@@ -8,7 +8,7 @@ export RUST_LIB_BACKTRACE = 0
 # Unit tests connect to their own servers on this machine.
 TEST_NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 
-.PHONY: all help test planner simulation long lint lint-fuzz faults episodes replay core smoke e2e e2e-list e2e-setup vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all help test planner simulation long lint lint-fuzz faults episodes replay core smoke e2e e2e-list e2e-setup kubeadm vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -55,8 +55,9 @@ planner:
 simulation:
 	$(call require_tests,cargo test --profile simulation -p integration-simulation --test updates -- $(FILTER))
 
-## Test: Run the checks that are too slow for CI: the whole update simulation, and the macOS client
+## Test: Run the checks that are too slow for CI: the whole update simulation, the macOS client, and a life cycle on kubeadm (uses sudo)
 long: simulation macos
+	$(MAKE) kubeadm SUITES=life-cycle
 
 ## Check: Check the formatting, the features and the layout, and run ShellCheck and clippy
 lint:
@@ -120,8 +121,15 @@ e2e-setup: root lab
 	integration/scripts/build-earlier-releases
 	integration/scripts/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 
+# SUITES selects among life-cycle, all and quorum.
+## Test: Patch kubeadm clusters in the lab (uses sudo)
+kubeadm: lab
+	integration/scripts/setup kubeadm
+	integration/scripts/prepare-lab debian13
+	for suite in $(or $(SUITES),all quorum); do integration/kubeadm/run $$suite || exit; done
+
 # FILTER=WORD selects the tests whose names contain WORD.
-# SMARTUP_VM_IMAGE=FILE runs the tests for a cloud image instead.
+# SMARTUP_VM_IMAGE=FILE runs the tests for a cloud image instead. With SMARTUP_VM_RKE2=VERSION, the image gets its fixes as a node of RKE2.
 ## Test: Test kernels, boot loaders, power cuts and real fixes in a VM (as root)
 vm: root lab
 	integration/scripts/setup vm

@@ -1,5 +1,6 @@
 # Runs all of `make e2e` and `make vm` every night with the k3s stand-in. The core suite and the e2e tests that support a real k3s also run with a k3s release.
-# The workflow also patches five cloud images, runs new episodes of the simulation, and checks the dependencies for known vulnerabilities.
+# The workflow also patches kubeadm clusters, five cloud images and a release of RKE2, runs new episodes of the simulation,
+# and checks the dependencies for known vulnerabilities.
 name: nightly
 on:
   schedule:
@@ -22,6 +23,8 @@ jobs:
           - faults FILTER=apply
           - faults FILTER=--skip=apply
           - vm
+          - kubeadm SUITES=all
+          - kubeadm SUITES=quorum
           - e2e SHARD=1/4
           - e2e SHARD=2/4
           - e2e SHARD=3/4
@@ -75,6 +78,10 @@ jobs:
           - name: Ubuntu 24.04
             url: https://cloud-images.ubuntu.com/releases/noble/release-20261017/ubuntu-24.04-server-cloudimg-amd64.img
             checksum: sha256:04e8f2461a16a44e78a370284471f29616cdd9baf1893df25807b71f985b6c94
+          - name: RKE2 on Ubuntu 24.04
+            url: https://cloud-images.ubuntu.com/releases/noble/release-20261017/ubuntu-24.04-server-cloudimg-amd64.img
+            checksum: sha256:04e8f2461a16a44e78a370284471f29616cdd9baf1893df25807b71f985b6c94
+            arguments: FILTER=a_cloud_image_gets_its_fixes SMARTUP_VM_RKE2=v1.36.2+rke2r1
           - name: Ubuntu 26.04
             url: https://cloud-images.ubuntu.com/releases/resolute/release-20261016/ubuntu-26.04-server-cloudimg-amd64.img
             checksum: sha256:5645d0318ad21f643ebb1ac4567514620e9893380b07b0201fda163baa5b7eb5
@@ -94,4 +101,4 @@ jobs:
           curl -fsSL --retry 3 -o "$RUNNER_TEMP/cloud-image" "$URL"
           echo "${CHECKSUM#*:}  $RUNNER_TEMP/cloud-image" | "${CHECKSUM%%:*}sum" --check --strict
       - uses: ./.github/actions/make
-        with: {arguments: "vm SMARTUP_VM_IMAGE=${{ runner.temp }}/cloud-image"}
+        with: {arguments: "vm SMARTUP_VM_IMAGE=${{ runner.temp }}/cloud-image ${{ matrix.arguments }}"}
