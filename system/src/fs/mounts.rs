@@ -15,6 +15,9 @@ pub struct Mount {
     pub fs_type: String,
     /// The device or share, or the name that the creator of a virtual file system has chosen.
     pub source: String,
+    /// The directory of the file system that appears at the mount point. A bind mount can have another
+    /// directory than `/`.
+    pub root: String,
     /// True if the mount or its whole file system is read-only.
     pub is_read_only: bool,
 }
@@ -32,6 +35,7 @@ impl Mount {
             point: unescape_mount_field(&info.mount_point.to_string_lossy()),
             fs_type: info.fs_type,
             source: unescape_mount_field(&info.mount_source.unwrap_or_default()),
+            root: unescape_mount_field(&info.root),
             is_read_only: info.mount_options.contains_key("ro")
                 || info.super_options.contains_key("ro"),
         })

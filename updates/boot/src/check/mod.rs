@@ -14,6 +14,9 @@ mod grub_device;
 mod modules;
 mod mounts;
 mod space;
+mod systemctl;
+#[cfg(test)]
+mod test_tools;
 #[cfg(test)]
 mod tests;
 

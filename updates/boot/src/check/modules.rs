@@ -4,9 +4,9 @@ use system::{Machine, Result, is_built_in};
 
 use super::BootProblem;
 
-/// The modules that containerd, flannel and kube-proxy can use. Other loaded modules do not count,
-/// because a new kernel may rename or merge them.
-const K3S_MODULES: [&str; 10] = [
+/// The modules that the container runtime, kube-proxy, flannel, Calico and Cilium can use. Other loaded
+/// modules do not count, because a new kernel may rename or merge them.
+const NODE_MODULES: [&str; 17] = [
     "overlay",
     "br_netfilter",
     "veth",
@@ -17,10 +17,17 @@ const K3S_MODULES: [&str; 10] = [
     "nft_compat",
     "xt_comment",
     "xt_conntrack",
+    "ip_set",
+    "xt_set",
+    "ip_vs",
+    "ipip",
+    "geneve",
+    "cls_bpf",
+    "sch_ingress",
 ];
 
-/// Returns a finding if the installed kernel `release` lacks a module for k3s that is loaded or
-/// built into the running kernel. Does not apply to a kernel without `modules.builtin`, which can
+/// Returns a finding if the installed kernel `release` lacks a module for Kubernetes that is loaded
+/// or built into the running kernel. Does not apply to a kernel without `modules.builtin`, which can
 /// have any module built in.
 pub fn missing_modules(machine: &Machine, release: &str) -> Result<Vec<BootProblem>> {
     let read = |index: &str| {
@@ -35,7 +42,7 @@ pub fn missing_modules(machine: &Machine, release: &str) -> Result<Vec<BootProbl
     let loadable = read("modules.dep")?.unwrap_or_default();
 
     let mut missing = Vec::new();
-    for module in K3S_MODULES {
+    for module in NODE_MODULES {
         let is_available = built_in
             .lines()
             .chain(loadable.lines())

@@ -1,31 +1,17 @@
 //! Finds mounts with data that the next boot would not restore.
-//!
-//! The queries use `systemctl`, which converts a path to a unit name, and works without D-Bus.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use system::{Context as _, Error, FileSystem, Machine, Mount, Result, if_found};
+use system::{Context as _, FileSystem, Machine, Mount, Result, if_found};
 
 use super::BootProblem;
 use super::fstab::FstabEntry;
+use super::systemctl::{QUERY_TIMEOUT, active_since, is_started_by_boot, show};
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The targets that every boot of a k3s host starts.
-const BOOT_TARGETS: [&str; 4] = [
-    "local-fs.target",
-    "sysinit.target",
-    "multi-user.target",
-    DEFAULT_TARGET,
-];
-/// The alias of the target that the boot starts, for example of `graphical.target`.
-const DEFAULT_TARGET: &str = "default.target";
 /// The file systems in which the kernel mounts a nested export on the first access.
 const SHARE_TYPES: [&str; 4] = ["nfs", "nfs4", "cifs", "smb3"];
-/// The properties of a unit that list the units that start it (org.freedesktop.systemd1(5)).
-const STARTED_BY: &str = "WantedBy,RequiredBy,BoundBy,TriggeredBy";
 /// The directories whose unit files do not survive a reboot. Generators run again at boot.
 const VOLATILE_UNIT_DIRECTORIES: [&str; 2] = ["/run/systemd/transient", "/run/systemd/system"];
 /// The source of the mount that represents an automount unit.
@@ -41,7 +27,8 @@ pub async fn temporary_mounts(
         return Ok(Vec::new());
     }
     let mut mounts = machine.fs.mounts()?;
-    mounts.retain(|mount| mount.point != "/");
+    let table = mounts.clone();
+    mounts.retain(|mount| mount.point != "/" && !is_bound_to_itself(mount, &table));
     if mounts.is_empty() {
         return Ok(Vec::new());
     }
@@ -91,7 +78,7 @@ struct Layout {
     fstab: Vec<FstabEntry>,
     /// The mount points of the entries whose device does not exist.
     without_device: Vec<String>,
-    /// The mount points that k3s needs.
+    /// The mount points that Kubernetes needs.
     needed: BTreeSet<String>,
 }
 
@@ -190,6 +177,18 @@ impl Layout {
     }
 }
 
+/// Returns true if `mount` shows the directory that it covers, and thus has no data of its own. CRI-O
+/// and Docker create such mounts at each start, to change the propagation of the mounts below.
+fn is_bound_to_itself(mount: &Mount, table: &[Mount]) -> bool {
+    let above = (table.iter())
+        .filter_map(|other| Some((other, path_below(&mount.point, &other.point)?)))
+        .max_by_key(|(other, _)| other.point.len());
+
+    above.is_some_and(|(other, path)| {
+        other.source == mount.source && Path::new(&other.root).join(path) == Path::new(&mount.root)
+    })
+}
+
 fn is_bind(entry: &FstabEntry) -> bool {
     entry.has_option("bind") || entry.has_option("rbind")
 }
@@ -243,7 +242,7 @@ fn mount_points_above(
     Ok(points)
 }
 
-/// Returns true if `mount` is below `directory`, and belongs to neither containerd nor the kubelet.
+/// Returns true if `mount` is below `directory`, and belongs to neither a pod nor a container.
 fn has_data_below(mount: &Mount, directory: &Path) -> bool {
     let relative = Path::new(&mount.point).strip_prefix(directory);
     let Some(parents) = relative.ok().and_then(Path::parent) else {
@@ -254,7 +253,11 @@ fn has_data_below(mount: &Mount, directory: &Path) -> bool {
         let name = name.to_string_lossy();
         matches!(&*name, "pods" | "plugins" | "tmpmounts") || name.starts_with("io.containerd.")
     });
-    !is_for_pod && !matches!(mount.fs_type.as_str(), "overlay" | "nsfs" | "tmpfs")
+    let is_virtual = matches!(
+        mount.fs_type.as_str(),
+        "fuse.fuse-overlayfs" | "nsfs" | "overlay" | "tmpfs"
+    );
+    !is_for_pod && !is_virtual
 }
 
 /// Returns true if ZFS or automount(8) manages the mount. systemd has no configuration for either.
@@ -285,25 +288,7 @@ async fn has_boot_unit(machine: &Machine, point: &str, lacks_device: bool) -> Re
         return Ok(false);
     }
 
-    let default_target = show(machine, "Id", &[DEFAULT_TARGET]).await?;
-    let mut seen = BTreeSet::new();
-    let mut units = vec![point.to_owned()];
-    while !units.is_empty() {
-        let names: Vec<&str> = units.iter().map(String::as_str).collect();
-        let listed = show(machine, STARTED_BY, &names).await?;
-        // systemctl quotes a name that contains an escape.
-        units = shlex::split(&listed)
-            .ok_or_else(|| Error::failed(format!("cannot parse the list of units {listed:?}")))?;
-
-        if units
-            .iter()
-            .any(|unit| *unit == default_target || BOOT_TARGETS.contains(&unit.as_str()))
-        {
-            return Ok(true);
-        }
-        units.retain(|unit| seen.insert(unit.clone()));
-    }
-    Ok(false)
+    is_started_by_boot(machine, point).await
 }
 
 /// Returns true if the host is a container that already had the mount during its early boot. The
@@ -317,30 +302,6 @@ async fn is_from_container_manager(machine: &Machine, point: &str) -> Result<boo
     }
 
     Ok(active_since(machine, point).await? <= active_since(machine, "sysinit.target").await?)
-}
-
-/// Returns the time of the monotonic clock, in microseconds, at which a unit became active.
-async fn active_since(machine: &Machine, unit: &str) -> Result<u64> {
-    show(machine, "ActiveEnterTimestampMonotonic", &[unit])
-        .await?
-        .parse::<u64>()
-        .context(format!("cannot read the start time of {unit}"))
-}
-
-/// Returns the values of the comma-separated `properties`. A path in `units` names a mount unit.
-async fn show(machine: &Machine, properties: &str, units: &[&str]) -> Result<String> {
-    let mut args = vec!["show", "--value", "--property", properties, "--"];
-    args.extend_from_slice(units);
-
-    let output = machine.run("systemctl", &args, QUERY_TIMEOUT).await?;
-    if !output.success() {
-        return Err(Error::failed(format!(
-            "cannot query systemd for {}: {}",
-            units.join(", "),
-            output.last_lines(1)
-        )));
-    }
-    Ok(output.stdout.trim().to_owned())
 }
 
 #[cfg(test)]

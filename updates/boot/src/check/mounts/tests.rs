@@ -1,10 +1,7 @@
-use std::ffi::OsStr;
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use system::{CommandOutput, Commands};
-
 use super::*;
+use crate::check::test_tools::{Property, Tools};
 
 const DATA: &str = "/var/lib/rancher/k3s";
 const DISK: &str = "/mnt/disk ext4 /dev/vdb";
@@ -14,43 +11,8 @@ const UNIT_FILE: Property = (
     "/etc/systemd/system/mnt-disk.mount",
 );
 
-/// A unit, the name of a property, and the value.
-type Property = (&'static str, &'static str, &'static str);
-
-/// The tools of systemd. The property `Container` of any unit makes the host a container, and the
-/// property `Error` makes every command fail.
-struct Tools(Vec<Property>);
-
-#[async_trait]
-impl Commands for Tools {
-    async fn run(&self, binary: &str, args: &[&OsStr], _: Duration) -> Result<CommandOutput> {
-        let args: Vec<&str> = args.iter().map(|arg| arg.to_str().unwrap()).collect();
-        let has = |name: &str| self.0.iter().any(|property| property.1 == name);
-
-        let mut values = Vec::new();
-        if let ["show", "--value", "--property", names, "--", units @ ..] = &args[..] {
-            for (unit, name, value) in &self.0 {
-                if units.contains(unit) && names.split(',').any(|asked| asked == *name) {
-                    values.push(*value);
-                }
-            }
-        }
-
-        let fails = has("Error") || (binary == "systemd-detect-virt" && !has("Container"));
-        Ok(CommandOutput {
-            code: Some(i32::from(fails)),
-            stdout: values.join("\n"),
-            stderr: String::new(),
-        })
-    }
-
-    fn which(&self, _: &OsStr) -> Option<PathBuf> {
-        None
-    }
-}
-
 /// Returns the number of findings for a data directory that links to `/mnt/disk/k3s`. Each of
-/// `mounts` is a mount point, a type and a source.
+/// `mounts` is a mount point, a type and a source. A bind mount starts with `DIRECTORY=`.
 async fn count(mounts: &[&str], fstab: &str, properties: &[Property]) -> Result<usize> {
     let root = tempfile::tempdir().unwrap();
     let machine = Machine::at(root.path()).with_commands(Arc::new(Tools(properties.to_vec())));
@@ -73,7 +35,8 @@ async fn count(mounts: &[&str], fstab: &str, properties: &[Property]) -> Result<
     let mut table = vec!["1 0 8:1 / / rw - ext4 /dev/vda rw".to_owned()];
     for mount in mounts {
         let (point, file_system) = mount.split_once(' ').unwrap();
-        table.push(format!("2 1 8:2 / {point} rw - {file_system} rw"));
+        let (directory, point) = point.split_once('=').unwrap_or(("/", point));
+        table.push(format!("2 1 8:2 {directory} {point} rw - {file_system} rw"));
     }
     files
         .write("/proc/self/mountinfo", table.join("\n"))
@@ -108,6 +71,27 @@ async fn only_a_manual_mount_with_data_is_a_finding() {
 
     let automounted = ["/mnt autofs /etc/auto.mnt", DISK];
     assert_eq!(count(&automounted, "", &[]).await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn a_directory_that_is_bound_to_itself_needs_no_entry() {
+    let entry = "/dev/vdb /mnt/disk ext4";
+    for (mounts, expected) in [
+        (vec!["/mnt/disk/k3s=/mnt/disk/k3s ext4 /dev/vda"], 0),
+        (
+            vec![DISK, "/k3s/overlay=/mnt/disk/k3s/overlay ext4 /dev/vdb"],
+            0,
+        ),
+        (vec![DISK, "/other=/mnt/disk/k3s/overlay ext4 /dev/vdb"], 1),
+        (
+            vec![DISK, "/k3s/overlay=/mnt/disk/k3s/overlay ext4 /dev/vdc"],
+            1,
+        ),
+        (vec![DISK, "/mnt/disk/k3s=/mnt/disk/k3s ext4 /dev/vda"], 1),
+    ] {
+        let found = count(&mounts, entry, &[]).await;
+        assert_eq!(found.unwrap(), expected, "{mounts:?}");
+    }
 }
 
 #[tokio::test]
