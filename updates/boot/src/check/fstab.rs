@@ -16,7 +16,7 @@ pub(super) struct FstabEntry {
     pub(super) source: String,
     /// The mount point, with its escapes decoded.
     pub(super) target: String,
-    is_swap: bool,
+    pub(super) is_swap: bool,
     pub(super) options: String,
 }
 

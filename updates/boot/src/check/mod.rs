@@ -1,11 +1,12 @@
-//! Checks that a host can boot without a person at its console. A fallback kernel does not help
-//! against these problems, because most of them affect every kernel.
+//! Checks that a host can boot and start Kubernetes without a person at its console. A fallback
+//! kernel does not help against these problems, because most of them affect every kernel.
 //!
 //! Each check returns its findings, and fails if the host cannot be examined. No check changes the
 //! host.
 
 mod crypttab;
 mod device;
+mod disabled_units;
 mod dkms;
 mod fstab;
 #[cfg(fuzzing)]
@@ -14,6 +15,7 @@ mod grub_device;
 mod modules;
 mod mounts;
 mod space;
+mod swap;
 mod systemctl;
 #[cfg(test)]
 mod test_tools;
@@ -21,12 +23,14 @@ mod test_tools;
 mod tests;
 
 pub use crypttab::locked_volumes;
+pub use disabled_units::disabled_units;
 pub use dkms::{missing_dkms_modules, missing_headers};
 pub use fstab::{boot_mount_points, missing_devices};
 pub use grub_device::missing_grub_devices;
 pub use modules::missing_modules;
 pub use mounts::temporary_mounts;
 pub use space::{BootFiles, missing_space};
+pub use swap::{swap_at_boot, swap_settings};
 
 /// A problem that can prevent a host from booting.
 #[derive(Debug, Clone, PartialEq, Eq)]
