@@ -13,9 +13,11 @@ use system::Machine;
 use updates_api::HostCommand;
 use updates_api::api::{
     FailureCause, FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase,
-    RebootNeed, RollbackForecast, RollbackTarget, WithheldKernels,
+    RebootNeed, RollbackForecast, RollbackTarget, Tristate, WithheldKernels,
 };
-use updates_api::{BootId, FoundUpdate, K3sUpdate, PackageId, PatchName, TransactionId};
+use updates_api::{
+    BootId, FoundUpdate, K3sUpdate, PackageId, PatchName, ServiceName, TransactionId,
+};
 
 /// A systemd unit on the host that runs tasks of the update agent. Each unit runs one task at a
 /// time.
@@ -362,6 +364,45 @@ impl CheckResult {
             recovery: None,
             reboot: RebootNeed::default(),
         }
+    }
+}
+
+/// The reasons why a host must not reboot.
+#[derive(Debug, Default)]
+pub(super) struct RebootBlockers {
+    /// The reason why the host might not boot.
+    pub host: Option<String>,
+    /// The reason why Kubernetes would not start after the boot.
+    pub kubernetes: Option<String>,
+}
+
+impl RebootBlockers {
+    /// Returns all reasons as a text for the API, or `None` if a reboot is safe.
+    pub(super) fn message(self) -> Option<String> {
+        let reasons: Vec<_> = self.host.into_iter().chain(self.kubernetes).collect();
+        (!reasons.is_empty()).then(|| shorten_text(&reasons.join("; ")))
+    }
+}
+
+/// Converts the host's reboot status, outdated services and reboot blocker to the API type.
+pub(super) fn reboot_need(
+    reboot: updates_packages::RebootStatus,
+    outdated_services: Vec<ServiceName>,
+    blockers: RebootBlockers,
+    kernel: Option<String>,
+) -> RebootNeed {
+    let (needed, message) = match reboot {
+        updates_packages::RebootStatus::Yes(reason) => (Tristate::Yes, Some(reason)),
+        updates_packages::RebootStatus::No => (Tristate::No, None),
+        updates_packages::RebootStatus::Unknown(reason) => (Tristate::Unknown, Some(reason)),
+    };
+    RebootNeed {
+        needed,
+        message: message.map(|reason| shorten_text(&reason)),
+        kernel,
+        outdated_services,
+        allows_rollback: blockers.host.is_none() && blockers.kubernetes.is_some(),
+        blocked_by: blockers.message(),
     }
 }
 

@@ -3,6 +3,7 @@
 pub(super) mod audit;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::SystemTime;
 
 use jiff::{SignedDuration, Timestamp};
@@ -20,7 +21,7 @@ use updates_packages::{
     packaged_paths,
 };
 
-use super::node_runtime::K3sHost;
+use super::node_runtime::{K3sHost, NodeRuntime, next_boot};
 use super::outdated_services::{loaded_files, replaced_files};
 use super::state_dir::StateDir;
 use super::task::shorten_text;
@@ -54,8 +55,9 @@ pub(super) struct HostFingerprint {
 }
 
 impl HostFingerprint {
-    pub(super) fn of_host(host: &Machine, rules: &HostRules) -> Self {
+    pub(super) fn of_host(host: &Machine, rules: &HostRules, runtime: &NodeRuntime) -> Self {
         let custom_sentinel = rules.sentinel_file.as_ref().map(HostPath::as_str);
+        let of_kubernetes = next_boot::settings(host, runtime);
         Self {
             packages: database_paths()
                 .chain([LIVE_PATCHES])
@@ -66,13 +68,14 @@ impl HostFingerprint {
                 .chain(BOOT_PATHS)
                 .chain(custom_sentinel)
                 .map(|path| modified_at(host, path))
+                .chain(of_kubernetes.iter().map(|path| modified_at(host, path)))
                 .collect(),
         }
     }
 }
 
 /// Returns the modification time of a file, or `None` if the file does not exist.
-fn modified_at(host: &Machine, path: &str) -> Option<SystemTime> {
+fn modified_at(host: &Machine, path: impl AsRef<Path>) -> Option<SystemTime> {
     host.fs.metadata(path).and_then(|m| m.modified()).ok()
 }
 

@@ -56,6 +56,7 @@ pub use manager::{CacheDirectory, DownloadRetry, PackageManager};
 pub use prepare::failure_cause::failure_cause;
 pub use ready_kernel::ReadyKernel;
 pub use reboot::blocker::reboot_blocker;
+pub use reboot::boot_checks::describe_boot_check;
 pub use reboot::kernel::{intended_kernel, withheld_releases};
 pub use reboot::loaded_files::request_reboot_after_recovery;
 pub use reboot::not_running::{ReplacedFiles, packaged_paths, updates_not_running};

@@ -201,7 +201,7 @@ impl NodeAgent {
         }
 
         let installed = listing_outdated_at(update);
-        let fingerprint = HostFingerprint::of_host(host, &spec.host);
+        let fingerprint = HostFingerprint::of_host(host, &spec.host, &reading.facts.runtime);
         let phase = spec.transaction.as_ref().map(UpdateTransaction::phase);
         let request = CheckRequest {
             phase,

@@ -1,26 +1,21 @@
 //! Builds the description of a node from the running system, the settings and the stored description.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use system::{Machine, Result};
+use updates_api::names::NODE_SETTINGS_FILE;
 
+use super::container_runtime::{self, is_container_runtime};
 use super::k3s_node::{self, K3sHost, reconnect};
 use super::kubelet::KubeletProcess;
 use super::process::{Process, flag};
 use super::settings::NodeSettings;
 use super::value::{Datastore, Kubelet, NodeRuntime};
-use super::{datastore, listeners};
+use super::{certificates, datastore, listeners};
 use crate::state_dir::StateDir;
 
 const STATE_FILE: &str = "node-runtime.json";
 const DEFAULT_KUBELET_DIRECTORY: &str = "/var/lib/kubelet";
-/// The processes of container runtimes, with their default data directories.
-const CONTAINER_RUNTIMES: [(&str, &str); 4] = [
-    ("containerd", "/var/lib/containerd"),
-    ("crio", "/var/lib/containers"),
-    ("dockerd", "/var/lib/docker"),
-    ("cri-dockerd", "/var/lib/cri-dockerd"),
-];
 /// The processes that are part of a node if they run as host services, whatever their ports are.
 const NODE_SERVICES: [&str; 8] = [
     "etcd",
@@ -87,13 +82,19 @@ async fn discover(
         .collect();
     let running = KubeletProcess::find(host, &services).await?;
 
+    let last = stored;
     // The files of a node that has been reset are gone.
     let stored = stored.filter(|stored| {
         let kubeconfig = stored.kubelet.as_ref().map(|kubelet| &kubelet.kubeconfig);
         stored.has_upgrade_tool() && kubeconfig.is_some_and(|path| !is_gone(host, path))
     });
-    if (running.is_some() || stored.is_none())
-        && let Some(k3s) = k3s_node::describe(host).await?
+    // A host can keep the files of an earlier k3s.
+    let may_be_k3s = match &running {
+        Some(kubelet) => kubelet.supervisor.is_some(),
+        None => stored.is_none(),
+    };
+    if may_be_k3s
+        && let Some(k3s) = k3s_node::describe(host, last).await?
         && (running.as_ref().and_then(|kubelet| kubelet.unit.as_ref()))
             .is_none_or(|unit| k3s.own_units.contains(unit))
     {
@@ -104,34 +105,37 @@ async fn discover(
     let kubelet = match (running, stored_kubelet) {
         (None, Some(stored)) => Ok(Kubelet {
             unit: settings.kubelet_unit.clone().unwrap_or(stored.unit),
-            kubeconfig: (settings.kubelet_kubeconfig.clone()).unwrap_or(stored.kubeconfig),
+            kubeconfig: settings.kubeconfig().unwrap_or(stored.kubeconfig),
             ..stored
         }),
         (running, _) => running.unwrap_or_default().identify(settings),
     };
-    let kubelet = kubelet.and_then(|kubelet| {
-        if is_gone(host, &kubelet.kubeconfig) {
-            let path = kubelet.kubeconfig.display();
-            let file = updates_api::names::NODE_SETTINGS_FILE;
-            return Err(format!(
-                "the kubelet's kubeconfig {path} does not exist; set kubeletKubeconfig in {file} on the host"
-            ));
-        }
-        Ok(kubelet)
-    });
+    let kubelet = match kubelet {
+        Ok(kubelet) => match wrong_fact(host, settings, &kubelet).await? {
+            Some(fact) => Err(fact),
+            None => Ok(kubelet),
+        },
+        Err(fact) => Err(fact),
+    };
 
     // A service that has crashed stays a part of the node.
     let mut runtime = stored.cloned().unwrap_or_default();
     let mut parts: Vec<_> = (services.iter().copied())
-        .filter(|process| NODE_SERVICES.contains(&process.name.as_str()))
+        .filter(|process| {
+            NODE_SERVICES.contains(&process.name.as_str()) || is_container_runtime(process)
+        })
         .collect();
     let mut directories = Vec::new();
-    for (name, directory) in CONTAINER_RUNTIMES {
-        let before = parts.len();
-        parts.extend(services.iter().filter(|process| process.name == name));
-        directories.extend((parts.len() > before).then(|| PathBuf::from(directory)));
-    }
     if let Ok(kubelet) = &kubelet {
+        let used = container_runtime::used_by(host, kubelet, &services).await?;
+        directories.extend(used.directories);
+        if !used.units.is_empty() {
+            runtime.boot_units = used.units;
+        } else if let Some(earlier) = &runtime.kubelet {
+            runtime.boot_units.remove(&earlier.unit);
+        }
+        runtime.boot_units.insert(kubelet.unit.clone());
+
         parts.extend(listeners::of_api_address(
             host,
             &kubelet.kubeconfig,
@@ -149,7 +153,15 @@ async fn discover(
         }
     }
 
-    let found = datastore::find(host, &processes);
+    let found = datastore::find(host, &processes, &runtime.datastore);
+    if kubelet.as_ref().is_ok_and(|kubelet| !kubelet.is_supervised) {
+        let member = found.member.as_ref().map(|options| options.process);
+        (runtime.certificates).extend(certificates::in_use(host, &processes, member));
+    }
+    for files in runtime.certificates.values_mut() {
+        files.retain(|file| !is_gone(host, &file.path));
+    }
+
     directories.extend(found.member.and_then(|options| options.data_dir));
     runtime.data_directories.extend(directories);
     (runtime.data_directories).retain(|path| path.is_absolute() && !is_gone(host, path));
@@ -165,6 +177,29 @@ async fn discover(
     Ok(runtime)
 }
 
+/// Returns the fact about the `kubelet` that the host contradicts, with the remedy.
+async fn wrong_fact(
+    host: &Machine,
+    settings: &NodeSettings,
+    kubelet: &Kubelet,
+) -> Result<Option<String>> {
+    if is_gone(host, &kubelet.kubeconfig) {
+        let path = kubelet.kubeconfig.display();
+        return Ok(Some(format!(
+            "the kubelet's kubeconfig {path} does not exist; set kubeletKubeconfig in \
+             {NODE_SETTINGS_FILE} on the host"
+        )));
+    }
+    let Some(unit) = &settings.kubelet_unit else {
+        return Ok(None);
+    };
+
+    let existing = host.systemd.existing_units(&[unit.as_str()]).await?;
+    Ok(existing.is_empty().then(|| {
+        format!("the unit {unit} does not exist; correct kubeletUnit in {NODE_SETTINGS_FILE} on the host")
+    }))
+}
+
 /// Completes the datastore with the `stored` facts about an etcd member or an API server that is down.
 fn with_stopped_member(host: &Machine, found: Datastore, stored: Datastore) -> Datastore {
     let Datastore::Etcd(stored) = stored else {
@@ -176,9 +211,14 @@ fn with_stopped_member(host: &Machine, found: Datastore, stored: Datastore) -> D
 
     match found {
         Datastore::NotFound => Datastore::Etcd(stored),
+        // An API server can reach the member through a Unix socket.
+        Datastore::Database if stored.local.is_some() => Datastore::Etcd(stored),
         Datastore::Etcd(mut found) => {
             if found.local.as_ref().is_none_or(|own| own.name.is_none()) {
-                found.local = stored.local.or(found.local);
+                // A proxy that is down looks like a member that is down.
+                if stored.local.is_some() || found.endpoints == stored.endpoints {
+                    found.local = stored.local;
+                }
             }
             if found.endpoints.is_empty() && !stored.endpoints.is_empty() {
                 (found.endpoints, found.tls) = (stored.endpoints, stored.tls);

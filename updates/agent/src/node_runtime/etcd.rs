@@ -7,6 +7,7 @@ use kubernetes::{ETCD_HEALTH_TIMEOUT, EtcdClient, EtcdCredentials, MemberId, Mem
 use system::{Context as _, Error, Machine, Result};
 use updates_api::api::{EtcdMember, EtcdReport};
 
+use super::datastore::is_remote;
 use super::k3s_node::{K3sHost, embedded_etcd};
 use super::value::{Datastore, EtcdAccess, EtcdTls, NodeRuntime};
 use crate::state_dir::StateDir;
@@ -135,6 +136,11 @@ async fn query(host: &K3sHost, access: &EtcdAccess) -> Result<Members> {
 
     let name = access.local.as_ref().and_then(|own| own.name.as_deref());
     let mut members = query_with(&client.with_local_url(&first), name).await?;
+    if members.all.len() > 2 && !members.urls.iter().any(|url| is_remote(url)) {
+        return Err(Error::failed(
+            "the members advertise no client URL that another host can reach",
+        ));
+    }
     if access.local.is_none() {
         members.local = None;
     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use config::K3sVersion;
 use kube::Client;
 use kubernetes::EtcdClient;
-use system::{Error, Result};
+use system::{Error, Result, UnitFileState};
+use updates_api::ServiceName;
 
 pub(crate) use k3s::paths::data as data_directory;
 pub(crate) use k3s::{K3sHost, RenewableCertificates, vital_certificates_expiry};
@@ -17,8 +18,11 @@ use super::value::{Datastore, Kubelet, NodeRuntime};
 /// Returns the description of the node, or `None` if the host has no k3s.
 ///
 /// # Errors
-/// Fails if the k3s settings are unreadable or invalid.
-pub(super) async fn describe(host: &K3sHost) -> Result<Option<NodeRuntime>> {
+/// Fails if the data directory is unreadable.
+pub(super) async fn describe(
+    host: &K3sHost,
+    stored: Option<&NodeRuntime>,
+) -> Result<Option<NodeRuntime>> {
     let host = &host.discovered_or_recorded().await;
     let kubeconfig = k3s::paths::kubelet_kubeconfig(host);
     // A script can start k3s, so that smartup finds no installation.
@@ -28,22 +32,45 @@ pub(super) async fn describe(host: &K3sHost) -> Result<Option<NodeRuntime>> {
 
     let units = k3s::paths::known_units(host);
     let unit = host.installation().map(|own| own.unit.clone());
-    let unit = unit.as_deref().unwrap_or("k3s.service");
+    let unit: ServiceName = unit.as_deref().unwrap_or("k3s.service").parse()?;
+    let boot_unit = needs_enabled_unit(host, &unit, stored)
+        .await
+        .then(|| unit.clone());
+    let directories = k3s::paths::persistent_directories(host);
     Ok(Some(NodeRuntime {
         kubelet: Some(Kubelet {
-            unit: unit.parse()?,
+            unit,
             kubeconfig,
             arguments: Vec::new(),
             binaries: [].into(),
             is_supervised: true,
         }),
         own_units: units.iter().filter_map(|unit| unit.parse().ok()).collect(),
-        data_directories: k3s::paths::persistent_directories(host)?
-            .into_iter()
-            .collect(),
+        boot_units: boot_unit.into_iter().collect(),
+        unknown_directories: directories.as_ref().err().map(Error::chain),
+        data_directories: directories.into_iter().flatten().collect(),
         datastore: Datastore::Embedded,
         ..NodeRuntime::default()
     }))
+}
+
+/// Returns false for an adopted k3s whose unit has never been enabled. Something else starts such a k3s.
+async fn needs_enabled_unit(
+    host: &K3sHost,
+    unit: &ServiceName,
+    stored: Option<&NodeRuntime>,
+) -> bool {
+    if stored.is_some_and(|stored| stored.boot_units.contains(unit)) {
+        return true;
+    }
+    match host.installation().map(|own| own.origin) {
+        Some(k3s::Origin::Managed) => true,
+        Some(k3s::Origin::Adopted) => {
+            let state = host.systemd.unit_file_state(unit.as_str()).await;
+            matches!(state, Ok(UnitFileState::Enabled))
+        }
+        None => false,
+    }
 }
 
 /// Returns a client for the member of the embedded etcd, or `None` if the host has no such member.

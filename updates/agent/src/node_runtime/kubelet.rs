@@ -1,6 +1,6 @@
 //! Identifies a kubelet that runs as a process of its own.
 
-use std::path::PathBuf;
+use std::path::Path;
 
 use system::{Machine, Result};
 use updates_api::ServiceName;
@@ -11,7 +11,7 @@ use super::settings::NodeSettings;
 use super::value::Kubelet;
 
 /// The supervisors that run the control plane in static pods, so that smartup can find its members.
-const KNOWN_SUPERVISORS: [&str; 1] = ["rke2"];
+pub(super) const KNOWN_SUPERVISORS: [&str; 1] = ["rke2"];
 
 /// A running kubelet, with the facts that its process shows.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) struct KubeletProcess {
     /// The unit of the first ancestor. A supervisor can move its kubelet to another cgroup.
     pub unit: Option<ServiceName>,
     /// The name of the first ancestor, unless systemd has started the kubelet itself.
-    supervisor: Option<String>,
+    pub supervisor: Option<String>,
     arguments: Vec<String>,
     binaries: Vec<String>,
 }
@@ -55,8 +55,8 @@ impl KubeletProcess {
         let is_known = supervisor.is_none_or(|name| KNOWN_SUPERVISORS.contains(&name));
         let unit = self.unit.filter(|_| is_known);
         let unit = settings.kubelet_unit.clone().or(unit);
-        let kubeconfig = flag(&self.arguments, "kubeconfig").map(PathBuf::from);
-        let kubeconfig = settings.kubelet_kubeconfig.clone().or(kubeconfig);
+        let kubeconfig = flag(&self.arguments, "kubeconfig").map(|path| Path::new("/").join(path));
+        let kubeconfig = settings.kubeconfig().or(kubeconfig);
 
         let (fact, keys) = match (unit, kubeconfig, supervisor) {
             (Some(unit), Some(kubeconfig), _) => {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use kube::config::Kubeconfig;
 use system::{Machine, Result};
 
+use super::kubeconfig::server;
 use super::process::Process;
 
 /// The state of a listening socket in `/proc/net/tcp`.
@@ -21,10 +21,21 @@ pub(super) fn of_api_address<'p>(
     kubeconfig: &Path,
     processes: &[&'p Process],
 ) -> Result<Vec<&'p Process>> {
-    let Some(port) = api_port(host, kubeconfig) else {
-        return Ok(Vec::new());
-    };
+    match server(host, kubeconfig).and_then(|url| url.parse::<http::Uri>().ok()) {
+        Some(url) => on_port(host, url.port_u16().unwrap_or(HTTPS_PORT), processes),
+        None => Ok(Vec::new()),
+    }
+}
 
+/// Returns the `processes` that listen on a TCP port.
+///
+/// # Errors
+/// Fails if the host's sockets cannot be listed.
+pub(super) fn on_port<'p>(
+    host: &Machine,
+    port: u16,
+    processes: &[&'p Process],
+) -> Result<Vec<&'p Process>> {
     let mut sockets = BTreeSet::new();
     for table in ["/proc/1/net/tcp", "/proc/1/net/tcp6"] {
         let table = host.fs.read_text(table)?.unwrap_or_default();
@@ -49,18 +60,6 @@ pub(super) fn of_api_address<'p>(
         })
     };
     Ok(processes.iter().copied().filter(listens).collect())
-}
-
-fn api_port(host: &Machine, kubeconfig: &Path) -> Option<u16> {
-    let config = Kubeconfig::from_yaml(&host.fs.read_to_string(kubeconfig).ok()?).ok()?;
-    let server = config.clusters.first()?.cluster.as_ref()?.server.as_ref()?;
-    Some(
-        server
-            .parse::<http::Uri>()
-            .ok()?
-            .port_u16()
-            .unwrap_or(HTTPS_PORT),
-    )
 }
 
 /// Returns the link target of the socket in a line of `/proc/net/tcp`, if it listens on `port`.

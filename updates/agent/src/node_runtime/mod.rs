@@ -1,12 +1,17 @@
 //! Describes the software that makes this host a node. All other code of the update agent reads that
 //! description, and never asks which Kubernetes distribution runs.
 
+mod certificates;
+mod container_runtime;
 mod datastore;
 mod discovery;
 pub(crate) mod etcd;
 mod k3s_node;
+mod kubeconfig;
 mod kubelet;
+mod kubelet_config;
 mod listeners;
+pub(crate) mod next_boot;
 pub(crate) mod packages;
 mod process;
 mod settings;

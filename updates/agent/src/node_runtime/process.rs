@@ -44,10 +44,13 @@ impl Process {
         Some(words.skip(1).map(str::to_owned).collect())
     }
 
-    pub(super) fn variable(&self, host: &Machine, name: &str) -> Option<String> {
+    /// Returns the environment variable that etcd reads instead of the flag `option`.
+    pub(super) fn etcd_variable(&self, host: &Machine, option: &str) -> Option<String> {
+        let prefix = format!("ETCD_{}=", option.to_uppercase().replace('-', "_"));
         read(host, self.id, "environ")?
             .split('\0')
-            .find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='))
+            .find_map(|entry| entry.strip_prefix(prefix.as_str()))
+            .filter(|value| !value.is_empty())
             .map(str::to_owned)
     }
 

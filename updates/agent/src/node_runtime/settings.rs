@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 use system::{Error, Machine, Result};
-use updates_api::ServiceName;
 use updates_api::names::NODE_SETTINGS_FILE;
+use updates_api::{HostPath, ServiceName, WebUrl};
 
 use super::value::{EtcdAccess, EtcdTls, LocalMember};
 
@@ -19,7 +19,7 @@ const MAX_SIZE: u64 = 64 << 10;
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct NodeSettings {
     pub kubelet_unit: Option<ServiceName>,
-    pub kubelet_kubeconfig: Option<PathBuf>,
+    kubelet_kubeconfig: Option<HostPath>,
     pub etcd: Option<EtcdSettings>,
 }
 
@@ -27,10 +27,10 @@ pub(super) struct NodeSettings {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct EtcdSettings {
     /// The client URL of the member on this host.
-    url: String,
-    ca_file: PathBuf,
-    cert_file: PathBuf,
-    key_file: PathBuf,
+    url: WebUrl,
+    ca_file: HostPath,
+    cert_file: HostPath,
+    key_file: HostPath,
 }
 
 impl NodeSettings {
@@ -52,20 +52,24 @@ impl NodeSettings {
         })?;
         Ok(settings.unwrap_or_default())
     }
+
+    pub(super) fn kubeconfig(&self) -> Option<PathBuf> {
+        (self.kubelet_kubeconfig.as_ref()).map(|path| path.as_str().into())
+    }
 }
 
 impl EtcdSettings {
     pub(super) fn access(&self) -> EtcdAccess {
         EtcdAccess {
             local: Some(LocalMember {
-                url: self.url.clone(),
+                url: self.url.to_string(),
                 name: None,
             }),
             endpoints: Vec::new(),
             tls: Some(EtcdTls {
-                ca_file: self.ca_file.clone(),
-                cert_file: self.cert_file.clone(),
-                key_file: self.key_file.clone(),
+                ca_file: self.ca_file.as_str().into(),
+                cert_file: self.cert_file.as_str().into(),
+                key_file: self.key_file.as_str().into(),
             }),
         }
     }

@@ -1,6 +1,6 @@
 //! The description of a node, as the host stores it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -19,11 +19,26 @@ pub struct NodeRuntime {
     pub(crate) own_units: BTreeSet<ServiceName>,
     /// The other units of Kubernetes, the container runtime, etcd and the API address.
     pub(crate) units: BTreeSet<ServiceName>,
+    /// The units without which the kubelet would not work after a boot.
+    pub(crate) boot_units: BTreeSet<ServiceName>,
     /// The binaries of `units`. The package of such a binary needs a drain.
     pub(crate) binaries: BTreeSet<String>,
     /// The directories whose contents must survive a reboot.
     pub(crate) data_directories: BTreeSet<PathBuf>,
+    /// The reason why `data_directories` is incomplete.
+    #[serde(skip)]
+    pub(crate) unknown_directories: Option<String>,
     pub(crate) datastore: Datastore,
+    /// The certificates of the control plane that no restart renews, by the name of their process.
+    pub(crate) certificates: BTreeMap<String, BTreeSet<CertificateFile>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct CertificateFile {
+    pub path: PathBuf,
+    /// True if the file is a kubeconfig, which contains or names the certificate.
+    pub is_kubeconfig: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

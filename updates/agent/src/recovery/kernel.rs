@@ -10,9 +10,9 @@ use updates_api::api::{
 use updates_boot::{Stage, State};
 use updates_packages::{PackageManager, PackageTransaction};
 
-use crate::node_runtime::{K3sHost, describe_node, etcd};
+use crate::node_runtime::{K3sHost, describe_node, etcd, next_boot};
 use crate::state_dir::{StateDir, binary_path};
-use crate::task::{BootTarget, shorten_text};
+use crate::task::{BootTarget, RebootBlockers, shorten_text};
 
 /// The state file that records whether the only server's API failed to start in the last trial.
 const API_FAILURE_FILE: &str = "trial-boot-api-failed.json";
@@ -42,20 +42,25 @@ pub(super) fn trial_boot(machine: &Machine) -> Result<Option<TrialBoot>> {
     }))
 }
 
-/// Calls [`updates_packages::reboot_blocker`] with the data directories of the node.
-pub(crate) async fn reboot_blocker(
+/// Runs all boot checks that `rules` do not skip.
+pub(crate) async fn reboot_blockers(
     host: &K3sHost,
     manager: Option<&dyn PackageManager>,
     rules: &HostRules,
-) -> Result<Option<String>> {
+) -> Result<RebootBlockers> {
     let skipped = &rules.skip_boot_checks;
-    let directories = if skipped.contains(&BootCheck::Fstab) {
-        Vec::new()
-    } else {
-        Vec::from_iter(describe_node(host).await.data_directories)
-    };
+    let runtime = describe_node(host).await;
+    if let Some(reason) = &runtime.unknown_directories
+        && !skipped.contains(&BootCheck::Fstab)
+    {
+        return Err(Error::failed(reason.clone()));
+    }
 
-    updates_packages::reboot_blocker(host, manager, &directories, skipped).await
+    let directories: Vec<_> = runtime.data_directories.iter().cloned().collect();
+    Ok(RebootBlockers {
+        host: updates_packages::reboot_blocker(host, manager, &directories, skipped).await?,
+        kubernetes: next_boot::obstacle(host, &runtime, skipped).await,
+    })
 }
 
 /// Returns the reason why a reboot without the controller would cost etcd its quorum.

@@ -200,6 +200,7 @@ fn a_new_boot_resets_the_reboot_status() {
         message: Some("a kernel".into()),
         kernel: None,
         blocked_by: None,
+        allows_rollback: false,
     };
     object.status = status_due(
         &object,

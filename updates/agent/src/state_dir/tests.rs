@@ -106,6 +106,7 @@ fn tasks_and_logs_round_trip() {
         message: Some("a file".into()),
         kernel: None,
         blocked_by: Some("no initrd".into()),
+        allows_rollback: false,
     };
     let found = vec![
         FoundUpdate {

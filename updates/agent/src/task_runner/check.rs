@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use system::{Context as _, Result};
-use updates_api::api::{HostRules, RebootNeed, Tristate, WithheldKernels};
+use updates_api::api::{HostRules, RebootNeed, WithheldKernels};
 use updates_api::{FoundUpdate, K3sUpdate, PackageId};
 use updates_packages::{
     AvailableUpgrades, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, needs_reboot,
@@ -16,7 +16,7 @@ use crate::node_runtime::packages::mark_updates;
 use crate::node_runtime::{K3sHost, RenewableCertificates, describe_node};
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::recovery::{kernel, rollback};
-use crate::task::{CheckResult, RecoveryOutlook, shorten_text};
+use crate::task::{CheckResult, RebootBlockers, RecoveryOutlook, reboot_need, shorten_text};
 use crate::update_check::{find_packages, is_locked, query_upgrades};
 
 /// The timeout for checking whether a reboot is needed or blocked. An installation does not finish
@@ -43,21 +43,25 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         rollback::release_kernels(&self.host, self.find_manager).await
     }
 
-    /// Returns the reason why the host must not reboot, or `None` if a reboot is safe. A failed
-    /// check also blocks the reboot.
-    pub(super) async fn find_reboot_blocker(&self, rules: &HostRules) -> Option<String> {
+    /// Returns the reasons why the host must not reboot. A failed check also blocks the reboot.
+    pub(super) async fn find_reboot_blockers(&self, rules: &HostRules) -> RebootBlockers {
         let manager = self.manager().ok();
-        let check = kernel::reboot_blocker(&self.host, manager.as_deref(), rules);
-        match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
-            Ok(Ok(blocker)) => blocker,
-            Ok(Err(e)) => Some(format!(
-                "cannot check whether a reboot is safe: {}",
-                e.chain()
-            )),
-            Err(_) => Some(format!(
+        let check = Box::pin(kernel::reboot_blockers(
+            &self.host,
+            manager.as_deref(),
+            rules,
+        ));
+        let failure = match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
+            Ok(Ok(blockers)) => return blockers,
+            Ok(Err(e)) => format!("cannot check whether a reboot is safe: {}", e.chain()),
+            Err(_) => format!(
                 "the check of the package database timed out after {}s",
                 REBOOT_CHECK_TIMEOUT.as_secs()
-            )),
+            ),
+        };
+        RebootBlockers {
+            host: Some(failure),
+            kubernetes: None,
         }
     }
 
@@ -188,34 +192,20 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         let outdated = OutdatedServices::find(&self.host, rules).await;
         let reboot = with_outdated_services(reboot, &outdated);
 
-        let blocker = self.find_reboot_blocker(rules).await;
-        let (kernel, blocker) =
-            match updates_packages::intended_kernel(&self.host, manager.as_deref()) {
-                Ok(kernel) => (kernel, blocker),
-                Err(e) => (None, blocker.or(Some(e.chain()))),
-            };
-        reboot_need(reboot, &outdated.unwrap_or_default(), blocker, kernel)
-    }
-}
-
-/// Converts the host's reboot status, outdated services and reboot blocker to the API type.
-fn reboot_need(
-    reboot: RebootStatus,
-    outdated: &OutdatedServices,
-    blocker: Option<String>,
-    kernel: Option<String>,
-) -> RebootNeed {
-    let (needed, message) = match reboot {
-        RebootStatus::Yes(reason) => (Tristate::Yes, Some(reason)),
-        RebootStatus::No => (Tristate::No, None),
-        RebootStatus::Unknown(reason) => (Tristate::Unknown, Some(reason)),
-    };
-    RebootNeed {
-        needed,
-        message: message.map(|reason| shorten_text(&reason)),
-        kernel,
-        outdated_services: outdated.names(),
-        blocked_by: blocker.map(|reason| shorten_text(&reason)),
+        let mut blockers = self.find_reboot_blockers(rules).await;
+        let kernel = match updates_packages::intended_kernel(&self.host, manager.as_deref()) {
+            Ok(kernel) => kernel,
+            Err(e) => {
+                blockers.host.get_or_insert_with(|| e.chain());
+                None
+            }
+        };
+        reboot_need(
+            reboot,
+            outdated.unwrap_or_default().names(),
+            blockers,
+            kernel,
+        )
     }
 }
 

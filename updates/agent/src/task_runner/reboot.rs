@@ -19,8 +19,8 @@ use crate::task::{BootTarget, TaskOutput, TaskResult, shorten_text};
 const INHIBITOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
-    /// Reboots the host, or returns `Refused` if the host might not boot again. A rollback skips that
-    /// check, because the controller has already decided. Inhibitor locks always apply.
+    /// Reboots the host, or returns `Refused` if the host or Kubernetes might not start again. A rollback
+    /// skips that check, because the controller has already decided. Inhibitor locks always apply.
     pub(super) async fn reboot(
         &self,
         command: Option<&HostCommand>,
@@ -47,9 +47,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         if let BootTarget::New { kernel, .. } = target {
             updates_boot::readmit(&self.host, |release| release == kernel).await?;
         }
-        if !rolls_back && let Some(blocker) = self.find_reboot_blocker(rules).await {
+        if !rolls_back && let Some(blocker) = self.find_reboot_blockers(rules).await.message() {
             tracing::error!("refusing to reboot the host: {blocker}");
-            return Ok(TaskResult::Refused(shorten_text(&blocker)));
+            return Ok(TaskResult::Refused(blocker));
         }
         // The controller has decided from reports, which can be outdated.
         let purpose = if rolls_back {

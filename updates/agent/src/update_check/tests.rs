@@ -254,6 +254,10 @@ fn the_listing_is_stale_until_the_check_after_an_installation_is_read() {
     );
 }
 
+fn sentinels(root: &Path, rules: &HostRules) -> Vec<Option<SystemTime>> {
+    HostFingerprint::of_host(&Machine::at(root), rules, &NodeRuntime::default()).sentinels
+}
+
 #[test]
 fn resolves_symlinks_to_a_sentinel_file_within_the_host_root() {
     let root = tempfile::tempdir().unwrap();
@@ -266,33 +270,28 @@ fn resolves_symlinks_to_a_sentinel_file_within_the_host_root() {
             sentinel_file: Some(path.parse().unwrap()),
             ..HostRules::default()
         };
-        let before = HostFingerprint::of_host(&Machine::at(root.path()), &rules);
+        let before = sentinels(root.path(), &rules);
         std::fs::write(
             root.path()
                 .join(path.replace("/var/run", "/run").trim_start_matches('/')),
             "",
         )
         .unwrap();
-        assert_ne!(
-            HostFingerprint::of_host(&Machine::at(root.path()), &rules).sentinels,
-            before.sentinels,
-            "{path}"
-        );
+        assert_ne!(sentinels(root.path(), &rules), before, "{path}");
     }
 }
 
 #[test]
 fn a_change_in_boot_changes_the_fingerprint() {
     let root = tempfile::tempdir().unwrap();
-    let sentinels =
-        || HostFingerprint::of_host(&Machine::at(root.path()), &HostRules::default()).sentinels;
+    let rules = HostRules::default();
     let boot = root.path().join("boot");
     std::fs::create_dir(&boot).unwrap();
     let directory = std::fs::File::open(&boot).unwrap();
     directory.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-    let before = sentinels();
+    let before = sentinels(root.path(), &rules);
     std::fs::write(boot.join("initrd.img-6.2"), "x").unwrap();
-    assert_ne!(sentinels(), before);
+    assert_ne!(sentinels(root.path(), &rules), before);
 }
 
 #[test]

@@ -202,6 +202,13 @@ choice! {
         GrubDevice = "grubDevice",
         /// `/boot` and the EFI system partition have enough free space.
         Space = "space",
+        /// The boot starts the units of the kubelet and of its container runtime.
+        Kubelet = "kubelet",
+        /// The boot activates no swap, unless the kubelet tolerates swap.
+        Swap = "swap",
+        /// No certificate of the kubelet or of the control plane has expired, unless a restart
+        /// renews that certificate.
+        Certificates = "certificates",
     }
 }
 
@@ -270,7 +277,7 @@ pub struct HostRules {
     /// Boot checks whose findings block neither an installation nor a reboot. By default, all
     /// checks apply.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 5))]
+    #[schemars(length(max = 9))]
     pub skip_boot_checks: Vec<BootCheck>,
     /// Policy for booting a new kernel once, so that the host returns to its previous kernel unless
     /// the node passes its checks. `auto` uses a trial with the boot loader setups that smartup is

@@ -53,9 +53,11 @@ pub(super) async fn before_reboot(
             (BootCheck::Space, Some(_)) => {
                 check::missing_space(host, BootFiles::Entry, &BTreeSet::new())
             }
-            (BootCheck::Dkms | BootCheck::Space, None) => continue,
+            (BootCheck::Dkms | BootCheck::Space, None)
+            // These checks need the description of the node, which only the update agent has.
+            | (BootCheck::Kubelet | BootCheck::Swap | BootCheck::Certificates, _) => continue,
         };
-        messages.extend(describe(name, findings));
+        messages.extend(describe_boot_check(name, findings));
     }
     (!messages.is_empty()).then(|| messages.join("; "))
 }
@@ -72,7 +74,7 @@ pub(crate) async fn before_installation(
     removable: impl AsyncFnOnce() -> BTreeSet<String>,
 ) -> Result<()> {
     let names: Vec<&str> = transaction.packages().map(PackageId::name).collect();
-    let require = |name, findings| match describe(name, findings) {
+    let require = |name, findings| match describe_boot_check(name, findings) {
         Some(message) if !skipped.contains(&name) => Err(Error::refused(message)),
         _ => Ok(()),
     };
@@ -128,7 +130,7 @@ fn kernels_without_headers<'a>(packages: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// Returns the first finding of a check with its remedy and its override.
-fn describe(name: BootCheck, findings: Result<Vec<BootProblem>>) -> Option<String> {
+pub fn describe_boot_check(name: BootCheck, findings: Result<Vec<BootProblem>>) -> Option<String> {
     let text = match findings {
         Ok(findings) => {
             let BootProblem { problem, remedy } = findings.into_iter().next()?;

@@ -314,7 +314,9 @@ impl ActiveUpdate<'_, '_> {
         if let Some(status) = self.status
             && !self.is_timer_running()
         {
-            if let Some(blocker) = &status.reboot.blocked_by {
+            if let Some(blocker) = &status.reboot.blocked_by
+                && !status.reboot.allows_rollback
+            {
                 return self.abandon_reboot(Reason::RebootBlocked, blocker);
             }
             if let Some(inhibitor) = &status.reboot_inhibitor {

@@ -662,4 +662,8 @@ pub struct RebootNeed {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub blocked_by: Option<String>,
+    /// True if `blockedBy` does not apply to the reboot of a rollback, because it has only findings of
+    /// the boot checks `kubelet`, `swap` and `certificates`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allows_rollback: bool,
 }

@@ -1,6 +1,6 @@
 //! The steps before an installation or a reboot: the VIP, the hooks and reboot blockers.
 
-use updates_api::api::Phase;
+use updates_api::api::{DrainMode, Phase, Step, Work};
 
 use super::*;
 
@@ -183,6 +183,21 @@ fn every_path_to_a_reboot_checks_the_blocker() {
         step(Drain::AsListed, "Installing", &[], transaction),
         "h1 goes to Verifying Some(RebootBlocked)"
     );
+}
+
+#[test]
+fn only_a_blocker_of_the_host_prevents_the_reboot_of_a_rollback() {
+    for allows in [false, true] {
+        let reboot = json!({ "needed": "yes", "blockedBy": "swap", "allowsRollback": allows });
+        let mut h1 = host("h1", &json!({ "reboot": reboot })).in_phase("Draining", &[], &json!({}));
+        h1.transaction().work = Work::Rollback;
+        h1.transaction().step = Step::Draining {
+            mode: DrainMode::Rollback,
+        };
+
+        let step = decided(&json!({}), &[drained(h1)]);
+        assert_eq!(step.contains("RebootBlocked"), !allows, "{step}");
+    }
 }
 
 #[test]
