@@ -32,13 +32,13 @@ QUICK = SIM_QUICK=1 PROPTEST_RNG_SEED=1
 # Runs a test command, and fails if its filter selects no test.
 require_tests = $(1) | awk '{ print; fflush() } /^running 0 tests/ { none = 1 } END { if (none) print "error: no test matches"; exit none }'
 # By default, the update simulation runs only its basic scenarios, the fault sweeps use a tenth of their samples, and the
-# property tests have a fixed seed. CI sets FULL=1, which adds the scenarios about safety and the stored episodes.
+# property tests have a fixed seed. CI sets FULL=1, which adds the scenarios about safety.
 ## Test: Run the unit tests and both simulations (needs no root and no lab)
 test: export NO_PROXY := $(TEST_NO_PROXY)
 test:
-	$(if $(FULL),,$(QUICK) )cargo test $(WITHOUT_LAB) -- --skip edge_cases::$(if $(FULL),, --skip safety:: --skip stored::full::)
+	$(if $(FULL),,$(QUICK) )cargo test $(WITHOUT_LAB) -- --skip edge_cases:: --skip stored::full::$(if $(FULL),, --skip safety::)
 	@$(if $(FULL),,echo "Not run: 'make test FULL=1' (the scenarios about safety, and larger samples)")
-	@echo "Not run: 'make long' (the edge cases of updates), 'make lint' (formatting and linters), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
+	@echo "Not run: 'make long' (the edge cases of updates, and kubeadm), 'make lint' (formatting and linters), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
 
 # A change of the planner recompiles only these crates. Incremental compilation would slow down the first `make test`.
 INCREMENTAL = $(foreach crate,updates-planner updates-controller integration-simulation,--config profile.dev.package.$(crate).incremental=true)
