@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use system::{Machine, Result};
+use system::{ErrorKind, Machine, Result};
 use updates_api::names::NODE_SETTINGS_FILE;
 
 use super::container_runtime::{self, is_container_runtime};
@@ -38,11 +38,12 @@ pub async fn describe_node(host: &K3sHost) -> NodeRuntime {
         None
     });
     let (settings, invalid_settings) = match NodeSettings::read(host) {
-        Ok(settings) => (settings, None),
-        Err(e) => (NodeSettings::default(), Some(e.chain())),
+        Err(e) if e.kind == ErrorKind::Invalid => (Ok(NodeSettings::default()), Some(e.chain())),
+        settings => (settings, None),
     };
 
-    let mut runtime = match Box::pin(discover(host, &settings, stored.as_ref())).await {
+    let discovered = async { Box::pin(discover(host, &settings?, stored.as_ref())).await };
+    let mut runtime = match discovered.await {
         Ok(runtime) => runtime,
         Err(e) => {
             let message = format!("cannot inspect the kubelet: {}", e.chain());

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use serde::Deserialize;
-use system::{Error, Machine, Result};
+use system::{Context as _, Error, Machine, Result};
 use updates_api::names::NODE_SETTINGS_FILE;
 use updates_api::{HostPath, ServiceName, WebUrl};
 
@@ -42,11 +42,12 @@ impl NodeSettings {
         if metadata.is_ok_and(|file| file.len() > MAX_SIZE) {
             return Err(invalid("is larger than 64 KiB"));
         }
-        let Some(text) = host.fs.read_text(NODE_SETTINGS_FILE)? else {
+        let bytes = system::if_found(host.fs.read(NODE_SETTINGS_FILE));
+        let Some(bytes) = bytes.context(format!("cannot read {NODE_SETTINGS_FILE}"))? else {
             return Ok(Self::default());
         };
 
-        let settings = serde_saphyr::from_str::<Option<Self>>(&text).map_err(|e| {
+        let settings = serde_saphyr::from_slice::<Option<Self>>(&bytes).map_err(|e| {
             let cause = e.without_snippet();
             invalid(&format!("is invalid: {cause}"))
         })?;

@@ -13,7 +13,10 @@ use super::etcd;
 use super::k3s_node::K3sHost;
 use super::value::{Datastore, NodeRuntime};
 
-const ETCD_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between two queries of a healthy etcd. The host also queries etcd before it stops its member.
+const ETCD_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval while a member is unhealthy. The update of the next server waits for the recovery.
+const UNHEALTHY_ETCD_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval of the discovery. Static pods and the settings can change at any time.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval of the discovery if smartup itself upgrades Kubernetes, and nothing else can change.
@@ -41,14 +44,21 @@ impl NodeFacts {
 pub(crate) async fn keep_current(host: &K3sHost, facts: watch::Sender<NodeFacts>) -> Infallible {
     let mut discovered_at = Instant::now();
     loop {
-        let runtime = Arc::clone(&facts.borrow().runtime);
+        let NodeFacts { runtime, etcd } = facts.borrow().clone();
         let interval = if runtime.has_upgrade_tool() || runtime.missing_fact.is_some() {
             DISCOVERY_INTERVAL
         } else {
             SLOW_DISCOVERY_INTERVAL
         };
-        let polls_etcd = matches!(runtime.datastore, Datastore::Etcd(_));
-        tokio::time::sleep(if polls_etcd { ETCD_INTERVAL } else { interval }).await;
+        let is_healthy = etcd.is_some_and(|report| {
+            report.error.is_none() && report.members.iter().all(|member| member.healthy)
+        });
+        let pause = match runtime.datastore {
+            Datastore::Etcd(_) if is_healthy => ETCD_INTERVAL,
+            Datastore::Etcd(_) => UNHEALTHY_ETCD_INTERVAL,
+            _ => interval,
+        };
+        tokio::time::sleep(pause).await;
 
         let latest = if discovered_at.elapsed() >= interval {
             discovered_at = Instant::now();

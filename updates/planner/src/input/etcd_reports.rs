@@ -116,7 +116,8 @@ pub(crate) fn members_outside<'a>(nodes: &[NodeInput<'a>]) -> BTreeSet<&'a str> 
         .filter(|node| node.ready && node.runs_api())
         .filter_map(NodeInput::etcd_report)
         .flat_map(|report| &report.members)
-        .filter(|member| !on_nodes.contains(member.id.as_str()))
+        // A host cannot identify a member that it has never seen running.
+        .filter(|member| member.healthy && !on_nodes.contains(member.id.as_str()))
         .map(|member| member.name.as_str())
         .collect()
 }
