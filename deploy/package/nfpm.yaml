@@ -6,10 +6,10 @@ arch: ${GOARCH}
 section: admin
 maintainer: The smartup developers
 description: |
-  Create highly available k3s clusters and keep their hosts patched
-  smartup installs k3s on Linux hosts, locally or over SSH, and serves the
-  Kubernetes API at a virtual IP. Its operator applies operating system
-  updates to the nodes as a rolling update.
+  Patch the hosts of Kubernetes clusters, and create k3s clusters
+  The smartup operator applies operating system updates to the nodes of a
+  self-managed cluster, one node at a time. smartup also installs k3s on Linux
+  hosts, locally or over SSH, and serves the Kubernetes API at a virtual IP.
 license: Apache-2.0
 contents:
   - {src: smartup, dst: /usr/bin/smartup}
