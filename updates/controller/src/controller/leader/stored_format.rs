@@ -163,11 +163,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_crds_of_format_2_suffice() {
+    async fn the_crds_of_format_2_would_drop_the_members_of_etcd() {
         let api = FakeApi::default();
         install(&api, &crds_of_format(2));
         let stop = CrdCheck::default().run(&api.client()).await.unwrap();
-        assert!(stop.is_none(), "{stop:?}");
+        assert_eq!(stop.unwrap().reason, Reason::OutdatedCrds);
     }
 
     #[tokio::test]
