@@ -30,13 +30,13 @@ pub fn local_etcd_client(k3s: &K3sHost) -> Result<EtcdClient, EtcdError> {
     };
 
     let config = paths::etcd(k3s).join("config");
-    let InitialCluster { name, others } = InitialCluster::read(k3s, &config)?;
-    Ok(EtcdClient::new(
-        Arc::clone(k3s.connector()),
-        credentials,
-        name,
-        others,
-    ))
+    let initial = InitialCluster::read(k3s, &config)?;
+    let connector = Arc::clone(k3s.connector());
+    let client = EtcdClient::new(connector, credentials, initial.name, initial.others);
+    Ok(match initial.ipv6_loopback {
+        Some(url) => client.with_local_url(&url),
+        None => client,
+    })
 }
 
 /// Returns the health of each member of this server's etcd cluster. A member that does not respond
@@ -95,6 +95,9 @@ pub(crate) struct InitialCluster {
     name: Option<String>,
     /// The client URLs of the other members.
     others: Vec<String>,
+    /// The local client URL of a cluster whose first service range is IPv6. Its etcd does not listen
+    /// on 127.0.0.1.
+    ipv6_loopback: Option<String>,
 }
 
 impl InitialCluster {
@@ -119,23 +122,49 @@ impl InitialCluster {
             #[serde(default, rename = "initial-cluster")]
             cluster: String,
             name: Option<String>,
+            #[serde(default, rename = "listen-client-urls")]
+            listen: String,
         }
 
-        let EtcdConfig { cluster, name } =
-            serde_saphyr::from_str(config).map_err(|e| e.to_string())?;
+        let EtcdConfig {
+            cluster,
+            name,
+            listen,
+        } = serde_saphyr::from_str(config).map_err(|e| e.to_string())?;
         let others = cluster
             .split(',')
             .filter_map(|member| member.split_once('='))
             .filter(|(member_name, _)| Some(*member_name) != name.as_deref())
             .map(|(_, url)| format!("https://{}:{ETCD_CLIENT_PORT}", host_of(url)))
             .collect();
-        Ok(Self { name, others })
+        let ipv6_loopback = listen.split(',').find(|url| host_of(url) == "[::1]");
+        Ok(Self {
+            name,
+            others,
+            ipv6_loopback: ipv6_loopback.map(str::to_owned),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_ipv6_cluster_has_another_loopback_address() {
+        let loopback = |urls: &str| {
+            let config = format!("listen-client-urls: '{urls}'");
+            InitialCluster::parse(&config).unwrap().ipv6_loopback
+        };
+        assert_eq!(
+            loopback("https://127.0.0.1:2379,https://10.0.0.12:2379"),
+            None
+        );
+        assert_eq!(
+            loopback("https://[::1]:2379,https://[fd00::1]:2379").as_deref(),
+            Some("https://[::1]:2379")
+        );
+    }
 
     #[test]
     fn reads_the_other_members_from_the_etcd_config() {
