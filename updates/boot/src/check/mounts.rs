@@ -29,6 +29,8 @@ pub async fn temporary_mounts(
     let mut mounts = machine.fs.mounts()?;
     let table = mounts.clone();
     mounts.retain(|mount| mount.point != "/" && !is_bound_to_itself(mount, &table));
+    // The initrd of Flatcar mounts this overlay.
+    mounts.retain(|mount| mount.point != "/etc" || mount.fs_type != "overlay");
     if mounts.is_empty() {
         return Ok(Vec::new());
     }
