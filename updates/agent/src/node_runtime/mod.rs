@@ -15,6 +15,7 @@ pub(crate) mod next_boot;
 pub(crate) mod packages;
 mod process;
 mod settings;
+mod skew;
 #[cfg(test)]
 mod tests;
 mod value;

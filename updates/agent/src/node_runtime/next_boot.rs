@@ -8,25 +8,23 @@ use updates_api::api::BootCheck;
 use updates_boot::check::{BootProblem, disabled_units, swap_at_boot, swap_settings};
 use updates_packages::describe_boot_check;
 
+use super::k3s_node::K3sHost;
 use super::value::{Kubelet, NodeRuntime};
-use super::{certificates, kubelet_config};
+use super::{certificates, kubelet_config, skew};
 
 const UNITS: &str = "/etc/systemd/system";
 
 /// Returns the findings of the checks other than `skipped`, with their remedies. A check that cannot run
 /// is also a finding.
 pub(crate) async fn obstacle(
-    host: &Machine,
+    host: &K3sHost,
     runtime: &NodeRuntime,
     skipped: &[BootCheck],
 ) -> Option<String> {
     let mut messages = Vec::new();
     for &name in BootCheck::ALL.iter().filter(|name| !skipped.contains(name)) {
         let findings = match (name, unsupervised_kubelet(runtime)) {
-            (BootCheck::Kubelet, _) => {
-                let units: Vec<_> = runtime.boot_units.iter().map(ServiceName::as_str).collect();
-                disabled_units(host, &units).await
-            }
+            (BootCheck::Kubelet, _) => kubelet_problems(host, runtime).await,
             (BootCheck::Swap, Some(kubelet)) => fatal_swap(host, kubelet).await,
             (BootCheck::Certificates, Some(kubelet)) => {
                 let files: Vec<_> = runtime.certificates.values().flatten().collect();
@@ -63,6 +61,15 @@ pub(crate) fn settings(host: &Machine, runtime: &NodeRuntime) -> Vec<PathBuf> {
 /// A supervisor lets its kubelet tolerate swap, and renews all certificates at its start.
 fn unsupervised_kubelet(runtime: &NodeRuntime) -> Option<&Kubelet> {
     (runtime.kubelet.as_ref()).filter(|kubelet| !kubelet.is_supervised)
+}
+
+async fn kubelet_problems(host: &K3sHost, runtime: &NodeRuntime) -> Result<Vec<BootProblem>> {
+    let units: Vec<_> = runtime.boot_units.iter().map(ServiceName::as_str).collect();
+    let mut findings = disabled_units(host, &units).await?;
+    if unsupervised_kubelet(runtime).is_some() {
+        findings.extend(skew::pending_kubelet(host, runtime).await?);
+    }
+    Ok(findings)
 }
 
 async fn fatal_swap(host: &Machine, kubelet: &Kubelet) -> Result<Vec<BootProblem>> {

@@ -1,16 +1,14 @@
 //! Finds the updates that concern the software of the node itself.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
-use k8s_openapi::api::core::v1::Endpoints;
-use kube::Api;
-use system::{Context as _, Error, Machine, Result};
+use system::{Error, Machine, Result};
 use updates_api::api::BlockCause;
 use updates_api::{FoundUpdate, PackageId};
 use updates_packages::{PackageManager, packaged_paths};
 
-use super::k3s_node::{K3sHost, kubelet_client};
+use super::k3s_node::K3sHost;
+use super::skew::{Minor, oldest_api_server};
 use super::value::{Datastore, NodeRuntime};
 
 /// The packages that provide or start a kubelet, in addition to the owners of its binaries.
@@ -18,9 +16,6 @@ const KUBELET_PACKAGES: [&str; 4] = ["kubelet", "rke2-agent", "rke2-common", "rk
 /// The clients that must match the version of the cluster, in addition to the owners of their binaries.
 const CLIENT_PACKAGES: [&str; 2] = ["kubeadm", "kubectl"];
 const CLIENT_BINARIES: [&str; 2] = ["/usr/bin/kubeadm", "/usr/bin/kubectl"];
-
-/// The major and the minor version of Kubernetes.
-type Minor = (u64, u64);
 
 /// The names of the packages of a node that have an update.
 #[derive(Debug, Default)]
@@ -138,36 +133,6 @@ pub(crate) async fn mark_updates(
     }
 
     Ok(packages.kubelet.union(&packages.clients).cloned().collect())
-}
-
-/// Queries each API server, because a load balancer hides the oldest version during an upgrade.
-async fn oldest_api_server(host: &K3sHost, runtime: &NodeRuntime) -> Result<Minor> {
-    let client = kubelet_client(host, runtime, None).await?;
-    let endpoints = Api::<Endpoints>::namespaced(client.clone(), "default");
-    let endpoints = endpoints.get("kubernetes").await;
-    let endpoints = endpoints.context("cannot list the API servers")?;
-
-    let mut clients = vec![client];
-    for subset in endpoints.subsets.into_iter().flatten() {
-        let port = subset.ports.iter().flatten().next().map(|own| own.port);
-        let port = port.and_then(|port| u16::try_from(port).ok());
-        for address in subset.addresses.into_iter().flatten() {
-            if let (Ok(ip), Some(port)) = (address.ip.parse(), port) {
-                let url = format!("https://{}", SocketAddr::new(ip, port));
-                clients.push(kubelet_client(host, runtime, Some(&url)).await?);
-            }
-        }
-    }
-
-    let mut oldest = (u64::MAX, 0);
-    for client in clients {
-        let version = client.apiserver_version().await;
-        let version = version.context("cannot query an API server")?.git_version;
-        let minor = kubernetes::minor_version(&version)
-            .ok_or_else(|| Error::failed(format!("invalid Kubernetes version '{version:.64}'")))?;
-        oldest = oldest.min(minor);
-    }
-    Ok(oldest)
 }
 
 #[cfg(test)]

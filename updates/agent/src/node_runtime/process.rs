@@ -57,7 +57,17 @@ impl Process {
     /// Returns the path of the binary, which an update may have replaced.
     pub(super) fn binary(&self, host: &Machine) -> Option<String> {
         let path = host.fs.read_link(format!("/proc/{}/exe", self.id)).ok()?;
-        Some(path.to_str()?.trim_end_matches(" (deleted)").to_owned())
+        // dpkg and rpm give a replaced file a suffix before they delete it.
+        let path = path.to_str()?.trim_end_matches(" (deleted)");
+        updates_packages::packaged_paths(path)
+            .next()
+            .map(str::to_owned)
+    }
+
+    /// Returns true if the binary has been deleted or replaced since the start of the process.
+    pub(super) fn is_replaced(&self, host: &Machine) -> bool {
+        let path = host.fs.read_link(format!("/proc/{}/exe", self.id));
+        path.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
     }
 
     /// Returns the ancestor that systemd has started, or else the process itself.
