@@ -60,7 +60,17 @@ const DRIVER_PACKAGES: &[&str] = &[
 ];
 /// Exceptions to [`DRIVER_PACKAGES`], which many hosts without such a driver have.
 const DRIVER_EXCEPTIONS: &[&str] = &["kmod-libs", "kmod-devel", "libkmod*", "*firmware*", "*-doc"];
-const CONTAINERD_PACKAGES: &[&str] = &["containerd", "containerd.io", "runc", "crun"];
+const CONTAINERD_PACKAGES: &[&str] = &[
+    "containerd",
+    "containerd.io",
+    "runc",
+    "crun",
+    "cri-o",
+    "kubelet",
+    "rke2-agent",
+    "rke2-common",
+    "rke2-server",
+];
 const DOCKER_PACKAGES: &[&str] = &[
     "docker",
     "docker.io",
@@ -136,7 +146,7 @@ pub enum UpdateImpact {
     /// A k3s update, which affects Kubernetes on the node. On a server, the update also affects the
     /// API server and etcd.
     K3s,
-    /// An update of the container runtime, such as containerd or runc.
+    /// An update of the container runtime, such as containerd or runc, or of the kubelet that uses it.
     Containerd,
     /// An update of Docker, which is the container runtime with `--runtime docker`.
     Docker,

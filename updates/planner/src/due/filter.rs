@@ -103,10 +103,15 @@ impl NodeScope<'_> {
         self.group.approval == Approval::Manual
     }
 
-    /// Returns true if a package belongs to the tool that upgrades Kubernetes, and no person has named it.
+    /// Returns true if a package belongs to the tool that upgrades Kubernetes.
+    pub(crate) fn is_of_kubernetes(&self, package: &PackageId) -> bool {
+        let mut names = self.kubernetes_packages.iter();
+        names.any(|name| name == package.name())
+    }
+
+    /// Returns true for a package of Kubernetes that no person has named.
     pub(crate) fn is_cluster_managed(&self, package: &PackageId) -> bool {
-        let name = package.name();
-        self.kubernetes_packages.iter().any(|own| own == name) && !self.fix.names(name)
+        self.is_of_kubernetes(package) && !self.fix.names(package.name())
     }
 
     /// Returns true if the node waits to repeat a blocked drain, or for a recovery from an earlier drain.

@@ -48,7 +48,26 @@ pub(crate) fn hold_reason(
     nodes: &[NodeInput<'_>],
 ) -> Option<(Reason, String)> {
     let local = node.etcd_member()?;
-    let voters = voters(node.etcd_report()?, nodes);
+    let mut voters = voters(node.etcd_report()?, nodes);
+    // While a member is being replaced, the two that remain have not accepted a downtime.
+    if voters.len() == 2 && voters.contains_key(local) {
+        let ids: Vec<_> = voters.keys().copied().collect();
+        for other in nodes.iter().filter(|other| other.ready) {
+            let (Some(id), Some(report)) = (other.etcd_member(), other.etcd_report()) else {
+                continue;
+            };
+            if !ids.contains(&id) && report.members.iter().any(|own| own.id == local) {
+                let node = other.name().to_owned();
+                voters.insert(
+                    id,
+                    EtcdVoter {
+                        node,
+                        healthy: false,
+                    },
+                );
+            }
+        }
+    }
 
     let lost = voters
         .iter()

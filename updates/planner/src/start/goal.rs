@@ -282,8 +282,7 @@ impl<'g> Goal<'g> {
 
     /// Returns true for a package of Kubernetes that is held, or that is too new for the cluster.
     pub(crate) fn is_left_to_cluster_tool(&self, blocked: &BlockedUpdate<PackageId>) -> bool {
-        blocked.cause != BlockCause::NotRunning
-            && self.scope.is_cluster_managed(&blocked.update.name)
+        blocked.cause != BlockCause::NotRunning && self.scope.is_of_kubernetes(&blocked.update.name)
     }
 
     /// Returns true if the node lacks a security fix that is past its delay, or an update that can be one.

@@ -29,6 +29,7 @@ impl Watched<'_> {
         let since = node.unready_since?;
         let is_explained = node.cordon == NodeCordon::Theirs
             || node.other_tool(now).is_some()
+            || self.ctx.input.other_nodes(node).any(may_have_taken_the_api)
             || self.ctx.input.other_nodes(node).any(|other| {
                 other
                     .unready_since
@@ -133,4 +134,14 @@ impl Watched<'_> {
             now,
         )
     }
+}
+
+/// Returns true if the running update of a control plane node has rebooted that node. Its own address can
+/// be the API address of all kubelets. A node of k3s, which sends no report, knows all servers.
+fn may_have_taken_the_api(node: &NodeInput<'_>) -> bool {
+    node.runs_api()
+        && node.etcd_report().is_some()
+        && node
+            .transaction()
+            .is_some_and(|t| t.rebooted() && !t.is_broken())
 }

@@ -80,6 +80,12 @@ fn the_old_list_of_a_node_that_is_down_adds_no_member() {
 }
 
 #[test]
+fn two_members_wait_for_a_learner() {
+    let message = hold(&servers(&["ab", "ab", "ab"])).unwrap();
+    assert!(message.ends_with("unhealthy member: h3"), "{message}");
+}
+
+#[test]
 fn a_member_that_is_no_node_counts_and_is_named() {
     let hosts = servers(&["abc", "abc"]);
     assert_eq!(hold(&hosts), None);
