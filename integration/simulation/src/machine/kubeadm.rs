@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use kubernetes_fake_api::apply_merge_patch;
 use serde_json::{Value, json};
 
@@ -28,6 +29,9 @@ impl State {
 
         // The local proxy stands for a load balancer, so a kubelet does not need its own API server.
         let kubeconfig = self.cluster().kubeconfig(AGENT_PROXY_PORT);
+        // The check before a reboot reads the date of the certificate.
+        let certificate = BASE64_STANDARD.encode(&self.cluster().ca);
+        let kubeconfig = kubeconfig.replacen("YQ==", &certificate, 1);
         let unit = format!(
             "[Service]\nExecStart={}\n[Install]\nWantedBy=multi-user.target\n",
             KUBELET.join(" ")
