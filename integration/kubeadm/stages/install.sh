@@ -52,7 +52,7 @@ remove_chart() {
   logged kubectl delete crd {updatemanagers,nodeupdates}.maintenance.virtuozzo.io --ignore-not-found
 }
 
-stage_helm() {
+stage_chart() {
   require_profile small
   remove_operator
   logged kubectl wait --for=delete namespace "$NAMESPACE" --timeout=2m
