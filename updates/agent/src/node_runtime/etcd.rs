@@ -106,7 +106,7 @@ pub(crate) async fn stop_obstacle(
             ))
         }
         _ if is_repair => None,
-        StopRefusal::NoSpace => Some("etcd has run out of space".into()),
+        StopRefusal::NoSpace => Some("etcd has exceeded its space quota".into()),
         StopRefusal::Unknown(reason) => Some(format!("cannot check the etcd quorum: {reason}")),
     }
 }
