@@ -55,6 +55,8 @@ struct Situation {
     node_known_since: Option<SignedDuration>,
     /// True if the routes to the pods of other nodes have disappeared since the start of the guard.
     has_lost_routes: bool,
+    /// False if only a reboot may restart Kubernetes on this node.
+    is_restartable: bool,
     /// The time at which k3s was restarted in this boot, since the last change of the packages.
     k3s_restarted_at: Option<SignedDuration>,
     trial_boot: Option<TrialBootState>,
@@ -123,7 +125,8 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
             contact.is_some_and(|contact| has_waited(contact.api, RESTART_DELAY_SECONDS));
         has_waited(since, RESTART_DELAY_SECONDS) && (is_agent_disconnected || now.has_lost_routes)
     });
-    let may_restart = !orders.watched.is_empty() && now.k3s_restarted_at.is_none();
+    let may_restart =
+        now.is_restartable && !orders.watched.is_empty() && now.k3s_restarted_at.is_none();
     let is_restarting = now
         .k3s_restarted_at
         .is_some_and(|at| now.uptime.saturating_sub(at) < RECONNECT_TIMEOUT);
@@ -290,7 +293,6 @@ impl Guard<'_> {
             Some(GuardAction::RecordApiFailure(has_failed)) => {
                 return kernel::record_api_failure(&self.k3s, has_failed);
             }
-            Some(GuardAction::RestartK3s) if self.runtime.has_upgrade_tool() => return Ok(()),
             // Neither a restart nor its failure resets the time until the rollback.
             Some(GuardAction::RestartK3s) => {
                 let cause = RestartCause::current(&self.k3s, &orders.watched)?;
@@ -337,6 +339,7 @@ impl Guard<'_> {
             node_known_since: self.node_known_since,
             has_lost_routes: self.had_pod_routes
                 && k3s_restart::has_pod_routes(&self.k3s) == Some(false),
+            is_restartable: !self.runtime.has_upgrade_tool(),
             k3s_restarted_at: k3s_restart::restarted_at(&self.state_dir, &cause)?,
             trial_boot: kernel::trial_boot(&self.k3s)?.map(|trial_boot| trial_boot.state),
             updates: updates.to_vec(),

@@ -87,7 +87,7 @@ pub(crate) async fn restore_routes(
     updates: &[TransactionId],
     before: Option<bool>,
 ) {
-    if before != Some(true) || describe_node(host).await.has_upgrade_tool() {
+    if !are_routes_lost(host, before) || describe_node(host).await.has_upgrade_tool() {
         return;
     }
     let request = async { restart(host, RestartCause::current(host, updates)?).await };
@@ -98,19 +98,22 @@ pub(crate) async fn restore_routes(
     }
 }
 
+fn are_routes_lost(host: &Machine, before: Option<bool>) -> bool {
+    before == Some(true) && has_pod_routes(host) == Some(false)
+}
+
 async fn repair_routes(
     host: &Machine,
     before: Option<bool>,
     request: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    let are_lost = || before == Some(true) && has_pod_routes(host) == Some(false);
-    if !are_lost() {
+    if !are_routes_lost(host, before) {
         return Ok(());
     }
 
     request.await?;
     let wait = async {
-        while are_lost() {
+        while are_routes_lost(host, before) {
             tokio::time::sleep(ROUTES_INTERVAL).await;
         }
     };

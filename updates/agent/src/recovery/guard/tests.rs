@@ -42,6 +42,7 @@ fn action(change: impl FnOnce(&mut GuardOrders, &mut Situation)) -> Option<Guard
         last_known_node: NodeState::Unknown,
         node_known_since: None,
         has_lost_routes: false,
+        is_restartable: true,
         k3s_restarted_at: None,
         trial_boot: None,
         updates: orders.updates.clone(),
@@ -114,6 +115,7 @@ fn k3s_restarts_once_if_only_its_rules_or_routes_are_lost() {
     };
 
     assert_eq!(after(|_| {}), Some(RestartK3s));
+    assert_eq!(after(|now| now.is_restartable = false), None);
     assert_eq!(after(|now| now.k3s_restarted_at = Some(minute(5))), None);
     assert_eq!(after(|now| now.idle_since = minute(11)), None);
     assert_eq!(after(|now| now.contact = None), None);
