@@ -172,10 +172,14 @@ pub(super) fn plan_writes(
     // An invalid spec must not release a kernel.
     if let Some((spec, manager)) = spec.zip(manager) {
         let withheld = withheld_kernels(spec, &manager.status.rollout_statuses.diagnosis);
-        for (name, node) in &mut desired {
-            let kernels = &mut node.withheld_kernels;
-            let report = cluster.updates.get(*name).and_then(|u| u.status.as_ref());
-            if spec.manages(name) && report.is_none_or(|own| own.missing_fact.is_none()) {
+        for node in &nodes {
+            let Some(kernels) = desired
+                .get_mut(node.name)
+                .map(|own| &mut own.withheld_kernels)
+            else {
+                continue;
+            };
+            if node.is_managed(spec) {
                 kernels.clone_from(&withheld);
             } else {
                 // A new entry would change the boot loader of a node outside the pilot.
