@@ -1,4 +1,7 @@
 //! Parses the transaction table that dnf(8) and yum(8) print before changing any package.
+//!
+//! No structured output replaces the table. dnf 4 exports only finished transactions, and `--store`
+//! of dnf 5 downloads the packages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,14 +61,18 @@ impl TransactionTable {
     }
 }
 
-/// Returns the lines between the header of the transaction table and the summary.
+/// Returns the lines between the first line of the table's header and the summary. dnf 4 breaks the
+/// line after any cell that exceeds its column, so only the order of the words is reliable.
 fn table_rows(output: &str) -> Option<&str> {
-    let (_, after) = output
-        .split_once("\n Package ")
-        .or_else(|| output.split_once("\nPackage "))
-        .or_else(|| output.split_once("Package "))?;
-    let (_, rows) = after.split_once('\n')?;
-    Some(rows.split_once("\nTransaction Summary")?.0)
+    let (before_summary, _) = output.split_once("\nTransaction Summary")?;
+    let header = before_summary
+        .match_indices("Package")
+        .map(|(start, _)| &before_summary[start..])
+        .find(|text| {
+            let words: Vec<_> = text.split_whitespace().take(3).collect();
+            matches!(words[..], ["Package", "Arch" | "Architecture", "Version"])
+        })?;
+    Some(header.split_once('\n')?.1)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -278,6 +285,38 @@ mod tests {
         );
     }
 
+    /// A short name and a long repository ID make the first column narrower than its title.
+    #[test]
+    fn a_line_can_end_after_any_cell() {
+        let cells = [
+            "Package",
+            "Arch",
+            "Version",
+            "Repository",
+            "Size\n=====\nUpgrading:\n",
+            "sudo",
+            "x86_64",
+            "1.9-8.el10",
+            "rhel-10-for-x86_64-baseos-rpms",
+            "1.2 M",
+        ];
+        for breaks in 0..1_u32 << cells.len() {
+            let mut output =
+                "Package Arch-1-1.noarch is already installed.\nErrors:\n=====\n ".to_owned();
+            for (index, cell) in cells.into_iter().enumerate() {
+                let wraps = (breaks >> index) & 1 == 1;
+                output.extend([cell, if wraps { "\n      " } else { " " }]);
+            }
+            output.push_str("\n\nTransaction Summary\n");
+
+            assert_eq!(
+                parse_and_format(&output, &["sudo-1.9-7.el10.x86_64"]),
+                "sudo-1.9-7.el10.x86_64 -> sudo-1.9-8.el10.x86_64",
+                "{output}"
+            );
+        }
+    }
+
     /// The fixture follows the format of `list_transaction` in dnf 4.14's `cli/output.py`.
     #[test]
     fn ignores_rows_that_change_no_package() {
@@ -286,10 +325,10 @@ mod tests {
         httpd-1-1.x86_64 -> httpd-2-1.x86_64
         - old-tool-1-1.noarch
         ");
-        let unknown = "Package\nExchanging:\n a noarch 1-1 lab 1 k\nTransaction Summary";
-        let output = unknown.replace("Package\n", "Package x\n");
+        let output =
+            "Package Arch Version\nExchanging:\n a noarch 1-1 lab 1 k\nTransaction Summary";
         assert!(
-            TransactionTable::parse(&output, &names(&[]), &names(&[])).is_err(),
+            TransactionTable::parse(output, &names(&[]), &names(&[])).is_err(),
             "an unknown heading is an error"
         );
     }
