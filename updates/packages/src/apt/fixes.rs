@@ -1,5 +1,5 @@
 //! Decides which offers are security fixes: those in a security archive, those whose changelog names
-//! a CVE, and newer kernels.
+//! a CVE, and newer kernels from outside the `-updates` suite.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +110,7 @@ pub(super) async fn identify(
     installed: &[Build],
     kernel_ids: &BTreeSet<String>,
 ) -> Option<UnreachableRepository> {
-    let updates = updates_to_read(offers, requirements);
+    let updates = updates_to_read(offers, requirements, kernel_ids);
     let (contents, error) = read_fixes(host, &updates, installed).await;
 
     for package in offers.chunk_by_mut(|a, b| a.build.id == b.build.id) {
@@ -146,6 +146,7 @@ pub(super) async fn identify(
 fn updates_to_read<'a>(
     offers: &'a [Offer],
     requirements: &[Requirements],
+    kernel_ids: &BTreeSet<String>,
 ) -> Vec<(FoundUpdate<PackageId>, &'a Build)> {
     let mut pending: Vec<_> = offers
         .iter()
@@ -160,13 +161,16 @@ fn updates_to_read<'a>(
         };
 
         updates.entry(index).or_insert_with(|| {
-            let required: Vec<_> = requirements
-                .get(index)
-                .into_iter()
-                .flatten()
-                .flatten()
-                .filter_map(|at| Some((*at, offers.get(*at)?)))
-                .collect();
+            let required: Vec<_> = match requirements.get(index) {
+                Some(Ok(required)) => required
+                    .iter()
+                    .filter_map(|at| Some((*at, offers.get(*at)?)))
+                    .collect(),
+                _ if offer.can_lead_to_kernel_changelog(kernel_ids) => {
+                    new_dependencies(offer, offers)
+                }
+                _ => Vec::new(),
+            };
             let update = FoundUpdate {
                 installed: installed_build(offer),
                 requires: required
@@ -180,6 +184,22 @@ fn updates_to_read<'a>(
         });
     }
     updates.into_values().collect()
+}
+
+/// Returns the offers of new packages that satisfy a dependency of `offer`, with their indexes.
+fn new_dependencies<'a>(offer: &Offer, offers: &'a [Offer]) -> Vec<(usize, &'a Offer)> {
+    let owner = &offer.build;
+    offers
+        .iter()
+        .enumerate()
+        .filter(|(_, other)| {
+            other.installed.is_none()
+                && owner
+                    .depends
+                    .iter()
+                    .any(|alternatives| other.build.satisfies(alternatives, owner))
+        })
+        .collect()
 }
 
 fn installed_build(offer: &Offer) -> Option<PackageId> {
@@ -211,7 +231,11 @@ fn classify(
             .or_else(|| content.names.len().try_into().ok())
             .unwrap_or(0);
 
-        let is_own_fix = is_marked(offer) || count > older_count || (is_kernel && offer.tracked);
+        // A kernel's changelog lacks the IDs that are assigned later, so every kernel is presumed to
+        // be a fix. In `-updates`, the distribution has decided that the kernel is none.
+        let is_bug_fix = offer.in_updates_suite && contents.contains_key(&build);
+        let is_kernel_fix = is_kernel && offer.tracked && !is_bug_fix;
+        let is_own_fix = is_marked(offer) || count > older_count || is_kernel_fix;
         older_count = older_count.max(count);
         if is_marked(offer) {
             base = series(&offer.build, is_kernel);
@@ -256,7 +280,78 @@ fn series(build: &Build, is_kernel: bool) -> Option<(u32, Option<u32>)> {
 
 #[cfg(test)]
 mod tests {
+    use updates_api::api::BlockCause;
+
     use super::*;
+    use crate::apt::offer::Block;
+
+    /// Returns an offer from an `-updates` suite that the host's policy omits.
+    fn unselected(record: &str, installed: Option<&str>) -> Offer {
+        Offer {
+            build: Build::parse_all(record, "amd64").unwrap().remove(0),
+            installed: installed.map(str::to_owned),
+            adds_fix: false,
+            security: None,
+            tracked: true,
+            in_updates_suite: true,
+            selected: false,
+            block: Some(Block {
+                cause: BlockCause::RepositoryNotSelected,
+                message: String::new(),
+            }),
+            dependency_only: None,
+        }
+    }
+
+    /// Returns the packages whose changelogs are read if all `offers` are blocked.
+    fn read_names(offers: &[Offer]) -> Vec<String> {
+        let requirements: Vec<Requirements> = offers
+            .iter()
+            .map(|offer| Err(offer.block.clone().unwrap()))
+            .collect();
+        updates_to_read(offers, &requirements, &["meta".to_owned()].into())
+            .into_iter()
+            .map(|(_, build)| build.name.clone())
+            .collect()
+    }
+
+    #[test]
+    fn a_kernel_in_the_updates_suite_is_a_fix_unless_its_changelog_names_no_cve() {
+        let is_fix = |content: Option<SecurityFix>| {
+            let old = Build::parse_all("Package: meta\nVersion: 6.8.0.1", "amd64").unwrap();
+            let mut offers = [unselected(
+                "Package: meta\nVersion: 6.8.0.2",
+                Some("6.8.0.1"),
+            )];
+            let contents = content
+                .into_iter()
+                .map(|fix| (offers[0].build.package().unwrap(), fix))
+                .collect();
+            classify(&mut offers, &old[0], &contents, true);
+            offers[0].security.is_some()
+        };
+
+        assert!(!is_fix(Some(SecurityFix::named([]))));
+        assert!(is_fix(Some(SecurityFix::named([
+            "CVE-2026-1000".to_owned()
+        ]))));
+        assert!(is_fix(None));
+    }
+
+    #[test]
+    fn only_a_blocked_kernel_leads_to_the_changelogs_of_its_dependencies() {
+        let offers = [
+            unselected("Package: meta\nVersion: 2\nDepends: image-2", Some("1")),
+            unselected("Package: image-2\nVersion: 2\nDepends: modules-2", None),
+            unselected("Package: modules-2\nVersion: 2\nSize: 150000000", None),
+            unselected("Package: tool\nVersion: 2\nDepends: library", Some("1")),
+            unselected("Package: library\nVersion: 2", None),
+        ];
+        assert_eq!(
+            read_names(&offers),
+            ["meta", "image-2", "modules-2", "tool"]
+        );
+    }
 
     /// Classifies the offers of a package. An offer has its version, the number of CVE IDs that the
     /// host lacks, and whether a security archive has the offer.
@@ -275,6 +370,7 @@ mod tests {
                 adds_fix: is_marked,
                 security: is_marked.then(SecurityFix::default),
                 tracked: true,
+                in_updates_suite: false,
                 selected: true,
                 block: None,
                 dependency_only: None,

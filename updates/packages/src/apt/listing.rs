@@ -64,7 +64,9 @@ pub(crate) async fn available(
     unreachable.extend(kernel.missing_source(host, is_tracked)?);
 
     let installed = Installed::new(&builds);
-    let mut offers = cache.offers_with_dependencies(tables, &installed).await?;
+    let mut offers = cache
+        .offers_with_dependencies(tables, &installed, &kernel_ids)
+        .await?;
     defer_phased_updates(host, &mut offers).await?;
     fixes::restore_known(&mut offers, known_fixes);
     unreachable.extend(remove_invalid_names(&mut offers));
@@ -116,9 +118,13 @@ impl Cache<'_> {
         &'s self,
         mut tables: Vec<VersionTable<'s>>,
         installed: &Installed<'_>,
+        kernel_ids: &BTreeSet<String>,
     ) -> Result<Vec<Offer>> {
         let mut requested: BTreeSet<_> = tables.iter().map(|table| table.id.clone()).collect();
         let mut packages = BTreeMap::new();
+        let is_followed = |offer: &&Offer| {
+            offer.block.is_none() || offer.can_lead_to_kernel_changelog(kernel_ids)
+        };
 
         while !tables.is_empty() {
             let virtual_names = tables.iter().filter(|table| table.candidate.is_none());
@@ -127,7 +133,7 @@ impl Cache<'_> {
                 .await?;
 
             let offers = self.offers(&tables).await?;
-            for Offer { build, .. } in offers.values().flatten().filter(|o| o.block.is_none()) {
+            for Offer { build, .. } in offers.values().flatten().filter(is_followed) {
                 let missing = build
                     .depends
                     .iter()

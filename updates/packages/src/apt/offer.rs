@@ -6,7 +6,7 @@ use updates_api::api::{BlockCause, SecurityFix};
 
 use crate::apt::control::Build;
 use crate::apt::policy::{Exclusions, Policy};
-use crate::apt::release::{is_own_release, provides_fixes};
+use crate::apt::release::{is_own_release, is_updates_suite, provides_fixes};
 use crate::apt::versions::{DEFAULT_PRIORITY, Version, VersionTable};
 use crate::distribution::Release;
 
@@ -20,6 +20,7 @@ pub(super) struct Block {
 
 /// A build that a repository offers, and that is newer than the installed build, if any.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct Offer {
     pub build: Build,
     pub installed: Option<String>,
@@ -30,12 +31,24 @@ pub(super) struct Offer {
     /// True if apt normally takes the updates of the package from the repository of the build. False,
     /// for example, for the backport of a package that was installed from the main archive.
     pub tracked: bool,
+    /// True if the build is in the distribution's `-updates` suite, but in no security archive. For an
+    /// installed package, a security archive must also have another version.
+    pub in_updates_suite: bool,
     /// False if the update policy omits the repository, or if a phased rollout omits the host.
     pub selected: bool,
     /// The setting that prevents every installation of the build.
     pub block: Option<Block>,
     /// The setting that allows the build only as a dependency of another update.
     pub dependency_only: Option<Block>,
+}
+
+impl Offer {
+    /// Returns true if the changelogs of the dependencies can show that a kernel is a fix, even if the
+    /// kernel is blocked. Ubuntu names the CVEs only in the package with the modules, which the
+    /// metapackage requires through the package with the image.
+    pub(super) fn can_lead_to_kernel_changelog(&self, kernel_ids: &BTreeSet<String>) -> bool {
+        self.in_updates_suite && (self.installed.is_none() || kernel_ids.contains(&self.build.id))
+    }
 }
 
 /// The settings of a host that restrict updates.
@@ -64,6 +77,13 @@ impl Restrictions<'_> {
             .map(|v| v.priority)
             .fold(1, i32::max);
         let has_own_pin = table.has_own_pin();
+        let is_secured = |version: &Version<'_>| {
+            version
+                .sources
+                .iter()
+                .any(|source| provides_fixes(source, self.release))
+        };
+        let is_maintained = table.installed.is_none() || table.versions.iter().any(is_secured);
 
         let mut offers = Vec::new();
         let mut above_candidate = true;
@@ -75,16 +95,19 @@ impl Restrictions<'_> {
             let regular = version.sources.iter().any(|s| {
                 s.priority >= DEFAULT_PRIORITY && (has_own_pin || is_own_release(s, self.release))
             });
-            let is_marked = table.installed.is_some()
+            let is_marked = table.installed.is_some() && is_secured(version);
+            let in_updates_suite = is_maintained
+                && !is_secured(version)
                 && version
                     .sources
                     .iter()
-                    .any(|source| provides_fixes(source, self.release));
+                    .any(|source| is_updates_suite(source, self.release));
             offers.push(Offer {
                 installed: table.installed.clone(),
                 adds_fix: is_marked,
                 security: is_marked.then(SecurityFix::default),
                 tracked: !pinned || regular,
+                in_updates_suite,
                 selected: self.selects(version),
                 block: self.block(&build, version, pinned),
                 dependency_only: self.whitelist_block(&build),
@@ -148,5 +171,50 @@ impl Restrictions<'_> {
                  or set host.packages.ignoreHostPolicy"
             ),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apt::versions::parse_sources;
+
+    /// Returns [`Offer::in_updates_suite`] for version 2, given the suites of the versions 1 and 2.
+    fn in_updates_suite(old: &str, new: &str) -> bool {
+        let suites = [
+            ("Ubuntu", "noble"),
+            ("Ubuntu", "noble-security"),
+            ("Ubuntu", "noble-updates"),
+            ("Vendor", "vendor-updates"),
+        ]
+        .map(|(origin, suite)| {
+            format!(" 500 {suite}\n     release o={origin},a={suite},n=noble\n")
+        });
+        let sources = parse_sources(&suites.concat());
+        let table = format!(
+            "meta:\n  Installed: 1\n  Candidate: 2\n  Version table:\n     2 500\n        \
+             500 {new}\n *** 1 500\n        500 {old}\n"
+        );
+        let tables = VersionTable::parse_all(&table, &sources).unwrap();
+
+        let release = Release::parse("ID=ubuntu\nVERSION_ID=24.04\nVERSION_CODENAME=noble\n");
+        let restrictions = Restrictions {
+            policy: &Policy::default(),
+            release: release.as_ref(),
+            exclusions: Exclusions::default(),
+            held: &BTreeSet::new(),
+        };
+        let builds = Build::parse_all("Package: meta\nVersion: 2", "amd64").unwrap();
+        let mut builds = builds.into_iter().map(|b| (b.to_string(), b)).collect();
+        restrictions.offers(&tables[0], &mut builds).unwrap()[0].in_updates_suite
+    }
+
+    #[test]
+    fn the_updates_suite_counts_only_next_to_a_security_archive() {
+        assert!(in_updates_suite("noble-security", "noble-updates"));
+        assert!(!in_updates_suite("noble", "noble-updates"));
+        for other in ["noble", "noble-security", "vendor-updates"] {
+            assert!(!in_updates_suite("noble-security", other), "{other}");
+        }
     }
 }

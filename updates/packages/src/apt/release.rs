@@ -41,6 +41,11 @@ pub(super) fn is_own_release(source: &Source, release: Option<&Release>) -> bool
     })
 }
 
+/// Returns true for the suite in which the distribution publishes bug fixes, such as `noble-updates`.
+pub(super) fn is_updates_suite(source: &Source, release: Option<&Release>) -> bool {
+    is_own_release(source, release) && source.field("a").ends_with("-updates")
+}
+
 fn is_distribution(source: &Source, release: &Release) -> bool {
     release
         .ids
