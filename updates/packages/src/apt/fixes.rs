@@ -17,6 +17,10 @@ use crate::UnreachableRepository;
 use crate::fix_sources::KernelPackages;
 use crate::kernel_names::has_release_in_name;
 
+/// The size in bytes above which a build that the host would not install is not downloaded for its
+/// changelog. Ubuntu's `linux-firmware` has hundreds of megabytes.
+const MAX_UNSELECTED_SIZE: u64 = 32 << 20;
+
 /// Returns the IDs of the installed packages that contain `kernel`, and of their metapackages.
 pub(super) fn kernel_ids(kernel: &KernelPackages, installed: &[Build]) -> BTreeSet<String> {
     let mut ids = BTreeSet::new();
@@ -151,7 +155,7 @@ fn updates_to_read<'a>(
     let mut pending: Vec<_> = offers
         .iter()
         .enumerate()
-        .filter(|(_, offer)| offer.installed.is_some() && (offer.tracked || offer.adds_fix))
+        .filter(|(_, offer)| offer.installed.is_some() && needs_changelog(offer))
         .collect();
 
     let mut updates = BTreeMap::new();
@@ -184,6 +188,14 @@ fn updates_to_read<'a>(
         });
     }
     updates.into_values().collect()
+}
+
+fn needs_changelog(offer: &Offer) -> bool {
+    let is_large = offer
+        .build
+        .size
+        .is_some_and(|size| size > MAX_UNSELECTED_SIZE);
+    offer.adds_fix || (offer.tracked && (offer.selected || !is_large))
 }
 
 /// Returns the offers of new packages that satisfy a dependency of `offer`, with their indexes.
@@ -351,6 +363,29 @@ mod tests {
             read_names(&offers),
             ["meta", "image-2", "modules-2", "tool"]
         );
+    }
+
+    #[test]
+    fn a_large_build_is_downloaded_only_if_it_is_selected_or_a_known_fix() {
+        let large = |name: &str| {
+            unselected(
+                &format!("Package: {name}\nVersion: 2\nSize: 310000000"),
+                Some("1"),
+            )
+        };
+        let offers = [
+            large("firmware"),
+            Offer {
+                selected: true,
+                ..large("selected")
+            },
+            Offer {
+                adds_fix: true,
+                ..large("fix")
+            },
+            unselected("Package: small\nVersion: 2\nSize: 1000000", Some("1")),
+        ];
+        assert_eq!(read_names(&offers), ["selected", "fix", "small"]);
     }
 
     /// Classifies the offers of a package. An offer has its version, the number of CVE IDs that the
