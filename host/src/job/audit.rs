@@ -62,15 +62,15 @@ impl Job for CheckPackages {
         let (listing, cves) = Box::pin(check).await?;
 
         let has_agent = k3s.fs.exists(Path::new(Host::STATE).join(Host::UPDATES))?;
-        let command = if has_agent {
+        let install_command = if has_agent {
             None
         } else {
-            manager.manual_command()
+            manager.manual_command(k3s, &listing.available).await?
         };
         Ok(PackageCheck {
             listing,
             cves,
-            install_command: command.map(str::to_owned),
+            install_command,
             needs_reboot: k3s.fs.exists(Path::new("/run/reboot-required"))?,
         })
     }

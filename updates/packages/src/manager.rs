@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use system::{Error, Machine, Result};
-use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
+use updates_api::api::{AvailableUpdate, FixBuilds, PackageSelection, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageId};
 
 use crate::{
@@ -218,9 +218,14 @@ pub trait PackageManager {
     }
 
     /// Returns the command with which an administrator installs the security fixes without smartup,
-    /// or `None` if the tool does not know which updates are fixes.
-    fn manual_command(&self) -> Option<&'static str> {
-        None
+    /// or `None` if the tool does not know which updates are fixes. The command keeps to the
+    /// [policy of the host's updater](Self::updater_policy), which allows the `available` updates.
+    async fn manual_command(
+        &self,
+        _host: &Machine,
+        _available: &[AvailableUpdate<PackageId>],
+    ) -> Result<Option<String>> {
+        Ok(None)
     }
 
     /// Returns the builds that fix each of the `cves`. `listed` has the updates that the host lacks.

@@ -39,6 +39,9 @@ pub struct CveAnswer {
     /// The command that installs the fix on a host without the operator.
     #[serde(skip)]
     install_command: Option<String>,
+    /// True if the host blocks every build with the fix, so that `install_command` has no effect.
+    #[serde(skip)]
+    is_blocked: bool,
 }
 
 impl CveAnswer {
@@ -57,8 +60,28 @@ impl CveAnswer {
             state,
             message,
             install_command: (check.as_ref().ok()).and_then(|check| check.install_command.clone()),
+            is_blocked: check.as_ref().is_ok_and(|check| is_fix_blocked(cve, check)),
         }
     }
+}
+
+fn is_fix_blocked(cve: &CveId, check: &PackageCheck) -> bool {
+    let listing = &check.listing;
+    check
+        .cves
+        .iter()
+        .filter(|builds| builds.target == cve.as_str())
+        .flat_map(|builds| &builds.missing)
+        .all(|build| {
+            listing
+                .blocked
+                .iter()
+                .any(|blocked| blocked.update.provides(build))
+                && !listing
+                    .available
+                    .iter()
+                    .any(|update| update.provides(build))
+        })
 }
 
 /// Returns the state and its evidence. Only a complete lookup that found the ID proves a fix.
@@ -158,6 +181,7 @@ pub fn format_cve_answers(answers: &[CveAnswer]) -> String {
     let affected = answers.iter().filter(|a| a.state == CveState::Affected);
     let manual = affected
         .clone()
+        .filter(|answer| !answer.is_blocked)
         .filter_map(|a| Some((a.node.as_str(), a.install_command.as_deref()?)));
     lines.extend(describe_manual_installation(manual));
 

@@ -259,6 +259,27 @@ fn a_cve_is_fixed_only_with_evidence() {
 }
 
 #[test]
+fn a_blocked_cve_gets_its_remedy_instead_of_a_command() {
+    let answer = |listing: Value| {
+        let cves = json!([{ "target": "CVE-2026-1000", "missing": ["ssl=2"] }]);
+        let found = Ok(check(listing, &cves));
+        format_cve_answers(&[CveAnswer::new(
+            &"CVE-2026-1000".parse().unwrap(),
+            "h1",
+            &found,
+        )])
+    };
+    let update = fix("ssl", "ssl", &json!({}));
+
+    assert!(answer(json!({ "available": [update] })).contains("sudo apt-get upgrade"));
+    let blocked = json!({ "update": update, "cause": "Excluded", "message": "remove the entry" });
+    assert_eq!(
+        answer(json!({ "blocked": [blocked] })),
+        "CVE-2026-1000 on h1: affected: the fix is in ssl=2 (remove the entry)"
+    );
+}
+
+#[test]
 fn the_host_completes_the_entry_of_the_api() {
     let mut recent = update();
     recent["changes"] = json!([]);

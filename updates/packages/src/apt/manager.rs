@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use system::{Error, ErrorKind, Machine, Result};
-use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
+use updates_api::api::{AvailableUpdate, FixBuilds, PackageSelection, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageId};
 
 use super::{
@@ -209,8 +209,12 @@ impl PackageManager for Apt {
         triggers::is_activated(host, transaction, &files).await
     }
 
-    fn manual_command(&self) -> Option<&'static str> {
-        Some("apt-get upgrade --with-new-pkgs")
+    async fn manual_command(
+        &self,
+        host: &Machine,
+        available: &[AvailableUpdate<PackageId>],
+    ) -> Result<Option<String>> {
+        policy::manual_command(host, available).await.map(Some)
     }
 
     async fn look_up_cves(

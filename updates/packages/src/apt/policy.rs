@@ -1,15 +1,16 @@
 //! Reads the policy of unattended-upgrade(8), and combines the policy with the user's selection.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use regex::Regex;
 use system::{Error, Machine, Result};
-use updates_api::NamePattern;
-use updates_api::api::PackageSelection;
+use updates_api::api::{AvailableUpdate, PackageSelection};
+use updates_api::{NamePattern, PackageId};
 
 use crate::UpdaterPolicy;
-use crate::apt::query;
 use crate::apt::versions::Source;
+use crate::apt::{query, without_version};
+use crate::binaries::has_binary;
 
 const INVALID_POLICY_HINT: &str = "correct the configuration of unattended-upgrades in \
                                    /etc/apt/apt.conf.d, or set host.packages.ignoreHostPolicy";
@@ -260,6 +261,52 @@ pub(crate) async fn updater_policy(host: &Machine) -> Result<Option<UpdaterPolic
     }))
 }
 
+/// Returns the command that installs the fixes among `available`, and nothing that the policy excludes.
+pub(super) async fn manual_command(
+    host: &Machine,
+    available: &[AvailableUpdate<PackageId>],
+) -> Result<String> {
+    let policy = updater_policy(host).await?;
+    if policy.is_none_or(|policy| policy.rules.is_empty()) {
+        return Ok("apt-get upgrade --with-new-pkgs".to_owned());
+    }
+    if has_binary(host, "unattended-upgrade") {
+        return Ok("unattended-upgrade --verbose".to_owned());
+    }
+
+    // The configuration outlives a removed package. Without a version, apt would take its candidate,
+    // which can be in an excluded repository.
+    let builds = fixes_with_dependencies(available).join(" ");
+    Ok(format!("apt-get install --mark-auto {builds}"))
+}
+
+/// Returns the newest needed build of each package as `name=version`.
+fn fixes_with_dependencies(available: &[AvailableUpdate<PackageId>]) -> Vec<String> {
+    let mut pending: Vec<_> = available
+        .iter()
+        .filter(|update| update.security.is_some())
+        .collect();
+    let mut needed = BTreeSet::new();
+    while let Some(update) = pending.pop() {
+        if needed.insert(&update.name) {
+            pending.extend(
+                available
+                    .iter()
+                    .filter(|other| update.requires.contains(&other.name)),
+            );
+        }
+    }
+
+    // The builds of a package are listed from the oldest to the newest.
+    let newest: BTreeMap<_, _> = available
+        .iter()
+        .filter(|update| needed.contains(&update.name))
+        .map(|update| update.name.to_string())
+        .map(|build| (without_version(&build), build))
+        .collect();
+    newest.into_values().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -325,5 +372,42 @@ mod tests {
             origin("Vendor:${distro_release}", "Debian forky ''").await,
             None
         );
+    }
+
+    #[tokio::test]
+    async fn the_manual_command_keeps_to_the_policy() {
+        let since = "2026-01-01T00:00:00Z";
+        let available: Vec<AvailableUpdate<PackageId>> =
+            serde_json::from_value(serde_json::json!([
+                { "name": "library=2", "since": since },
+                { "name": "library=3", "since": since },
+                { "name": "ordinary=2", "since": since },
+                { "name": "tool=9", "since": since, "security": {} },
+                { "name": "tool=10", "since": since, "security": {}, "requires": ["library=2"] },
+            ]))
+            .unwrap();
+
+        let root = tempfile::tempdir().unwrap();
+        let command = async |config: &str| {
+            let script = format!("echo '{config}'");
+            let host = crate::scripted::scripted(root.path(), &[("apt-config", script.as_str())]);
+            manual_command(&host, &available).await.unwrap()
+        };
+
+        let blacklist = format!("{ENABLED}Unattended-Upgrade::Package-Blacklist::=nvidia-");
+        assert_eq!(
+            command(&blacklist).await,
+            "apt-get install --mark-auto library=2 tool=10"
+        );
+
+        std::fs::create_dir_all(root.path().join("usr/bin")).unwrap();
+        std::fs::write(root.path().join("usr/bin/unattended-upgrade"), "").unwrap();
+        assert_eq!(command(&blacklist).await, "unattended-upgrade --verbose");
+        for unrestricted in ["", ENABLED] {
+            assert_eq!(
+                command(unrestricted).await,
+                "apt-get upgrade --with-new-pkgs"
+            );
+        }
     }
 }

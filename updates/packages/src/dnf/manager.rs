@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use system::{Machine, Result};
-use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
+use system::{Context as _, Machine, Result};
+use updates_api::api::{AvailableUpdate, FixBuilds, PackageSelection, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageId};
 
 use super::automatic::AutomaticPolicy;
@@ -131,11 +131,23 @@ impl PackageManager for Dnf {
         reboot::status(*self, host).await.map(Some)
     }
 
-    fn manual_command(&self) -> Option<&'static str> {
-        Some(match self {
-            Self::Yum => "yum update --security",
-            Self::V4 | Self::V5 => "dnf upgrade --security",
-        })
+    async fn manual_command(
+        &self,
+        host: &Machine,
+        _available: &[AvailableUpdate<PackageId>],
+    ) -> Result<Option<String>> {
+        let mut words = vec![match self {
+            Self::Yum => "yum update --security".to_owned(),
+            Self::V4 | Self::V5 => "dnf upgrade --security".to_owned(),
+        }];
+        for option in self.policy(host)?.options {
+            // Quotes around only the list keep a simple option readable.
+            let (name, list) = option.rsplit_once('=').unwrap_or((option.as_str(), ""));
+            let list =
+                shlex::try_quote(list).context("invalid list in dnf-automatic's settings")?;
+            words.push(format!("{name}={list}"));
+        }
+        Ok(Some(words.join(" ")))
     }
 
     async fn look_up_cves(
@@ -198,5 +210,31 @@ impl Frontend for Dnf {
         let mut argv = super::redownload_command(*self, host, directory)?;
         argv.extend(builds.iter().map(rpm::with_epoch));
         Ok(argv)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_manual_command_keeps_the_exclusions_of_dnf_automatic() {
+        let root = tempfile::tempdir().unwrap();
+        let host = Machine::at(root.path());
+        let command = async || Dnf::V4.manual_command(&host, &[]).await.unwrap().unwrap();
+
+        host.fs.create_dir_all("/etc/dnf").unwrap();
+        let config = "[base]\nexclude = kernel* nvidia-*\nincludepkgs = bash\n";
+        host.fs.write("/etc/dnf/automatic.conf", config).unwrap();
+        assert_eq!(command().await, "dnf upgrade --security");
+
+        let wants = "/etc/systemd/system/timers.target.wants";
+        host.fs.create_dir_all(wants).unwrap();
+        let link = format!("{wants}/dnf-automatic.timer");
+        host.fs.symlink("/timer", link).unwrap();
+        assert_eq!(
+            command().await,
+            "dnf upgrade --security --exclude='kernel*,nvidia-*' --setopt=includepkgs=bash"
+        );
     }
 }

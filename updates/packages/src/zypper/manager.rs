@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use system::{Machine, Result};
-use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
+use updates_api::api::{AvailableUpdate, FixBuilds, PackageSelection, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageId};
 
 use super::{Zypper, listing};
@@ -116,8 +116,12 @@ impl PackageManager for Zypper {
         super::reboot_status(host).await.map(Some)
     }
 
-    fn manual_command(&self) -> Option<&'static str> {
-        Some("zypper patch --category security")
+    async fn manual_command(
+        &self,
+        _host: &Machine,
+        _available: &[AvailableUpdate<PackageId>],
+    ) -> Result<Option<String>> {
+        Ok(Some("zypper patch --category security".to_owned()))
     }
 
     async fn look_up_cves(
