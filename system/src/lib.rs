@@ -39,6 +39,7 @@ pub use binary::local_files::{BinarySet, FileKind, LocalFile};
 pub use binary::version;
 pub use clock::Clock;
 pub use command::log::{log_command, redact_script};
+pub use command::login_proxy::LoginProxy;
 pub use command::output_tail::OutputTail;
 pub use command::progress::{CommandProgress, ProgressMark};
 pub use command::{

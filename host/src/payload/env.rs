@@ -9,7 +9,9 @@ use config::{ApiHost, EnvVariable, SecretText, k3s_keys};
 use ipnet::IpNet;
 use k3s::{DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, SettingSource};
 use kubernetes::http_client::HttpProxy;
-use system::{Error, FileStep, Host, RestoreFileStep, Result, Step, StepPlan, StepState};
+use system::{
+    Error, FileStep, Host, LoginProxy, RestoreFileStep, Result, Step, StepPlan, StepState,
+};
 
 use crate::Membership;
 
@@ -18,9 +20,6 @@ type Variables = BTreeMap<String, EnvVariable>;
 const HEADER: &str = "# Managed by smartup. `smartup reset` removes this file.\n";
 /// The environment variables that enable an HTTP proxy in Go binaries such as k3s.
 const PROXY_VARIABLES: [&str; 4] = ["HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"];
-/// The path of the file with the environment variables of login sessions, which systemd does not
-/// pass to services.
-const LOGIN_ENVIRONMENT: &str = "/etc/environment";
 /// The indentation that marks a secret variable in smartup's environment file for k3s. systemd
 /// ignores leading whitespace.
 const SECRET_INDENT: &str = "  ";
@@ -138,15 +137,14 @@ fn has_proxy<'a>(variable: impl Fn(&str) -> Option<&'a str>) -> bool {
 }
 
 fn warn_about_login_proxy(host: &Host) {
-    let text = host
-        .fs
-        .read_to_string(LOGIN_ENVIRONMENT)
-        .unwrap_or_default();
-    // Unlike systemd, pam_env accepts the keyword `export`.
-    let login = EnvFile::parse(&text.replace("export ", "")).variables();
-    if has_proxy(|name| login.get(name).map(String::as_str)) {
+    let text = host.fs.read_to_string(LoginProxy::FILE).unwrap_or_default();
+    let login = LoginProxy::parse(&text);
+    if has_proxy(|name| login.get(name)) {
         host.reporter.warn(
-            format!("{LOGIN_ENVIRONMENT} sets a proxy, but k3s does not read that file"),
+            format!(
+                "{} sets a proxy, but k3s does not read that file",
+                LoginProxy::FILE
+            ),
             Some(
                 "to pull images through the proxy, set HTTPS_PROXY in `env` in cluster.yaml".into(),
             ),

@@ -260,6 +260,18 @@ fn cluster_cas(k3s: &K3sHost) -> Vec<Certificate> {
         .collect()
 }
 
+/// Returns the proxy of k3s, or else the proxy of a login session, which the update agent's unit lacks.
+/// A mirror does not get the login proxy, because the mirror can be inside the cluster.
+async fn download_proxy(k3s: &K3sHost, mirror: &str) -> Result<HttpProxy> {
+    let own = k3s.http_proxy()?;
+    if own.has_url() || mirror != OFFICIAL_RELEASES {
+        return Ok(own);
+    }
+
+    let login = k3s.login_proxy().await;
+    Ok(HttpProxy::from_variables(|name| login.get(name)))
+}
+
 /// Downloads the binary of a k3s release to `target`, in a directory that only root can read.
 /// Verifies the binary against the pinned checksum, or else against the checksum file of the
 /// release.
@@ -303,7 +315,7 @@ async fn download_release(
         cluster_cas: cluster_cas(k3s),
         default_base: OFFICIAL_RELEASES,
         https_only: pinned.sha256().is_none(),
-        proxy: k3s.http_proxy()?,
+        proxy: download_proxy(k3s, mirror).await?,
     };
 
     let (expected, checksum_origin) = if let Some(sum) = pinned.sha256() {
@@ -464,6 +476,7 @@ fn redirect_target(response: &Response) -> Option<Url> {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
     use std::sync::Arc;
 
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -591,6 +604,37 @@ mod tests {
                 ..client_for(base, &ca)
             };
             assert_eq!(client.request("k3s").await.unwrap().status(), status);
+        }
+    }
+
+    struct BehindProxy;
+
+    #[async_trait]
+    impl system::Commands for BehindProxy {
+        async fn run(&self, _: &str, _: &[&OsStr], _: Duration) -> Result<system::CommandOutput> {
+            Err(Error::failed("the host has no commands"))
+        }
+
+        async fn login_proxy(&self) -> system::LoginProxy {
+            system::LoginProxy::parse("https_proxy=http://127.0.0.1:9")
+        }
+
+        fn which(&self, _: &OsStr) -> Option<PathBuf> {
+            None
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_official_releases_use_the_login_proxy() {
+        let root = tempfile::tempdir().unwrap();
+        let machine = Machine::at(root.path()).with_commands(Arc::new(BehindProxy));
+        let k3s = K3sHost::new(machine, Arc::new(kubernetes::NetworkConnector));
+
+        for (mirror, expected) in [(OFFICIAL_RELEASES, true), ("https://mirror.invalid", false)] {
+            assert_eq!(
+                download_proxy(&k3s, mirror).await.unwrap().has_url(),
+                expected
+            );
         }
     }
 

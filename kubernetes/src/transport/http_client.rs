@@ -58,6 +58,10 @@ impl HttpProxy {
         }
     }
 
+    pub fn has_url(&self) -> bool {
+        self.http.is_some() || self.https.is_some()
+    }
+
     fn configure(&self, mut builder: ClientBuilder) -> Result<ClientBuilder, HttpError> {
         let listed = self.no_proxy.as_ref().map_or("", |list| list.0.as_str());
         let entries: Vec<&str> = listed.split(',').map(no_proxy_entry).collect();

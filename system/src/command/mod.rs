@@ -1,6 +1,7 @@
 //! Runs commands on this host.
 
 pub(crate) mod log;
+pub(crate) mod login_proxy;
 pub(crate) mod output_tail;
 pub(crate) mod progress;
 
@@ -15,7 +16,7 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::command::log::log_command;
-use crate::{CommandProgress, Context as _, Error, OutputTail, Result};
+use crate::{CommandProgress, Context as _, Error, LoginProxy, OutputTail, Result};
 
 /// The environment variable that contains the sudo password for SSH hosts.
 pub const SUDO_PASSWORD_VARIABLE: &str = "SMARTUP_SUDO_PASSWORD";
@@ -98,6 +99,11 @@ pub trait Commands: Send + Sync {
         let output = self.run(binary, &args, Duration::MAX).await;
         progress.line_read();
         output
+    }
+
+    /// Returns the proxy that the commands of [`Self::run_monitored`] receive.
+    async fn login_proxy(&self) -> LoginProxy {
+        LoginProxy::default()
     }
 
     fn which(&self, name: &OsStr) -> Option<PathBuf>;

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 
 use super::monitored;
 use crate::command::{MAX_HOOK_OUTPUT, MAX_OUTPUT, run};
-use crate::{CommandOutput, CommandProgress, Commands, Result};
+use crate::{CommandOutput, CommandProgress, Commands, LoginProxy, Result};
 
 pub(crate) struct LocalCommands;
 
@@ -37,7 +37,11 @@ impl Commands for LocalCommands {
         argv: &[&str],
         progress: &CommandProgress,
     ) -> Result<CommandOutput> {
-        monitored::run(argv, progress).await
+        monitored::run(argv, LoginProxy::local().await, progress).await
+    }
+
+    async fn login_proxy(&self) -> LoginProxy {
+        LoginProxy::local().await.clone()
     }
 
     fn which(&self, name: &OsStr) -> Option<PathBuf> {

@@ -24,7 +24,9 @@ use crate::command::progress::{CommandProgress, ProgressMark};
 use crate::machine::port_test::PortServer;
 use crate::platform::{PacketFilter, PacketSocket};
 use crate::systemd::dbus::SystemBus;
-use crate::{CommandOutput, Commands, FileSystem, OptionSyntax, Result, ServiceManager, Systemd};
+use crate::{
+    CommandOutput, Commands, FileSystem, LoginProxy, OptionSyntax, Result, ServiceManager, Systemd,
+};
 use dry_run::DryRun;
 use local_commands::LocalCommands;
 use os::{LocalOs, Os};
@@ -154,7 +156,7 @@ impl Machine {
     /// Runs a command of unknown duration, such as a package manager, in a new process group. The
     /// command has no standard input, and has a fixed `PATH`, locale and time zone. The first element
     /// of `argv` is the binary. A non-zero exit code is not an error, and a missing binary has the
-    /// exit code 127.
+    /// exit code 127. The command uses [`Self::login_proxy`], whose credentials the result omits.
     ///
     /// Instead of setting a timeout, the caller watches [`Self::progress_mark`]. Dropping the future
     /// kills the process group. If the command exits by itself, its child processes keep running.
@@ -193,6 +195,11 @@ impl Machine {
     /// Records progress while no command runs, so that a deliberate wait is not treated as a hang.
     pub fn record_progress(&self) {
         self.progress.line_read();
+    }
+
+    /// Returns the proxy of a login session on the host, also in a systemd unit.
+    pub async fn login_proxy(&self) -> LoginProxy {
+        self.commands.login_proxy().await
     }
 
     /// Returns the path of a binary in `PATH`, or `None` if there is no such binary.

@@ -9,7 +9,7 @@ use tokio::io::AsyncRead;
 
 use crate::command::progress::{CommandProgress, MAX_LINE_BYTES};
 use crate::command::{CommandOutput, MAX_OUTPUT, PACKAGE_ENVIRONMENT, child_command};
-use crate::{Context as _, OutputTail, Result};
+use crate::{Context as _, LoginProxy, OutputTail, Result};
 
 /// The environment variables of every command, in addition to [`PACKAGE_ENVIRONMENT`]. The
 /// variables make the output parseable.
@@ -25,7 +25,11 @@ const ENVIRONMENT: [&str; 4] = [
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Implements [`crate::Machine::run_monitored`] with a child of this process.
-pub(crate) async fn run(argv: &[&str], progress: &CommandProgress) -> Result<CommandOutput> {
+pub(crate) async fn run(
+    argv: &[&str],
+    proxy: &LoginProxy,
+    progress: &CommandProgress,
+) -> Result<CommandOutput> {
     let name = argv.first().copied().unwrap_or_default();
     crate::log_command(name, argv.get(1..).unwrap_or_default());
 
@@ -33,6 +37,7 @@ pub(crate) async fn run(argv: &[&str], progress: &CommandProgress) -> Result<Com
         .args(ENVIRONMENT)
         .args(PACKAGE_ENVIRONMENT)
         .args(argv)
+        .envs(proxy.variables())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -76,8 +81,8 @@ pub(crate) async fn run(argv: &[&str], progress: &CommandProgress) -> Result<Com
 
     Ok(CommandOutput {
         code,
-        stdout: stdout.complete_text(name)?,
-        stderr: stderr.complete_text(name)?,
+        stdout: proxy.redact(stdout.complete_text(name)?),
+        stderr: proxy.redact(stderr.complete_text(name)?),
     })
 }
 
@@ -156,6 +161,21 @@ mod tests {
             (out.code, out.stdout.as_str(), out.stderr.as_str()),
             (Some(3), "C noninteractive\n", "bad\n")
         );
+    }
+
+    #[tokio::test]
+    async fn a_command_gets_the_proxy_but_cannot_print_its_password() {
+        let proxy =
+            LoginProxy::parse("http_proxy=http://me:s3@cret@a:1\nhttps_proxy=me:s3cret@b:1");
+        let script =
+            "test $https_proxy = me:s3cret@b:1 && echo $http_proxy && echo $https_proxy >&2";
+        let out = run(&["sh", "-c", script], &proxy, &CommandProgress::default())
+            .await
+            .unwrap();
+
+        assert_eq!(out.stdout, "http://(redacted)@a:1\n");
+        assert_eq!(out.stderr, "(redacted)@b:1\n");
+        assert!(!format!("{proxy:?}").contains("cret"));
     }
 
     #[tokio::test]

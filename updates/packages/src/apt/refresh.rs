@@ -77,6 +77,8 @@ fn remedy(reason: &str) -> &'static str {
         "verify the repository's signing key, and install the key on the host"
     } else if mentions(&["is expired", "not valid yet"]) {
         "check the host's clock and the mirror"
+    } else if mentions(&["resolving", "Could not resolve"]) {
+        "check DNS, set a required proxy in /etc/environment, or correct the repository in /etc/apt"
     } else {
         "check the connection, or correct the repository in /etc/apt"
     }
@@ -121,6 +123,7 @@ mod tests {
         http://vendor stable InRelease | changed its 'Origin' value from 'A' to 'B'; if you trust the change, run `apt-get update --allow-releaseinfo-change` on the host
         http://old/InRelease | Release file for http://old/InRelease is expired (invalid since 1d); check the host's clock and the mirror
         ");
+        assert!(remedy("Temporary failure resolving 'mirror'").contains("proxy"));
         assert!(parse_unreachable("E: Could not get lock /var/lib/apt/lists/lock\n").is_empty());
 
         let failed = "Ign:1 http://127.0.0.1:9 gone InRelease\nErr:1 http://127.0.0.1:9 gone InRelease\n  Could not connect\n";
