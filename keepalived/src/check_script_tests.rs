@@ -181,6 +181,48 @@ fn a_timeout_does_not_release_the_vip_of_the_only_server() {
     }
 }
 
+/// Under the profile of `AppArmor` 5, curl cannot open the files of k3s, and exits with 58 or 77.
+#[test]
+fn a_confined_curl_gets_the_certificates_through_pipes() {
+    const CONFINED_CURL: &str = r#"
+curl() {
+    while [ "$1" != --cacert ]; do shift; done
+    [ -p "$2" ] && [ -p "$4" ] && [ -p "$6" ] || return "$denied"
+    cat "$2" "$4" "$6"
+    return "$response"
+}
+"#;
+    let directory = tempfile::tempdir().unwrap();
+    let files = ["server-ca.crt", "client-admin.crt", "client-admin.key"];
+    for name in files {
+        fs::write(directory.path().join(name), name).unwrap();
+    }
+    let script = CheckScript {
+        port: 9443,
+        tls_dir: ".",
+        cluster_ca_file: "recorded",
+        heartbeat_file: "heartbeat",
+        only_server_file: "only-server",
+        flannel_subnet_file: "/nonexistent",
+        unready_file: "unready",
+        unhealthy_file: "unhealthy",
+    };
+    let script = format!("{CONFINED_CURL}{}", script.render().unwrap());
+
+    for (denied, response) in [(58, 0), (77, 0), (58, 22)] {
+        let output = Command::new("/bin/sh")
+            .args(["-c", &script])
+            .env("denied", denied.to_string())
+            .env("response", response.to_string())
+            .current_dir(directory.path())
+            .output()
+            .unwrap();
+
+        assert_eq!(output.status.code(), Some(response));
+        assert!(String::from_utf8_lossy(&output.stdout).lines().eq(files));
+    }
+}
+
 /// Runs the two commands of the k3s unit, and returns true if they have waited for flannel. `address` is the
 /// output of `ip`, and `agent_configs` are the directories that an earlier start of k3s has left.
 fn waits_for_flannel(address: &str, agent_configs: &[&str]) -> bool {
