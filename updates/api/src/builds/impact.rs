@@ -259,6 +259,11 @@ mod tests {
                 Some(UpdateImpact::Containerd),
             ),
             (
+                "cri-o kubelet rke2-agent rke2-common rke2-server",
+                Some(UpdateImpact::Containerd),
+            ),
+            ("cri-tools cri-o-doc kubeadm kubectl rke2-selinux", None),
+            (
                 "docker docker.io docker-ce moby-engine",
                 Some(UpdateImpact::Docker),
             ),
