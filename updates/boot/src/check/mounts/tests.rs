@@ -11,15 +11,16 @@ const UNIT_FILE: Property = (
     "/etc/systemd/system/mnt-disk.mount",
 );
 
-/// Returns the number of findings for a data directory that links to `/mnt/disk/k3s`. Each of
-/// `mounts` is a mount point, a type and a source. A bind mount starts with `DIRECTORY=`.
+/// Returns the number of findings for `/etc/kubernetes`, and for a data directory that links to
+/// `/mnt/disk/k3s`. Each of `mounts` is a mount point, a type and a source. A bind mount starts with
+/// `DIRECTORY=`.
 async fn count(mounts: &[&str], fstab: &str, properties: &[Property]) -> Result<usize> {
     let root = tempfile::tempdir().unwrap();
     let machine = Machine::at(root.path()).with_commands(Arc::new(Tools(properties.to_vec())));
     let files = &machine.fs;
     for directory in [
         "/dev",
-        "/etc",
+        "/etc/kubernetes",
         "/proc/self",
         "/var/lib/rancher",
         "/mnt/disk/k3s",
@@ -42,7 +43,8 @@ async fn count(mounts: &[&str], fstab: &str, properties: &[Property]) -> Result<
         .write("/proc/self/mountinfo", table.join("\n"))
         .unwrap();
 
-    let findings = temporary_mounts(&machine, &[PathBuf::from(DATA)]).await?;
+    let directories = [DATA, "/etc/kubernetes"].map(PathBuf::from);
+    let findings = temporary_mounts(&machine, &directories).await?;
     Ok(findings.len())
 }
 
@@ -71,6 +73,17 @@ async fn only_a_manual_mount_with_data_is_a_finding() {
 
     let automounted = ["/mnt autofs /etc/auto.mnt", DISK];
     assert_eq!(count(&automounted, "", &[]).await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn the_overlay_of_flatcar_on_etc_needs_no_entry() {
+    for (mount, expected) in [
+        ("/etc overlay overlay", 0),
+        ("/etc ext4 /dev/vdb", 1),
+        ("/etc/kubernetes overlay overlay", 1),
+    ] {
+        assert_eq!(count(&[mount], "", &[]).await.unwrap(), expected, "{mount}");
+    }
 }
 
 #[tokio::test]
