@@ -184,7 +184,7 @@ impl ActiveUpdate<'_, '_> {
         }
 
         let mut t = self.transaction.clone();
-        if self.is_reboot_blocked() && drains_only_for_kernel(&t) {
+        if self.is_reboot_blocked() && drains_only_for_kernel(self.node, &t) {
             return self.begin_disruption(t);
         }
 
@@ -266,7 +266,12 @@ impl ActiveUpdate<'_, '_> {
 
 /// Returns true if no package except a kernel requires a drain. A new kernel affects no pod until
 /// the reboot, unless that kernel replaces the files of the running kernel.
-fn drains_only_for_kernel(t: &UpdateTransaction) -> bool {
+fn drains_only_for_kernel(node: &NodeInput<'_>, t: &UpdateTransaction) -> bool {
+    let listed = node.listed_packages();
+    if (listed.iter()).any(|build| build.disruptive_trigger && t.packages.contains(&build.name)) {
+        return false;
+    }
+
     let mut impacts = t
         .packages
         .iter()

@@ -70,8 +70,13 @@ fn a_local_rollback_withholds_its_versions_until_a_release() {
 
 #[test]
 fn a_host_that_cannot_reboot_is_not_drained_for_a_kernel() {
-    for (other, phase) in [("a", "Installing"), ("runc", "Draining")] {
+    for (other, phase) in [
+        ("a", "Installing"),
+        ("runc", "Draining"),
+        ("mesh", "Draining"),
+    ] {
         let mut status = lacks(&["kernel", other]);
+        status["packages"]["available"][1]["disruptiveTrigger"] = json!(other == "mesh");
         status["reboot"] = json!({ "needed": "no", "blockedBy": "fstab" });
         let h1 = host("h1", &status)
             .in_phase("Downloading", &["kernel", other], &json!({}))
