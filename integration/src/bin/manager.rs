@@ -131,6 +131,12 @@ async fn run() -> Result<String> {
             rollback::finish(&host, manager).await;
             json(&())
         }
+        "disruptive" => {
+            let installed = manager.installed(&host).await?;
+            let mut effects = manager.installed_effects(&host, &installed).await?;
+            effects.retain(|_, effects| effects.is_disruptive);
+            json(&Vec::from_iter(effects.into_keys()))
+        }
         "installed" => json(&manager.installed(&host).await?),
         "reboot-blocker" => {
             json(&updates_packages::reboot_blocker(&host, Some(manager), &[], &[]).await?)

@@ -14,6 +14,7 @@ use updates_packages::{RebootStatus, ReplacedFiles};
 use super::node_runtime::{K3sHost, describe_node, reconnect};
 use super::processes::process_ids;
 use super::restart_policy::{RestartContext, RestartPolicy, restart_policy};
+use super::services::supporting::supporting_services;
 use super::vip::ServerAddress;
 
 /// The path prefixes of files that belong to packages. Temporary code that a process creates and
@@ -58,14 +59,20 @@ impl OutdatedServices {
                 files.entry(service).or_default().extend(replaced);
             }
         }
+        if files.is_empty() {
+            return Ok(Self::default());
+        }
+
         let mut services = BTreeMap::new();
         for service in files.keys() {
             services.insert(service.clone(), systemd.is_oneshot(service.as_str()).await?);
         }
 
+        let runtime = describe_node(host).await;
         let context = RestartContext {
             rules,
-            runtime: &describe_node(host).await,
+            runtime: &runtime,
+            supporting: &supporting_services(host, &runtime).await?,
             is_vip_backup: is_vip_backup(host),
         };
         let outdated = Self::classify(services, &context);
@@ -354,10 +361,12 @@ mod tests {
         let context = RestartContext {
             rules: &rules,
             runtime: &crate::NodeRuntime {
-                own_units: ["kube.service".parse().unwrap()].into(),
-                units: ["members.service".parse().unwrap()].into(),
+                own_units: ["k3s-agent.service", "kube.service"]
+                    .map(|unit| unit.parse().unwrap())
+                    .into(),
                 ..crate::NodeRuntime::default()
             },
+            supporting: &BTreeSet::new(),
             is_vip_backup: false,
         };
         let services = units.map(|unit| (unit.parse().unwrap(), false));

@@ -1,22 +1,25 @@
 //! Decides how to handle a service that still uses replaced binaries or libraries.
 
+use std::collections::BTreeSet;
+
 use updates_api::ServiceName;
 use updates_api::api::{HostRules, ServiceRestarts};
 
 use crate::node_runtime::{KEEPALIVED_UNIT, NodeRuntime};
 
 /// The name prefixes of the services that are never restarted or reported as outdated: login
-/// sessions, and services that smartup updates by other means.
-const UNMANAGED: &[&str] = &["getty@", "serial-getty@", "user@", "k3s", "smartup-"];
+/// sessions, and smartup's own services.
+const UNMANAGED: &[&str] = &["getty@", "serial-getty@", "user@", "smartup-"];
 
-/// The name prefixes of the services whose restart would disrupt the node's workloads. Such a
-/// service requires a reboot if the service is outdated.
+/// The name prefixes of the services whose restart would disrupt the node's workloads, in addition to
+/// the supporting services that the host shows. Such a service requires a reboot if it is outdated.
 const DISRUPTIVE: &[&str] = &[
     // The system bus, containers and virtual machines
     "containerd",
     "crio",
     "dbus",
     "docker",
+    "k3s",
     "kubelet",
     "libvirt",
     "lxcfs",
@@ -80,8 +83,19 @@ pub(super) enum RestartPolicy {
 pub(super) struct RestartContext<'a> {
     pub rules: &'a HostRules,
     pub runtime: &'a NodeRuntime,
+    /// The services that support the network, the storage or the units of the node, and those units.
+    pub supporting: &'a BTreeSet<ServiceName>,
     /// True if smartup manages keepalived on this host, and the host does not hold the VIP.
     pub is_vip_backup: bool,
+}
+
+/// Returns true if a restart of `service` needs a drain.
+pub(super) fn is_disruptive(service: &ServiceName, supporting: &BTreeSet<ServiceName>) -> bool {
+    has_prefix(service.as_str(), DISRUPTIVE) || supporting.contains(service)
+}
+
+fn has_prefix(name: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Returns the policy for an outdated service. A oneshot service is ignored, because a restart
@@ -92,8 +106,7 @@ pub(super) fn restart_policy(
     context: &RestartContext<'_>,
 ) -> RestartPolicy {
     let name = service.as_str();
-    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
-    if is_oneshot || has_prefix(UNMANAGED) || context.runtime.own_units.contains(service) {
+    if is_oneshot || has_prefix(name, UNMANAGED) || context.runtime.own_units.contains(service) {
         return RestartPolicy::Ignore;
     }
 
@@ -108,8 +121,7 @@ pub(super) fn restart_policy(
     }
 
     let is_idle_keepalived = context.is_vip_backup && name == KEEPALIVED_UNIT;
-    let is_disruptive = has_prefix(DISRUPTIVE) || context.runtime.units.contains(service);
-    if is_disruptive && !is_idle_keepalived {
+    if is_disruptive(service, context.supporting) && !is_idle_keepalived {
         return RestartPolicy::Reboot;
     }
 
@@ -134,9 +146,9 @@ mod tests {
             rules,
             runtime: &NodeRuntime {
                 own_units: ["kube.service".parse().unwrap()].into(),
-                units: ["members.service".parse().unwrap()].into(),
                 ..NodeRuntime::default()
             },
+            supporting: &["members.service".parse().unwrap()].into(),
             is_vip_backup,
         };
         let service = format!("{name}.service").parse().unwrap();
@@ -157,7 +169,7 @@ mod tests {
         };
         for (name, expected) in [
             ("getty@tty1", [Ignore, Ignore]),
-            ("k3s-agent", [Ignore, Ignore]),
+            ("k3s-exporter", [Reboot, Reboot]),
             ("kube", [Ignore, Ignore]),
             ("postgresql@17-main", [Keep, Keep]),
             ("nginx", [Keep, Keep]),

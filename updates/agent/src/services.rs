@@ -1,5 +1,8 @@
 //! The critical host services, which must run after an update if they ran before the update.
 
+pub(crate) mod drain;
+pub(crate) mod supporting;
+
 use derive_more::Display;
 use system::ActiveState;
 use updates_api::ServiceName;

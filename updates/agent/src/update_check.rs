@@ -14,7 +14,7 @@ use updates_api::api::{
 };
 use updates_api::{
     CveId, FoundUpdate, HostPath, K3sUpdate, LISTING_INTERVAL, PackageId, TransactionId,
-    UpdateImpact, is_kernel_source,
+    is_kernel_source,
 };
 use updates_packages::{
     AvailableUpgrades, PackageManager, PackageUpgrade, REBOOT_SENTINELS, database_paths,
@@ -23,6 +23,7 @@ use updates_packages::{
 
 use super::node_runtime::{K3sHost, NodeRuntime, next_boot};
 use super::outdated_services::{loaded_files, replaced_files};
+use super::services::drain::predict_drains;
 use super::state_dir::StateDir;
 use super::task::shorten_text;
 
@@ -342,6 +343,10 @@ pub(super) async fn find_packages(
     }
 
     let mut found: Vec<_> = available.upgrades.into_iter().map(found_update).collect();
+    // The download decides about the drain.
+    if let Err(e) = predict_drains(host, manager, &mut found).await {
+        tracing::warn!("cannot predict which updates need a drain: {}", e.chain());
+    }
     if !manager.supports_partial_upgrades() {
         require_each_other(&mut found);
     }
@@ -433,7 +438,6 @@ async fn mark_fixes_in_use(
 
 fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageId> {
     FoundUpdate {
-        disruptive_trigger: upgrade.impact != UpdateImpact::of_package(upgrade.package.name()),
         published: upgrade.published,
         security: upgrade.security,
         installed: upgrade.installed,

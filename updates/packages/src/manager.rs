@@ -8,8 +8,8 @@ use updates_api::api::{AvailableUpdate, FixBuilds, PackageSelection, SecurityFix
 use updates_api::{CveId, FoundUpdate, PackageId};
 
 use crate::{
-    AvailableUpgrades, Downgrader, DryRun, PackageTransaction, RebootStatus, UnreachableRepository,
-    UpdaterPolicy,
+    AvailableUpgrades, Downgrader, DryRun, EffectsByBuild, PackageTransaction, RebootStatus,
+    UnreachableRepository, UpdaterPolicy,
 };
 
 /// A directory into which a package manager downloads.
@@ -207,14 +207,22 @@ pub trait PackageManager {
         Ok(BTreeMap::new())
     }
 
-    /// Returns true if a downloaded transaction activates a trigger of another package that can
-    /// disrupt pods, such as a restart of the network.
-    async fn has_disruptive_trigger(
+    /// Returns the effects of the files and scripts of the installed `builds`.
+    async fn installed_effects(
+        &self,
+        _host: &Machine,
+        _builds: &BTreeSet<PackageId>,
+    ) -> Result<EffectsByBuild> {
+        Ok(EffectsByBuild::new())
+    }
+
+    /// Returns the effects of the new builds of a downloaded transaction, except for known kernels.
+    async fn downloaded_effects(
         &self,
         _host: &Machine,
         _transaction: &PackageTransaction,
-    ) -> Result<bool> {
-        Ok(false)
+    ) -> Result<EffectsByBuild> {
+        Ok(EffectsByBuild::new())
     }
 
     /// Returns the command with which an administrator installs the security fixes without smartup,

@@ -10,7 +10,7 @@ use crate::download_space::check_cache_space;
 use crate::reboot::boot_checks;
 use crate::reboot::loaded_files::LoadedFiles;
 use crate::resolve::{ResolvedUpdate, resolve_requested};
-use crate::{PackageManager, PackageTransaction};
+use crate::{EffectsByBuild, PackageManager, PackageTransaction};
 
 impl dyn PackageManager + '_ {
     /// Resolves the exact transaction for the largest part of `requested` that can be installed
@@ -60,7 +60,29 @@ impl dyn PackageManager + '_ {
     ) -> Result<()> {
         let removable = async || self.removable_kernels(host).await;
         boot_checks::before_installation(host, transaction, skipped_checks, removable).await?;
-        self.download_packages(host, &transaction.wanted).await
+        self.download_packages(host, &transaction.wanted).await?;
+
+        let removable = async || self.removable_kernels(host).await;
+        let effects = async || self.effects(host, transaction).await;
+        boot_checks::after_download(host, skipped_checks, effects, removable).await
+    }
+
+    /// Returns the effects of the old and the new builds of a downloaded transaction, except for
+    /// known kernels.
+    ///
+    /// # Errors
+    /// Fails if a package cannot be read.
+    pub async fn effects(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<EffectsByBuild> {
+        let replaced = transaction.changes.iter().filter_map(|c| c.from.clone());
+        let replaced = replaced.filter(|build| !build.is_kernel()).collect();
+
+        let mut effects = self.installed_effects(host, &replaced).await?;
+        effects.extend(self.downloaded_effects(host, transaction).await?);
+        Ok(effects)
     }
 
     /// Installs exactly the given transaction from the downloaded packages. Requests a reboot if

@@ -1,8 +1,9 @@
 //! Helpers that check the output of package managers and build errors from that output.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use system::{CommandOutput, Error, Machine, Result};
+use system::{CommandOutput, Context as _, Error, Machine, Result, if_found};
 use updates_api::PackageId;
 
 use crate::prepare::first_cause::{first_cause, script_failure};
@@ -100,6 +101,12 @@ pub(crate) async fn query_owners(
             .any(|(name, end)| build.name() == *name && build.to_string().ends_with(end))
     };
     Ok(installed.iter().filter(is_owner).cloned().collect())
+}
+
+/// Returns the text of a file, which is empty if the file does not exist.
+pub(crate) fn read_lossy(host: &Machine, path: &Path) -> Result<String> {
+    let bytes = if_found(host.fs.read(path)).context(format!("cannot read {}", path.display()))?;
+    Ok(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
 }
 
 /// Splits `NAME-VERSION-RELEASE` into the name and the rest.

@@ -110,6 +110,12 @@ impl PackageTransaction {
         self.changes.iter().map(|change| &change.to)
     }
 
+    /// Returns the new builds whose files are examined for their effects. A known kernel takes long
+    /// to decompress, and has its own rules for drains and for the space in `/boot`.
+    pub(crate) fn examined_builds(&self) -> impl Iterator<Item = &PackageId> {
+        self.packages().filter(|build| !build.is_kernel())
+    }
+
     /// Returns the impacts on the node of all packages that the transaction installs or removes.
     pub fn impact(&self) -> BTreeSet<UpdateImpact> {
         self.packages()

@@ -230,7 +230,7 @@ dpkg-deb -b build repo/tuning-1-1.deb > /dev/null
 add repo/tuning*
 package tuning 2
 publish
-contains "$(run available)" '"impact":"network"'
+contains "$(run disruptive)" '"tuning=1:1'
 echo 'exit 1' > tuning-2.pre
 id=$((id + 1))
 refuses update 'cannot install packages'

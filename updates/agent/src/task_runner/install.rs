@@ -15,6 +15,7 @@ use crate::node_runtime::{describe_node, etcd};
 use crate::outdated_services::restart_outdated_services;
 use crate::packet_filters::request_reboot_for_filters;
 use crate::recovery::{k3s_restart, kernel};
+use crate::services::drain::disrupts_pods;
 use crate::task::{HostTask, TaskOutput, TaskResult, shorten_text};
 
 impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
@@ -67,9 +68,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                     drain_first = kernel::requires_drain(&self.host, &task.rules, &transaction)
                         .await
                         || task.phase.is_some()
-                            && manager
-                                .has_disruptive_trigger(&self.host, &transaction)
-                                .await?;
+                            && disrupts_pods(&self.host, &*manager, &transaction).await;
                 }
                 Err(e) => {
                     skipped.extend(packages.iter().cloned());

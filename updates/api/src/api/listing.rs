@@ -131,8 +131,8 @@ pub struct AvailableUpdate<T> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 255))]
     pub source: Option<String>,
-    /// True if the installation can disrupt pods through a dpkg trigger, or through a service of the
-    /// node, so that the node is drained first.
+    /// True if the installation can disrupt pods through a script, a dpkg trigger, a kernel module or
+    /// a service of the node, so that the node is drained first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disruptive_trigger: bool,
 }

@@ -31,6 +31,7 @@ pub use modules::missing_modules;
 pub use mounts::temporary_mounts;
 pub use space::{BootFiles, missing_space};
 pub use swap::{swap_at_boot, swap_settings};
+pub use systemctl::related_units;
 
 /// A problem that can prevent a host from booting.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -27,10 +27,7 @@ pub(super) async fn is_started_by_boot(machine: &Machine, unit: &str) -> Result<
     let mut units = vec![unit.to_owned()];
     while !units.is_empty() {
         let names: Vec<&str> = units.iter().map(String::as_str).collect();
-        let listed = show(machine, STARTED_BY, &names).await?;
-        // systemctl quotes a name that contains an escape.
-        units = shlex::split(&listed)
-            .ok_or_else(|| Error::failed(format!("cannot parse the list of units {listed:?}")))?;
+        units = related_units(machine, STARTED_BY, &names).await?;
 
         if units
             .iter()
@@ -41,6 +38,18 @@ pub(super) async fn is_started_by_boot(machine: &Machine, unit: &str) -> Result<
         units.retain(|unit| seen.insert(unit.clone()));
     }
     Ok(false)
+}
+
+/// Returns the units in the comma-separated dependency `properties` of the `units`.
+pub async fn related_units(
+    machine: &Machine,
+    properties: &str,
+    units: &[&str],
+) -> Result<Vec<String>> {
+    let listed = show(machine, properties, units).await?;
+    // systemctl quotes a name that contains an escape.
+    shlex::split(&listed)
+        .ok_or_else(|| Error::failed(format!("cannot parse the list of units {listed:?}")))
 }
 
 /// Returns the time of the monotonic clock, in microseconds, at which a unit became active. Returns 0

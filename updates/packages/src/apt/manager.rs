@@ -14,8 +14,8 @@ use crate::output::query_owners;
 use crate::prepare::cache::cached_paths;
 use crate::prepare::locks::first_locked;
 use crate::{
-    AvailableUpgrades, CacheDirectory, Downgrader, DownloadRetry, DryRun, PackageManager,
-    PackageTransaction, UnreachableRepository, UpdaterPolicy,
+    AvailableUpgrades, CacheDirectory, Downgrader, DownloadRetry, DryRun, EffectsByBuild,
+    PackageManager, PackageTransaction, UnreachableRepository, UpdaterPolicy,
 };
 
 const LOCKS: [&str; 4] = [
@@ -41,9 +41,7 @@ impl PackageManager for Apt {
         selection: &PackageSelection,
         known_fixes: &[(PackageId, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
-        let mut available = listing::available(host, selection, known_fixes).await?;
-        triggers::mark_upgrades(host, &mut available.upgrades).await?;
-        Ok(available)
+        listing::available(host, selection, known_fixes).await
     }
 
     async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageId>> {
@@ -196,17 +194,25 @@ impl PackageManager for Apt {
             .collect())
     }
 
-    async fn has_disruptive_trigger(
+    async fn installed_effects(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<EffectsByBuild> {
+        triggers::installed_effects(host, builds).await
+    }
+
+    async fn downloaded_effects(
         &self,
         host: &Machine,
         transaction: &PackageTransaction,
-    ) -> Result<bool> {
-        let builds = transaction.packages().cloned().collect();
+    ) -> Result<EffectsByBuild> {
+        let builds = transaction.examined_builds().cloned().collect();
         let mut files = cached_paths(self, self, host, &builds).await?;
         if files.len() < builds.len() {
             files.extend(files::in_local_repositories(host, &transaction.wanted).await?);
         }
-        triggers::is_activated(host, transaction, &files).await
+        triggers::downloaded_effects(host, &builds, &files).await
     }
 
     async fn manual_command(

@@ -1,14 +1,15 @@
-//! Finds the packages whose installation makes dpkg run a disruptive script of another package. See
-//! deb-triggers(5).
+//! Reads the effects of deb packages, including the scripts of other packages that dpkg runs for their
+//! triggers. See deb-triggers(5).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use system::{Context as _, Machine, Result, if_found};
+use system::{Error, Machine, Result};
 use updates_api::{PackageId, UpdateImpact};
 
 use crate::apt::{native_architecture, query};
-use crate::{PackageTransaction, PackageUpgrade};
+use crate::output::read_lossy;
+use crate::{EffectsByBuild, PackageEffects};
 
 /// The directory in which dpkg has one file for each named trigger, and `File` for all paths.
 const TRIGGERS: &str = "/var/lib/dpkg/triggers";
@@ -25,76 +26,77 @@ const HARMLESS: [&str; 4] = [
 ];
 /// The services of systemd whose restart affects pods.
 const SYSTEMD_SERVICES: [&str; 2] = ["systemd-networkd.service", "systemd-resolved.service"];
-/// A script that prints the triggers file, the `postinst` script and the paths of the deb file `$1`.
-const DESCRIBE_DEB: &str = r#"
-for member in triggers postinst; do dpkg-deb --info "$1" $member 2> /dev/null; echo; done
-dpkg-deb --fsys-tarfile "$1" | tar -t | cut -c 2-"#;
+/// The control files that take part in an upgrade. `prerm` stops services only for a removal.
+const MEMBERS: [&str; 3] = ["triggers", "preinst", "postinst"];
+/// A script that prints the control files `$2` and so on of the deb file `$1`.
+const PRINT_MEMBERS: &str =
+    r#"for member in "${@:2}"; do dpkg-deb --info "$1" "$member" 2> /dev/null; echo; done"#;
+/// A script that prints the paths in the deb file `$1`.
+const PRINT_PATHS: &str = r#"dpkg-deb --fsys-tarfile "$1" | tar -t | cut -c 2-"#;
 
-/// The disruptive triggers of a host.
-#[derive(Debug, Default)]
-struct Triggers {
-    /// The names of the packages that handle each trigger.
-    handlers: BTreeMap<String, BTreeSet<String>>,
-    /// The architecture of the host.
-    native: String,
+/// The interest of a package in a trigger.
+#[derive(Debug)]
+struct Interest {
+    trigger: String,
+    handler: String,
+    /// The `postinst` script of the handler.
+    script: String,
+    is_disruptive: bool,
 }
 
-impl Triggers {
-    async fn of_host(host: &Machine) -> Result<Self> {
-        let mut triggers = Self::default();
-        for file in host.fs.entries(TRIGGERS)? {
-            let name = file.file_name().unwrap_or_default().to_string_lossy();
-            if name == "Lock" || name == "Unincorp" {
+/// Returns the interests of the installed packages, except for the [`HARMLESS`] triggers.
+async fn interests(host: &Machine) -> Result<Vec<Interest>> {
+    let mut interests = Vec::new();
+    for file in host.fs.entries(TRIGGERS)? {
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        if name == "Lock" || name == "Unincorp" {
+            continue;
+        }
+
+        for line in read_lossy(host, &file)?.lines() {
+            // A handler has the form `NAME[:ARCH][/noawait]`.
+            let (trigger, handler) = line.rsplit_once(' ').unwrap_or((&name, line));
+            if HARMLESS.iter().any(|path| is_below(trigger, path)) {
                 continue;
             }
 
-            for line in read(host, &file)?.lines() {
-                let (trigger, handler) = line.rsplit_once(' ').unwrap_or((&name, line));
-                let handler = handler.split([':', '/']).next().unwrap_or_default();
-                if is_disruptive(host, trigger, handler).await {
-                    let handlers = triggers.handlers.entry(trigger.to_owned()).or_default();
-                    handlers.insert(handler.to_owned());
-                }
-            }
+            let stem = handler.split('/').next().unwrap_or_default();
+            let handler = stem.split(':').next().unwrap_or_default();
+            interests.push(Interest {
+                trigger: trigger.to_owned(),
+                handler: handler.to_owned(),
+                script: read_lossy(host, format!("{INFO}/{stem}.postinst").as_ref())?,
+                is_disruptive: is_disruptive(host, trigger, handler).await,
+            });
         }
+    }
+    Ok(interests)
+}
 
-        if !triggers.handlers.is_empty() {
-            triggers.native = native_architecture(host).await?;
+/// Returns the effects of a package with the given paths and [`MEMBERS`]. The upgrade of a handler
+/// does not run its own trigger.
+fn effects(interests: &[Interest], package: &str, paths: &str, members: &str) -> PackageEffects {
+    let mut scripts = members.to_owned();
+    let mut has_disruptive_trigger = false;
+    for interest in interests.iter().filter(|i| i.handler != package) {
+        let mut lines = paths.lines().chain(members.lines());
+        if lines.any(|line| activates(line.trim(), &interest.trigger)) {
+            scripts.push('\n');
+            scripts += &interest.script;
+            has_disruptive_trigger |= interest.is_disruptive;
         }
-        Ok(triggers)
     }
 
-    /// Returns true if a package activates a trigger. `text` has the paths, the triggers file and the
-    /// `postinst` script of the package. The upgrade of a handler does not run the trigger.
-    fn is_activated_by(&self, package: &str, text: &str) -> bool {
-        let foreign = self
-            .handlers
-            .iter()
-            .filter(|(_, own)| !own.contains(package));
-        let mut triggers = foreign.map(|(trigger, _)| trigger);
-        triggers.any(|trigger| text.lines().any(|line| activates(line.trim(), trigger)))
-    }
-
-    fn is_activated_by_installed(&self, host: &Machine, build: &PackageId) -> Result<bool> {
-        let (name, arch) = build.package();
-        let mut text = String::new();
-        // dpkg appends the architecture to the names of some packages.
-        for stem in [name, &format!("{name}:{}", arch.unwrap_or(&self.native))] {
-            for member in ["list", "triggers", "postinst"] {
-                text += &read(host, format!("{INFO}/{stem}.{member}").as_ref())?;
-                text.push('\n');
-            }
-        }
-        Ok(self.is_activated_by(build.name(), &text))
-    }
+    let mut effects = PackageEffects::of(paths, &scripts);
+    effects.is_disruptive |= has_disruptive_trigger;
+    effects
 }
 
 async fn is_disruptive(host: &Machine, trigger: &str, handler: &str) -> bool {
     let impact = UpdateImpact::of_package(handler)
         .filter(|i| !matches!(i, UpdateImpact::Kernel | UpdateImpact::Driver));
-    let is_harmless = impact.is_none() || HARMLESS.iter().any(|path| is_below(trigger, path));
-    if trigger == SYSCTL || is_harmless || handler != "systemd" {
-        return trigger == SYSCTL || !is_harmless;
+    if trigger == SYSCTL || handler != "systemd" {
+        return trigger == SYSCTL || impact.is_some();
     }
 
     // Only a service that is known to be stopped is safe. A report must also work without systemd.
@@ -107,6 +109,10 @@ async fn is_disruptive(host: &Machine, trigger: &str, handler: &str) -> bool {
 }
 
 fn activates(line: &str, trigger: &str) -> bool {
+    if !line.contains(trigger.trim_end_matches('/')) {
+        return false;
+    }
+
     let is_call = line.starts_with("activate") || line.contains("dpkg-trigger ");
     let mut words = line.split([' ', '\t', ';', '"', '\'']);
     is_below(line, trigger) || is_call && !line.starts_with('#') && words.any(|w| w == trigger)
@@ -116,115 +122,135 @@ fn is_below(path: &str, directory: &str) -> bool {
     directory.starts_with('/') && Path::new(path).starts_with(directory)
 }
 
-/// Returns the text of a file, which is empty if the file does not exist.
-fn read(host: &Machine, path: &Path) -> Result<String> {
-    let bytes = if_found(host.fs.read(path)).context(format!("cannot read {}", path.display()))?;
-    Ok(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
-}
-
-/// Gives an impact to each upgrade whose installed version activates a disruptive trigger. The new
-/// version is not downloaded yet.
-pub(super) async fn mark_upgrades(host: &Machine, upgrades: &mut [PackageUpgrade]) -> Result<()> {
-    if upgrades.is_empty() {
-        return Ok(());
-    }
-
-    let triggers = Triggers::of_host(host).await?;
-    for upgrade in upgrades.iter_mut().filter(|u| u.impact.is_none()) {
-        if let Some(installed) = &upgrade.installed
-            && triggers.is_activated_by_installed(host, installed)?
-        {
-            upgrade.impact = Some(UpdateImpact::Network);
-        }
-    }
-    Ok(())
-}
-
-/// Returns true if an old or a new version in `transaction` activates a disruptive trigger. `files`
-/// has the downloaded packages. A new version without a file counts as disruptive.
-pub(super) async fn is_activated(
+pub(super) async fn installed_effects(
     host: &Machine,
-    transaction: &PackageTransaction,
+    builds: &BTreeSet<PackageId>,
+) -> Result<EffectsByBuild> {
+    let interests = interests(host).await?;
+    let native = native_architecture(host).await?;
+
+    let mut all = EffectsByBuild::new();
+    for build in builds {
+        let (name, arch) = build.package();
+        let (mut paths, mut members) = (String::new(), String::new());
+        // dpkg appends the architecture to the names of some packages.
+        for stem in [name, &format!("{name}:{}", arch.unwrap_or(&native))] {
+            paths += &read_lossy(host, format!("{INFO}/{stem}.list").as_ref())?;
+            for member in MEMBERS {
+                members += &read_lossy(host, format!("{INFO}/{stem}.{member}").as_ref())?;
+                members.push('\n');
+            }
+        }
+        all.insert(build.clone(), effects(&interests, name, &paths, &members));
+    }
+    Ok(all)
+}
+
+/// Returns the effects of the `builds`. Fails unless each build has one of the `files`.
+pub(super) async fn downloaded_effects(
+    host: &Machine,
+    builds: &BTreeSet<PackageId>,
     files: &BTreeMap<PackageId, PathBuf>,
-) -> Result<bool> {
-    let triggers = Triggers::of_host(host).await?;
-    if triggers.handlers.is_empty() {
-        return Ok(false);
-    }
+) -> Result<EffectsByBuild> {
+    let interests = interests(host).await?;
 
-    for old in transaction.changes.iter().filter_map(|c| c.from.as_ref()) {
-        if triggers.is_activated_by_installed(host, old)? {
-            return Ok(true);
-        }
-    }
+    let mut all = EffectsByBuild::new();
+    for build in builds {
+        let file = files
+            .get(build)
+            .ok_or_else(|| Error::failed(format!("cannot find the downloaded file of {build}")))?;
+        let (file, action) = (file.to_string_lossy(), format!("read the file of {build}"));
 
-    // A kernel takes long to decompress, and has its own rules for drains.
-    let is_other = |build: &&PackageId| UpdateImpact::of_package(build.name()).is_none();
-    for build in transaction.packages().filter(is_other) {
-        let Some(file) = files.get(build) else {
-            tracing::warn!("treating {build} as disruptive, because its file was not found");
-            return Ok(true);
-        };
+        let command = ["bash", "-o", "pipefail", "-c", PRINT_PATHS, "bash"];
+        let paths = query(host, &action, &command, [&*file]).await?;
+        let command = ["bash", "-c", PRINT_MEMBERS, "bash", &*file];
+        let members = query(host, &action, &command, MEMBERS).await?;
 
-        let command = ["bash", "-o", "pipefail", "-c", DESCRIBE_DEB, "bash"];
-        let action = format!("read the triggers of {build}");
-        let text = query(host, &action, &command, [file.to_string_lossy()]).await?;
-        if triggers.is_activated_by(build.name(), &text) {
-            return Ok(true);
-        }
+        let effects = effects(&interests, build.name(), &paths, &members);
+        all.insert(build.clone(), effects);
     }
-    Ok(false)
+    Ok(all)
 }
 
 #[cfg(test)]
 mod tests {
+    use updates_boot::check::BootFiles;
+
     use super::*;
+    use crate::scripted::scripted;
 
     #[test]
     fn paths_declarations_and_calls_activate_a_trigger() {
-        let entry = |trigger: &str| (trigger.to_owned(), ["systemd".to_owned()].into());
-        let triggers = Triggers {
-            handlers: [entry(SYSCTL), entry("libc-upgrade")].into(),
-            ..Triggers::default()
+        let interests = [SYSCTL, "libc-upgrade"].map(|trigger| Interest {
+            trigger: trigger.to_owned(),
+            handler: "systemd".to_owned(),
+            script: String::new(),
+            is_disruptive: true,
+        });
+        let activates = |package: &str, paths: &str, members: &str| {
+            effects(&interests, package, paths, members).is_disruptive
         };
 
-        for text in [
-            "/usr\n/usr/lib/sysctl.d/50-tool.conf",
-            "activate-noawait libc-upgrade",
-            "if true; then\n    dpkg-trigger --no-await libc-upgrade; fi",
+        for (paths, members) in [
+            ("/usr\n/usr/lib/sysctl.d/50-tool.conf", ""),
+            ("", "activate-noawait libc-upgrade"),
+            (
+                "",
+                "if true; then\n    dpkg-trigger --no-await libc-upgrade; fi",
+            ),
         ] {
-            assert!(triggers.is_activated_by("tool", text), "{text}");
-            assert!(!triggers.is_activated_by("systemd", text), "{text}");
+            assert!(activates("tool", paths, members), "{paths}{members}");
+            assert!(!activates("systemd", paths, members), "{paths}{members}");
         }
-        for text in [
-            "/usr/lib/sysctl.data\n/usr/share/doc/libc-upgrade",
-            "interest-noawait libc-upgrade",
-            "# dpkg-trigger libc-upgrade\ndpkg-trigger libc-upgrade-notice",
+        for (paths, members) in [
+            ("/usr/lib/sysctl.data\n/usr/share/doc/libc-upgrade", ""),
+            ("", "interest-noawait libc-upgrade"),
+            (
+                "",
+                "# dpkg-trigger libc-upgrade\ndpkg-trigger libc-upgrade-notice",
+            ),
         ] {
-            assert!(!triggers.is_activated_by("tool", text), "{text}");
+            assert!(!activates("tool", paths, members), "{paths}{members}");
         }
     }
 
     #[tokio::test]
-    async fn a_build_without_a_file_is_disruptive() {
+    async fn a_package_has_the_effects_of_the_handlers_that_it_triggers() {
         let root = tempfile::tempdir().unwrap();
-        let host = crate::scripted::scripted(root.path(), &[("dpkg", "echo amd64"), ("bash", "")]);
+        let host = scripted(root.path(), &[("dpkg", "echo amd64")]);
         host.fs.create_dir_all(TRIGGERS).unwrap();
-        let handlers = format!("{SYSCTL} procps\n");
+        host.fs.create_dir_all(INFO).unwrap();
+        let handlers = "/usr/share/themes splash:amd64/noawait\n/usr/lib/tmpfiles.d splash:amd64\n";
         host.fs.write(format!("{TRIGGERS}/File"), handlers).unwrap();
+        for (file, text) in [
+            ("splash:amd64.postinst", "update-initramfs -u"),
+            ("theme.list", "/usr/share/themes/dark\n"),
+            ("udev:amd64.triggers", "activate-noawait update-initramfs"),
+            ("vim.list", "/usr/lib/tmpfiles.d/vim.conf\n"),
+        ] {
+            host.fs.write(format!("{INFO}/{file}"), text).unwrap();
+        }
 
-        let to: PackageId = "tool=2".parse().unwrap();
-        let files = [(to.clone(), "tool_2_all.deb".into())].into();
-        let transaction = PackageTransaction {
-            changes: [crate::PackageChange { from: None, to }].into(),
-            ..PackageTransaction::default()
-        };
+        let builds = ["theme=1", "udev=1", "vim=1"].map(|build| build.parse().unwrap());
+        let mut found = installed_effects(&host, &builds.into()).await.unwrap();
 
-        assert!(!is_activated(&host, &transaction, &files).await.unwrap());
-        assert!(
-            is_activated(&host, &transaction, &BTreeMap::new())
-                .await
-                .unwrap()
-        );
+        found.retain(|_, effects| effects.boot_files.contains(&BootFiles::Initramfs));
+        let names: Vec<_> = found.keys().map(PackageId::name).collect();
+        assert_eq!(names, ["theme", "udev"]);
+    }
+
+    #[tokio::test]
+    async fn a_build_without_a_file_has_unknown_effects() {
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &[("bash", "")]);
+        let build: PackageId = "tool=2".parse().unwrap();
+        let files = BTreeMap::from([(build.clone(), PathBuf::from("tool_2_all.deb"))]);
+        let builds = BTreeSet::from([build.clone()]);
+
+        let found = downloaded_effects(&host, &builds, &files).await.unwrap();
+        assert_eq!(found[&build], PackageEffects::default());
+        downloaded_effects(&host, &builds, &BTreeMap::new())
+            .await
+            .unwrap_err();
     }
 }

@@ -12,8 +12,8 @@ use super::{Dnf, listing, reboot};
 use crate::rpm::catalog::{Builds, Catalog};
 use crate::rpm::frontend::{Frontend, Policy};
 use crate::{
-    AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
-    RebootStatus, UnreachableRepository, UpdaterPolicy, rpm,
+    AvailableUpgrades, CacheDirectory, Downgrader, DryRun, EffectsByBuild, PackageManager,
+    PackageTransaction, RebootStatus, UnreachableRepository, UpdaterPolicy, rpm,
 };
 
 #[async_trait(?Send)]
@@ -78,6 +78,22 @@ impl PackageManager for Dnf {
         transaction: &PackageTransaction,
     ) -> Result<()> {
         super::install_transaction(*self, host, transaction).await
+    }
+
+    async fn installed_effects(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<EffectsByBuild> {
+        rpm::effects::of_installed(host, builds).await
+    }
+
+    async fn downloaded_effects(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<EffectsByBuild> {
+        rpm::effects::of_downloaded(host, transaction).await
     }
 
     async fn audit(&self, host: &Machine) -> Result<Vec<String>> {

@@ -12,7 +12,7 @@ use crate::fix_sources::KernelPackages;
 use crate::output::{check_output, query_owners, split_build};
 use crate::prepare::locks::is_open;
 use crate::{
-    AvailableUpgrades, CacheDirectory, DryRun, PackageManager, PackageTransaction,
+    AvailableUpgrades, CacheDirectory, DryRun, EffectsByBuild, PackageManager, PackageTransaction,
     UnreachableRepository,
 };
 
@@ -82,6 +82,23 @@ impl PackageManager for Pacman {
         transaction: &PackageTransaction,
     ) -> Result<()> {
         super::install_transaction(host, transaction).await
+    }
+
+    async fn installed_effects(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageId>,
+    ) -> Result<EffectsByBuild> {
+        super::effects::of_installed(host, builds)
+    }
+
+    async fn downloaded_effects(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<EffectsByBuild> {
+        let caches = self.cache_directories(host).await?;
+        super::effects::of_downloaded(host, transaction, &caches).await
     }
 
     async fn audit(&self, host: &Machine) -> Result<Vec<String>> {

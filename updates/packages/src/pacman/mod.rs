@@ -2,6 +2,7 @@
 //! `pacman -Sy` on the host's databases would turn a user's next `pacman -S` into a partial
 //! upgrade.
 
+mod effects;
 mod listing;
 mod manager;
 mod relations;

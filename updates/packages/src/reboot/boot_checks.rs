@@ -8,9 +8,10 @@ use updates_api::api::BootCheck;
 use updates_api::{PackageId, UpdateImpact};
 use updates_boot::check::{self, BootFiles, BootProblem};
 
-use crate::PackageTransaction;
+use crate::{EffectsByBuild, PackageTransaction};
 
-/// Parts of the names of packages that regenerate the initramfs.
+/// Parts of the names of packages that regenerate the initramfs. The names only add to the effects
+/// that [`after_download`] reads from the packages.
 const INITRAMFS_PACKAGES: &[&str] = &[
     "firmware",
     "microcode",
@@ -62,8 +63,8 @@ pub(super) async fn before_reboot(
     (!messages.is_empty()).then(|| messages.join("; "))
 }
 
-/// Checks that `transaction` can leave a bootable host. `removable` returns the kernel releases
-/// that are removed before a kernel is installed.
+/// Checks by the names of its packages that `transaction` can leave a bootable host. `removable`
+/// returns the kernel releases that are removed before the installation.
 ///
 /// # Errors
 /// Returns `Refused` with the first finding.
@@ -74,30 +75,82 @@ pub(crate) async fn before_installation(
     removable: impl AsyncFnOnce() -> BTreeSet<String>,
 ) -> Result<()> {
     let names: Vec<&str> = transaction.packages().map(PackageId::name).collect();
-    let require = |name, findings| match describe_boot_check(name, findings) {
-        Some(message) if !skipped.contains(&name) => Err(Error::refused(message)),
-        _ => Ok(()),
-    };
-
     if names.contains(&"grub-pc") {
-        require(BootCheck::GrubDevice, check::missing_grub_devices(host))?;
+        require(
+            BootCheck::GrubDevice,
+            check::missing_grub_devices(host),
+            skipped,
+        )?;
     }
     for release in kernels_without_headers(&names) {
-        require(BootCheck::Dkms, check::missing_headers(host, release).await)?;
+        require(
+            BootCheck::Dkms,
+            check::missing_headers(host, release).await,
+            skipped,
+        )?;
     }
 
-    let written: BTreeSet<_> = names.iter().filter_map(|name| boot_files(name)).collect();
-    let removable = if written.contains(&BootFiles::Kernel) {
-        removable().await
-    } else {
-        BTreeSet::new()
+    let written = names.iter().filter_map(|name| boot_files(name)).collect();
+    require_space(host, written, skipped, removable).await
+}
+
+/// Checks that the boot partitions have room for the `effects` of a downloaded transaction. Reads
+/// the packages only if the space is scarce.
+///
+/// # Errors
+/// Returns `Refused` with the first finding.
+pub(crate) async fn after_download(
+    host: &Machine,
+    skipped: &[BootCheck],
+    effects: impl AsyncFnOnce() -> Result<EffectsByBuild>,
+    removable: impl AsyncFnOnce() -> BTreeSet<String>,
+) -> Result<()> {
+    let fits = |files| {
+        check::missing_space(host, files, &BTreeSet::new()).is_ok_and(|found| found.is_empty())
     };
+    if skipped.contains(&BootCheck::Space) || (fits(BootFiles::Kernel) && fits(BootFiles::Loader)) {
+        return Ok(());
+    }
+
+    let written = match effects().await {
+        Ok(effects) => effects.into_values().flat_map(|e| e.boot_files).collect(),
+        Err(e) => {
+            tracing::warn!(
+                "assuming that the update rebuilds the initramfs: {}",
+                e.chain()
+            );
+            BTreeSet::from([BootFiles::Initramfs])
+        }
+    };
+    require_space(host, written, skipped, removable).await
+}
+
+async fn require_space(
+    host: &Machine,
+    written: BTreeSet<BootFiles>,
+    skipped: &[BootCheck],
+    removable: impl AsyncFnOnce() -> BTreeSet<String>,
+) -> Result<()> {
+    if written.is_empty() {
+        return Ok(());
+    }
+
+    let removable = removable().await;
     written.into_iter().rev().try_for_each(|files| {
-        require(
-            BootCheck::Space,
-            check::missing_space(host, files, &removable),
-        )
+        let findings = check::missing_space(host, files, &removable);
+        require(BootCheck::Space, findings, skipped)
     })
+}
+
+fn require(
+    name: BootCheck,
+    findings: Result<Vec<BootProblem>>,
+    skipped: &[BootCheck],
+) -> Result<()> {
+    match describe_boot_check(name, findings) {
+        Some(message) if !skipped.contains(&name) => Err(Error::refused(message)),
+        _ => Ok(()),
+    }
 }
 
 fn boot_files(package: &str) -> Option<BootFiles> {
@@ -148,7 +201,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::PackageChange;
+    use crate::{PackageChange, PackageEffects};
 
     #[tokio::test]
     async fn a_finding_or_a_failed_check_blocks_until_that_check_is_skipped() {
@@ -177,9 +230,8 @@ mod tests {
         );
     }
 
-    #[tokio::test]
-    async fn a_full_boot_partition_refuses_only_packages_that_write_to_it() {
-        let root = tempfile::tempdir().unwrap();
+    /// Returns a host whose `/boot` has no room for another initramfs.
+    fn with_full_boot(root: &tempfile::TempDir) -> Machine {
         let host = Machine::at(root.path());
         let initrd = format!("/boot/initrd.img-{}", Machine::local().kernel_release());
         host.fs.create_dir("/boot").unwrap();
@@ -187,6 +239,41 @@ mod tests {
             .unwrap()
             .set_len(1 << 43)
             .unwrap();
+        host
+    }
+
+    #[tokio::test]
+    async fn a_full_boot_partition_refuses_a_package_by_its_scripts() {
+        let (root, empty) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (full, roomy) = (with_full_boot(&root), Machine::at(empty.path()));
+        let accepts = async |host: &Machine, script: Option<&str>, skipped: &[BootCheck]| {
+            let effects = script
+                .map(|script| {
+                    let effects = PackageEffects::of("", script);
+                    EffectsByBuild::from([("udev=2".parse().unwrap(), effects)])
+                })
+                .ok_or_else(|| Error::failed("the package is damaged"));
+            let result = after_download(
+                host,
+                skipped,
+                async move || effects,
+                async || BTreeSet::new(),
+            );
+            result.await.is_ok()
+        };
+        let rebuild = Some("activate-noawait update-initramfs");
+
+        assert!(!accepts(&full, rebuild, &[]).await);
+        assert!(!accepts(&full, None, &[]).await);
+        assert!(accepts(&full, Some("ldconfig"), &[]).await);
+        assert!(accepts(&full, rebuild, &[BootCheck::Space]).await);
+        assert!(accepts(&roomy, rebuild, &[]).await);
+    }
+
+    #[tokio::test]
+    async fn a_full_boot_partition_refuses_only_packages_that_write_to_it() {
+        let root = tempfile::tempdir().unwrap();
+        let host = with_full_boot(&root);
         let install = async |name: &str, skipped: &[BootCheck]| {
             let transaction = PackageTransaction {
                 changes: [PackageChange {

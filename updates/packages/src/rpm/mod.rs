@@ -4,6 +4,7 @@
 pub(crate) mod advisories;
 mod capability;
 pub(crate) mod catalog;
+pub(crate) mod effects;
 pub(crate) mod frontend;
 pub(crate) mod listing;
 mod rollback;
