@@ -14,6 +14,7 @@ use updates_packages::{RebootStatus, ReplacedFiles};
 use super::node_runtime::{K3sHost, describe_node, reconnect};
 use super::processes::process_ids;
 use super::restart_policy::{RestartContext, RestartPolicy, restart_policy};
+use super::services::needrestart::exempt_services;
 use super::services::supporting::supporting_services;
 use super::vip::ServerAddress;
 
@@ -35,8 +36,8 @@ pub(super) struct OutdatedServices {
     /// The outdated services whose restart is disruptive and that therefore require a reboot of the
     /// host.
     pub reboot_only: BTreeSet<ServiceName>,
-    /// The outdated services that are only reported, because the `UpdateManager` exempts the
-    /// services from restarts.
+    /// The outdated services that are only reported, because the `UpdateManager` or needrestart's
+    /// configuration exempts the services from restarts.
     pub kept: BTreeSet<ServiceName>,
     /// The replaced files that each outdated service uses.
     pub files: ReplacedFiles,
@@ -73,6 +74,7 @@ impl OutdatedServices {
             rules,
             runtime: &runtime,
             supporting: &supporting_services(host, &runtime).await?,
+            exempt: &exempt_services(host, files.keys().cloned().collect()).await,
             is_vip_backup: is_vip_backup(host),
         };
         let outdated = Self::classify(services, &context);
@@ -367,6 +369,7 @@ mod tests {
                 ..crate::NodeRuntime::default()
             },
             supporting: &BTreeSet::new(),
+            exempt: &BTreeSet::new(),
             is_vip_backup: false,
         };
         let services = units.map(|unit| (unit.parse().unwrap(), false));

@@ -85,6 +85,8 @@ pub(super) struct RestartContext<'a> {
     pub runtime: &'a NodeRuntime,
     /// The services that support the network, the storage or the units of the node, and those units.
     pub supporting: &'a BTreeSet<ServiceName>,
+    /// The services that the host's configuration of needrestart exempts from restarts.
+    pub exempt: &'a BTreeSet<ServiceName>,
     /// True if smartup manages keepalived on this host, and the host does not hold the VIP.
     pub is_vip_backup: bool,
 }
@@ -120,14 +122,16 @@ pub(super) fn restart_policy(
         return RestartPolicy::Keep;
     }
 
-    let is_idle_keepalived = context.is_vip_backup && name == KEEPALIVED_UNIT;
+    // An exemption forbids a restart, but not the reboot that a disruptive service requires.
+    let is_exempt = context.exempt.contains(service);
+    let is_idle_keepalived = context.is_vip_backup && name == KEEPALIVED_UNIT && !is_exempt;
     if is_disruptive(service, context.supporting) && !is_idle_keepalived {
         return RestartPolicy::Reboot;
     }
 
     match context.rules.service_restarts {
-        ServiceRestarts::Automatic => RestartPolicy::Restart,
-        ServiceRestarts::Never => RestartPolicy::Keep,
+        ServiceRestarts::Automatic if !is_exempt => RestartPolicy::Restart,
+        ServiceRestarts::Automatic | ServiceRestarts::Never => RestartPolicy::Keep,
     }
 }
 
@@ -149,6 +153,9 @@ mod tests {
                 ..NodeRuntime::default()
             },
             supporting: &["members.service".parse().unwrap()].into(),
+            exempt: &["ci-runner.service", "dbus.service"]
+                .map(|unit| unit.parse().unwrap())
+                .into(),
             is_vip_backup,
         };
         let service = format!("{name}.service").parse().unwrap();
@@ -174,6 +181,7 @@ mod tests {
             ("postgresql@17-main", [Keep, Keep]),
             ("nginx", [Keep, Keep]),
             ("redis", [Keep, Keep]),
+            ("ci-runner", [Keep, Keep]),
             ("postgresql", [Reboot, Reboot]),
             ("kubelet", [Reboot, Reboot]),
             ("members", [Reboot, Reboot]),

@@ -1,6 +1,7 @@
-//! The critical host services, which must run after an update if they ran before the update.
+//! The services of the host. A critical service must run after an update if it ran before the update.
 
 pub(crate) mod drain;
+pub(crate) mod needrestart;
 pub(crate) mod supporting;
 
 use derive_more::Display;
