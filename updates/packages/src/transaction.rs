@@ -23,8 +23,6 @@ pub struct PackageUpgrade {
     /// The download size of the new package in bytes, without dependencies, or `None` if the
     /// repository does not report a size.
     pub download: Option<u64>,
-    /// The impact of the upgrade on the node, or `None` if the package has no known impact.
-    pub impact: Option<UpdateImpact>,
     /// The security fixes in the upgrade, or `None` for an ordinary upgrade.
     pub security: Option<SecurityFix>,
     /// The other builds, new packages included, that an installation of this build pulls in

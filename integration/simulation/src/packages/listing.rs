@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use updates_api::PackageId;
 use updates_api::api::{BlockCause, SecurityFix};
-use updates_api::{PackageId, UpdateImpact};
 use updates_packages::{
     AvailableUpgrades, BlockedUpgrade, DryRun, PackageChange, PackageTransaction, PackageUpgrade,
 };
@@ -152,7 +152,6 @@ impl Catalog {
             installed: installed.cloned(),
             published: build.published,
             download: Some(file_size(id)),
-            impact: UpdateImpact::of_package(id.name()),
             security: includes_fix.then(|| SecurityFix {
                 inherited: !build.is_security_fix,
                 ..SecurityFix::default()

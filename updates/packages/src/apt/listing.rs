@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Error, Machine, Result};
+use updates_api::PackageId;
 use updates_api::api::{BlockCause, PackageSelection, SecurityFix};
-use updates_api::{PackageId, UpdateImpact};
 
 use crate::apt::control::Build;
 use crate::apt::offer::{Block, Offer, Restrictions};
@@ -294,7 +294,6 @@ impl Entry<'_> {
                 .transpose()?,
             published: None,
             download: build.size,
-            impact: UpdateImpact::of_package(&build.name),
             security: self.offer.security.clone(),
             requires: requires
                 .map(|o| name(o.build.to_string()))

@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use system::{Context as _, Error, Machine, Result};
-use updates_api::{PackageId, UpdateImpact};
+use updates_api::PackageId;
 
 use crate::output::{by_name, check_output, command_error, unexpected_output};
 use crate::pacman::relations::PackageRelations;
@@ -86,7 +86,6 @@ async fn refresh_repositories(host: &Machine) -> Result<()> {
 fn upgrade_of(info: &PackageInfo<'_>) -> Option<PackageUpgrade> {
     let package = build_from_info(info)?;
     Some(PackageUpgrade {
-        impact: UpdateImpact::of_package(package.name()),
         package,
         installed: None,
         published: info.get("Build Date").and_then(|text| parse_time(text)),

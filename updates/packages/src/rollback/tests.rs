@@ -249,7 +249,6 @@ async fn without_a_boot_loader_only_an_added_kernel_is_irreversible() {
         installed: change.from,
         published: None,
         download: None,
-        impact: None,
         security: None,
         requires: Vec::new(),
     };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use updates_api::api::{BlockCause, SecurityFix};
-use updates_api::{NamePattern, PackageId, UpdateImpact};
+use updates_api::{NamePattern, PackageId};
 
 use super::graph::{Graph, Need};
 use crate::rpm::catalog::{Block, Catalog, Metadata};
@@ -321,7 +321,6 @@ impl<'a> Selection<'a> {
             installed: self.installed(new).cloned(),
             published: build.and_then(|build| build.published),
             download: build.and_then(|build| build.download),
-            impact: UpdateImpact::of_package(new.name()),
             security: self.security(new),
             requires: Vec::new(),
         }
