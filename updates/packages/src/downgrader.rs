@@ -13,6 +13,9 @@ use crate::PackageTransaction;
 /// A map from the path of a configuration file to the name of its package.
 pub type ConfigFiles = BTreeMap<String, String>;
 
+/// A map from the name of a package to the paths of its files and directories.
+pub type PackageFiles = BTreeMap<String, Vec<String>>;
+
 /// The parts of a host's configuration that a downgrade alone does not restore.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -78,6 +81,25 @@ pub trait Downgrader {
     /// Makes changes that have passed [`Self::check`], also if packages are partially installed.
     async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()>;
 
+    /// Returns the paths of the installed packages with the `names`, of which there is at least one.
+    async fn installed_files(
+        &self,
+        _host: &Machine,
+        _names: &BTreeSet<&str>,
+    ) -> Result<PackageFiles> {
+        Ok(PackageFiles::new())
+    }
+
+    /// Returns the `updates` of installed packages that come from outside the distribution. Returns
+    /// nothing if no fact identifies the packages of the distribution.
+    async fn vendor_builds(
+        &self,
+        _host: &Machine,
+        _updates: &BTreeSet<PackageId>,
+    ) -> Result<BTreeSet<PackageId>> {
+        Ok(BTreeSet::new())
+    }
+
     /// Returns the configuration that [`Self::apply`] restores.
     async fn host_config(&self, _host: &Machine) -> Result<HostConfig> {
         Ok(HostConfig::default())
@@ -116,4 +138,17 @@ pub trait Downgrader {
     fn keeps_installed(&self, _build: &PackageId) -> bool {
         false
     }
+}
+
+/// Parses lines with the name of a package, each followed by one indented line for each path.
+pub(crate) fn parse_files(output: &str) -> PackageFiles {
+    let mut files = PackageFiles::new();
+    let mut name = "";
+    for line in output.lines() {
+        match line.strip_prefix(' ') {
+            Some(path) => files.entry(name.into()).or_default().push(path.into()),
+            None => name = line,
+        }
+    }
+    files
 }

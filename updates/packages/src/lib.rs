@@ -52,7 +52,7 @@ mod zypper;
 
 pub use detect::{FindManager, database_paths, detect, supported_managers};
 pub use distribution::distribution;
-pub use downgrader::{ConfigFiles, Downgrade, Downgrader, HostConfig};
+pub use downgrader::{ConfigFiles, Downgrade, Downgrader, HostConfig, PackageFiles};
 pub use effects::{EffectsByBuild, PackageEffects};
 pub use manager::{CacheDirectory, DownloadRetry, PackageManager};
 pub use prepare::failure_cause::failure_cause;

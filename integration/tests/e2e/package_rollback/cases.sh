@@ -216,7 +216,22 @@ refuses rollback 'migrated data'
 run rollback-manually
 has 2 /opt/slapd
 rm repo/slapd*
-is_apt || exit 0
+
+if ! is_apt; then
+  echo '# A service of a vendor counts as a data server, unlike a service of the distribution.'
+  package glibc 1
+  for version in 1 2; do
+    package logs $version '' /etc/systemd/system/logs.service 'Vendor: Other'
+    package own $version '' /etc/systemd/system/own.service
+    [ $version = 2 ] || add repo/{glibc,logs,own}-*
+  done
+  publish
+  contains "$(run rollback-forecast)" '{"manual":["logs"]}'
+  update
+  run rollback
+  has '2 1' /opt/{logs,own}
+  exit 0
+fi
 
 echo '# A package with a sysctl file needs a drain, and a failed script is recorded by name.'
 package handler 1

@@ -125,7 +125,7 @@ pub struct RollbackRecord {
     /// Package versions that a rollback removes, or has removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packages: Vec<PackageId>,
-    /// Package versions that no rollback removes, because the host lacks their previous versions.
+    /// Package versions that no rollback removes, because the host lacks or cannot boot their previous versions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<PackageId>,
     /// Package versions that an automatic rollback has left installed, because they may have
@@ -251,6 +251,7 @@ impl Rollback {
 
 /// Prediction of whether the available updates of a host can be rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct RollbackForecast {
     /// Reason why the host can roll back no update. Unset if the host supports rollbacks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -259,13 +260,18 @@ pub struct RollbackForecast {
     /// Names of the packages whose installed version the host can neither obtain nor rebuild.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
-    /// Names of the packages that migrate data, and are therefore never rolled back automatically.
+    /// Names of the packages that may migrate data, and are therefore never rolled back automatically:
+    /// data servers, and services from outside the distribution.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub manual: Vec<String>,
     /// Names of the kernel packages that cannot be rolled back after their boot, because smartup
     /// cannot control the boot loader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kernels: Vec<String>,
+    /// Names of the boot loader packages that a rollback keeps after a boot, because Secure Boot may
+    /// refuse their previous versions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub boot_loaders: Vec<String>,
 }
 
 impl RollbackForecast {

@@ -17,6 +17,9 @@ pub(super) struct NodeRecovery {
     #[serde(skip_serializing_if = "Option::is_none")]
     package_rollback: Option<Recovery>,
     kernel_fallback: Recovery,
+    /// The planned boot loaders that no rollback restores after a boot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    boot_loaders: Vec<String>,
 }
 
 /// Whether a change can be undone. Each text is a reason.
@@ -109,12 +112,15 @@ pub(super) fn predict_recovery(
         let packages = planned.get(&node.name)?;
         let status = node.update.as_ref()?.status.as_ref()?;
         let forecast = status.rollback_forecast.as_ref();
+        let mut boot_loaders = forecast.map_or_default(|forecast| forecast.boot_loaders.clone());
+        boot_loaders.retain(|name| packages.contains(name.as_str()));
 
         Some(NodeRecovery {
             node: node.name.clone(),
             package_rollback: (!packages.is_empty())
                 .then(|| Recovery::of_packages(packages, forecast, policy)),
             kernel_fallback: Recovery::of_kernel(status),
+            boot_loaders,
         })
     };
     nodes.iter().filter_map(predict).collect()
@@ -124,11 +130,18 @@ pub(super) fn predict_recovery(
 pub(super) fn format_recovery(nodes: &[NodeRecovery]) -> Option<String> {
     let mut groups = BTreeMap::<_, Vec<&str>>::new();
     for node in nodes {
+        let loaders: Vec<_> = node.boot_loaders.iter().map(String::as_str).collect();
+        let secure_boot = (!loaders.is_empty()).then(|| {
+            let names = shorten_names(&loaders);
+            format!("no package rollback for {names} after a boot, because of Secure Boot")
+        });
+
         for text in node
             .package_rollback
             .iter()
             .map(|r| r.describe("package rollback"))
             .chain([node.kernel_fallback.describe("kernel fallback")])
+            .chain(secure_boot)
         {
             groups
                 .entry(text.replace(char::is_control, " "))
@@ -171,6 +184,7 @@ mod tests {
             node: node.into(),
             package_rollback: Some(Recovery::of_packages(&[package].into(), forecast, policy)),
             kernel_fallback: Recovery::Unavailable("/boot is on LVM".into()),
+            boot_loaders: Vec::from_iter((node == "h5").then(|| "shim-signed".into())),
         });
 
         insta::assert_snapshot!(format_recovery(&nodes).unwrap().trim(), @"
@@ -179,6 +193,7 @@ mod tests {
           h2: no automatic package rollback for curl (no cache or repository has the installed version), which a separate update installs last
           h3: no automatic package rollback for mariadb-server (may migrate data), which a separate update installs last
           h1, h2, h3, h4, h5: no kernel fallback: /boot is on LVM
+          h5: no package rollback for shim-signed after a boot, because of Secure Boot
           h4: only manual package rollback: spec.host.rollback is manual
           h5: package rollback is unknown until a check for updates succeeds
         ");

@@ -1,6 +1,7 @@
 //! Installs stored packages with apt-get(8) and dpkg(1), without any repository.
 
 mod certificates;
+mod vendors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,10 +16,11 @@ use crate::apt::{
     Apt, native_architecture, offered_sizes, query, rejection_reason, removal_command,
     run_keeping_marks, without_version,
 };
+use crate::downgrader::parse_files;
 use crate::output::check_output;
 use crate::prepare::store;
 use crate::rollback::rules::{migrates_data, outgoing_builds};
-use crate::{ConfigFiles, Downgrade, Downgrader, HostConfig, PackageTransaction};
+use crate::{ConfigFiles, Downgrade, Downgrader, HostConfig, PackageFiles, PackageTransaction};
 
 const ACTION: &str = "roll back the packages";
 /// The arguments of apt-get that hide all repositories, and leave the cached metadata unchanged.
@@ -83,6 +85,24 @@ impl Downgrader for Apt {
 
     async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
         apply(host, downgrade).await
+    }
+
+    async fn installed_files(
+        &self,
+        host: &Machine,
+        names: &BTreeSet<&str>,
+    ) -> Result<PackageFiles> {
+        let command = ["dpkg-query", "-W", "-f", "${Package}\\n${db-fsys:Files}"];
+        let output = query(host, "list the files of the packages", &command, names).await?;
+        Ok(parse_files(&output))
+    }
+
+    async fn vendor_builds(
+        &self,
+        host: &Machine,
+        updates: &BTreeSet<PackageId>,
+    ) -> Result<BTreeSet<PackageId>> {
+        vendors::vendor_builds(host, updates).await
     }
 
     async fn host_config(&self, host: &Machine) -> Result<HostConfig> {

@@ -4,10 +4,12 @@
 //! before the installation. [`plan`] and [`execute`] need no network. A rollback covers a whole
 //! update, except for the packages that have been changed again since, or that cannot be rolled back.
 
+mod boot;
 mod download;
 mod kernel;
 mod partial;
 mod record;
+mod roles;
 pub(crate) mod rules;
 #[cfg(test)]
 mod tests;
@@ -15,22 +17,24 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use system::{Context as _, Error, Machine, Result};
+use system::{Error, Machine, Result};
 use updates_api::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTrigger};
 use updates_api::{PackageId, TransactionId};
 
-use self::partial::Obstacles;
 use self::record::{Record, Records};
-use self::rules::{migrates_data, previous_builds};
+use self::roles::Roles;
+use self::rules::previous_builds;
 use crate::prepare::cache::{CACHE_LIMIT, cached_paths};
 use crate::prepare::failure_cause::FailedPackages;
 use crate::prepare::store;
 use crate::reboot::loaded_files::LoadedFiles;
 
 use crate::{
-    AvailableUpgrades, Downgrade, Downgrader, PackageManager, PackageTransaction, request_reboot,
+    AvailableUpgrades, Downgrade, Downgrader, PackageChange, PackageManager, PackageTransaction,
+    request_reboot,
 };
 
+pub use self::boot::boot_id;
 pub use self::rules::only_adds_kernel;
 pub use crate::kernel_names::is_part_of_kernel;
 pub use crate::prepare::store::path as stored_path;
@@ -85,28 +89,42 @@ pub async fn forecast(
     manager: &dyn PackageManager,
     available: &AvailableUpgrades,
 ) -> RollbackForecast {
-    let replaced = available
+    let predicted = predict(host, manager, available).await;
+    predicted.unwrap_or_else(|e| RollbackForecast {
+        unsupported: Some(record::shorten(&e.chain())),
+        ..RollbackForecast::default()
+    })
+}
+
+async fn predict(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    available: &AvailableUpgrades,
+) -> Result<RollbackForecast> {
+    let downgrader = require_support(manager)?;
+    let changes: BTreeSet<_> = available
         .upgrades
         .iter()
-        .filter_map(|u| u.installed.clone());
-    let downgrader = manager.downgrader();
-    let previous: BTreeSet<_> = replaced
-        .filter(|p| !downgrader.is_some_and(|tool| tool.keeps_installed(p)))
+        .map(|upgrade| PackageChange {
+            from: upgrade.installed.clone(),
+            to: upgrade.package.clone(),
+        })
+        .collect();
+    let previous: BTreeSet<_> = changes
+        .iter()
+        .filter_map(|change| change.from.clone())
+        .filter(|build| !downgrader.keeps_installed(build))
         .collect();
 
-    let missing = unobtainable(host, manager, &previous).await;
-    match (missing, kernel::irreversible(host, &available.upgrades)) {
-        (Ok(missing), Ok(kernels)) => RollbackForecast {
-            unsupported: None,
-            kernels,
-            missing: rules::names(&missing),
-            manual: rules::names(previous.iter().filter(|p| migrates_data(p))),
-        },
-        (Err(e), _) | (_, Err(e)) => RollbackForecast {
-            unsupported: Some(record::shorten(&e.chain())),
-            ..RollbackForecast::default()
-        },
-    }
+    let missing = unobtainable(host, manager, &previous).await?;
+    let roles = Roles::of(host, downgrader, &changes).await?;
+    Ok(RollbackForecast {
+        unsupported: None,
+        kernels: kernel::irreversible(host, &available.upgrades)?,
+        missing: rules::names(&missing),
+        manual: rules::names(previous.iter().filter(|p| roles.migrates_data(p))),
+        boot_loaders: rules::names(&roles.enforced_loaders(host, &previous)),
+    })
 }
 
 /// Returns the builds that neither the host nor a repository has, and that the host cannot rebuild.
@@ -173,6 +191,10 @@ pub async fn prepare(
         Err(_) => new_record(host, manager, id).await?,
     };
     record.extend(transaction);
+    if let Some(downgrader) = manager.downgrader() {
+        let roles = Roles::of(host, downgrader, &transaction.changes).await?;
+        record.roles.merge(roles);
+    }
     records.save(host, &record)?;
     let Some(downgrader) = manager.downgrader() else {
         return Ok(());
@@ -279,7 +301,8 @@ pub fn records(host: &Machine) -> Result<Vec<RollbackRecord>> {
 }
 
 /// Returns the changes that roll back the update `id`. Does not change the host. Omits a package
-/// whose previous file is missing, and a package that migrates data unless `is_manual` is true.
+/// whose previous file is missing, a boot loader that the firmware may require, and a package that
+/// migrates data unless `is_manual` is true.
 ///
 /// # Errors
 /// Returns `Refused` if the record is missing, if only omitted packages remain, or if the rollback
@@ -305,7 +328,7 @@ pub async fn plan(
         ));
     }
 
-    let obstacles = Obstacles::of(host, &changes, &record.kernel)?;
+    let obstacles = record.obstacles(host, &changes)?;
     let deferred = &kernels_in_use(host, &changes.removed)? - &obstacles.kernel;
     changes.removed = &changes.removed - &deferred;
     let mut plan = Plan {
@@ -490,18 +513,6 @@ async fn apply(
         "the package manager reported success, but did not roll back {}",
         wrong.join(", ")
     )))
-}
-
-/// Returns the ID of the current boot of the host.
-///
-/// # Errors
-/// Fails if the boot ID cannot be read or parsed.
-pub fn boot_id(host: &Machine) -> Result<updates_api::BootId> {
-    let text = host
-        .fs
-        .read_to_string("/proc/sys/kernel/random/boot_id")
-        .context("cannot read the boot ID")?;
-    text.trim().parse().context("cannot parse the boot ID")
 }
 
 fn require_support(manager: &dyn PackageManager) -> Result<&dyn Downgrader> {

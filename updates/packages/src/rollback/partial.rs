@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use system::{ErrorKind, Machine, Result};
 use updates_api::PackageId;
 
-use super::rules::{migrates_data, names, outgoing_builds};
-use crate::prepare::store;
+use super::rules::names;
 use crate::{Downgrader, PackageManager, PackageTransaction};
 
 /// The packages that a rollback cannot or must not restore.
@@ -17,25 +16,12 @@ pub(super) struct Obstacles {
     pub migrated: BTreeSet<PackageId>,
     /// The packages of a running kernel that smartup cannot leave.
     pub kernel: BTreeSet<PackageId>,
-    previous_kernel: String,
+    /// The boot loaders that have booted with Secure Boot.
+    pub boot_loaders: BTreeSet<PackageId>,
+    pub previous_kernel: String,
 }
 
 impl Obstacles {
-    pub(super) fn of(
-        host: &Machine,
-        rollback: &PackageTransaction,
-        previous_kernel: &str,
-    ) -> Result<Self> {
-        let mut migrated = outgoing_builds(rollback);
-        migrated.retain(migrates_data);
-        Ok(Self {
-            missing: store::absent(host, &rollback.wanted)?,
-            migrated,
-            kernel: super::kernel::stuck(host, rollback, previous_kernel)?,
-            previous_kernel: previous_kernel.to_owned(),
-        })
-    }
-
     /// Returns `rollback` without the obstacles. An administrator may downgrade migrated data.
     pub(super) fn omit_from(
         &self,
@@ -43,7 +29,9 @@ impl Obstacles {
         is_manual: bool,
     ) -> PackageTransaction {
         let is_allowed = |build: &PackageId| {
-            !self.kernel.contains(build) && (is_manual || !self.migrated.contains(build))
+            !self.kernel.contains(build)
+                && !self.boot_loaders.contains(build)
+                && (is_manual || !self.migrated.contains(build))
         };
         let mut rest = rollback.clone();
         rest.removed.retain(is_allowed);
@@ -67,6 +55,12 @@ impl Obstacles {
             reasons.push(format!(
                 "cannot roll back the running kernel, because smartup cannot control the host's boot \
                  loader; boot kernel {} manually, and remove the new kernel", self.previous_kernel));
+        }
+        if !self.boot_loaders.is_empty() {
+            reasons.push(format!(
+                "cannot roll back {} after a boot, because Secure Boot may refuse the previous boot loader",
+                names(&self.boot_loaders).join(", ")
+            ));
         }
         if !self.migrated.is_empty() {
             reasons.push(format!(

@@ -9,10 +9,11 @@ use updates_api::api::{
 };
 use updates_api::{BootId, PackageId, TransactionId};
 
+use super::boot::boot_id;
 use super::partial::Obstacles;
-use super::rules::{
-    is_rpm_kernel, migrates_data, names, outgoing_builds, previous_builds, reverse,
-};
+use super::roles::Roles;
+use super::rules::{is_rpm_kernel, names, outgoing_builds, previous_builds, reverse};
+use crate::prepare::store;
 use crate::{HostConfig, PackageTransaction};
 
 pub(super) const DIRECTORY: &str = "/var/lib/smartup/package-rollback";
@@ -32,6 +33,8 @@ pub(super) struct Record {
     /// The boot in which the update was installed.
     pub installed_in: Option<BootId>,
     pub config: HostConfig,
+    #[serde(default, skip_serializing_if = "Roles::is_empty")]
+    pub roles: Roles,
     /// The builds that the package manager could not unpack or configure.
     pub failed: BTreeSet<PackageId>,
     /// The builds that the rollback leaves installed.
@@ -59,6 +62,7 @@ impl Record {
             kernel,
             installed_in: None,
             config: HostConfig::default(),
+            roles: Roles::default(),
             failed: BTreeSet::new(),
             kept: BTreeSet::new(),
             undone: BTreeSet::new(),
@@ -101,7 +105,7 @@ impl Record {
         }
         self.kept
             .iter()
-            .filter(|build| migrates_data(build))
+            .filter(|build| self.roles.migrates_data(build))
             .cloned()
             .collect()
     }
@@ -144,6 +148,28 @@ impl Record {
         .hint("to try again, run `smartup updates rollback --offline` on the host"))
     }
 
+    /// Returns the packages that `rollback` cannot or must not restore.
+    pub(super) fn obstacles(
+        &self,
+        host: &Machine,
+        rollback: &PackageTransaction,
+    ) -> Result<Obstacles> {
+        let mut migrated = outgoing_builds(rollback);
+        let mut boot_loaders = self.roles.enforced_loaders(host, &migrated);
+        migrated.retain(|build| self.roles.migrates_data(build));
+        if !boot_loaders.is_empty() && self.installed_in == Some(boot_id(host)?) {
+            boot_loaders.clear();
+        }
+
+        Ok(Obstacles {
+            missing: store::absent(host, &rollback.wanted)?,
+            migrated,
+            kernel: super::kernel::stuck(host, rollback, &self.kernel)?,
+            boot_loaders,
+            previous_kernel: self.kernel.clone(),
+        })
+    }
+
     /// Returns the status for the API, without the builds that later updates have `superseded`.
     fn status(&self, host: &Machine, superseded: &BTreeSet<PackageId>) -> Result<RollbackRecord> {
         let mut packages: BTreeSet<_> = self.transaction.packages().cloned().collect();
@@ -154,14 +180,12 @@ impl Record {
         if state == RecordState::Available {
             packages = &packages - superseded;
             let changes = reverse(&self.transaction, &packages);
-            let obstacles = Obstacles::of(host, &changes, &self.kernel)?;
+            let obstacles = self.obstacles(host, &changes)?;
             let reasons = obstacles.describe();
             message = (!reasons.is_empty()).then(|| reasons.join("; "));
 
             let possible = obstacles.omit_from(&changes, true);
-            if !(obstacles.missing.is_empty() && obstacles.kernel.is_empty())
-                && is_useless(&possible)
-            {
+            if possible != changes && is_useless(&possible) {
                 state = RecordState::Unavailable;
             } else {
                 missing = &outgoing_builds(&changes) - &outgoing_builds(&possible);

@@ -20,7 +20,8 @@ const DATA_SERVERS: &str = "\
     zabbix-server* zookeeper keydb-server percona-postgresql-1* percona-postgresql-2* \
     postgrespro*-server redis6 redis7 redis-stack-server vstorage-*-server";
 
-/// Returns true if a downgrade can leave the package unable to read its data.
+/// Returns true for a known data server. The files of a package do not show whether a downgrade can
+/// read its data.
 pub(crate) fn migrates_data(package: &PackageId) -> bool {
     let name = package.name().to_ascii_lowercase();
     // Debian names the server and its extensions after the major version.

@@ -1,5 +1,5 @@
+use super::rules::migrates_data;
 use super::*;
-use crate::PackageChange;
 use crate::scripted::scripted;
 use crate::transaction::tests::format_transaction;
 
@@ -175,7 +175,8 @@ fn a_missing_file_and_a_database_affect_only_their_own_packages() {
 
     let update = update("aa=1>aa=2 bb=1>bb=2 slapd=1>slapd=2");
     let changes = rules::reverse(&update, &builds("aa=2 bb=2 slapd=2"));
-    let obstacles = Obstacles::of(&host, &changes, "1.0").unwrap();
+    let record = Record::new("0".repeat(16).parse().unwrap(), "1.0".into());
+    let obstacles = record.obstacles(&host, &changes).unwrap();
     let restored = |is_manual| obstacles.omit_from(&changes, is_manual).wanted;
     assert_eq!(restored(false), builds("aa=1"));
     assert_eq!(restored(true), builds("aa=1 slapd=1"));
@@ -295,9 +296,48 @@ fn the_other_packages_next_to_an_irreversible_kernel_roll_back() {
         ..PackageTransaction::default()
     };
 
-    let obstacles = partial::Obstacles::of(&host, &rollback, "1.0-rpi").unwrap();
+    let record = Record::new("0".repeat(16).parse().unwrap(), "1.0-rpi".into());
+    let obstacles = record.obstacles(&host, &rollback).unwrap();
     assert_eq!(
         rules::names(&obstacles.omit_from(&rollback, true).removed),
         ["tool"]
     );
+}
+
+#[test]
+fn secure_boot_keeps_a_boot_loader_that_has_booted() {
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &[]);
+    host.fs.write("/file", "").unwrap();
+    for build in builds("aa=1 loader=1 loki=1 shim-signed=1") {
+        store::add(&host, &build, "/file".as_ref()).unwrap();
+    }
+
+    let boot = |number: u8| format!("00000000-0000-0000-0000-00000000000{number}");
+    let mut record = Record::new("0".repeat(16).parse().unwrap(), String::new());
+    record.extend(&update(
+        "aa=1>aa=2 loader=1>loader=2 loki=1>loki=2 shim-signed=1>shim-signed=2",
+    ));
+    record.installed_in = Some(boot(1).parse().unwrap());
+    record.roles.boot_loaders.insert("loader".into());
+    record.roles.vendor_services.insert("loki".into());
+
+    host.fs.create_dir_all("/proc/sys/kernel/random").unwrap();
+    let present = record.transaction.packages().cloned().collect();
+    let changes = rules::reverse(&record.transaction, &present);
+    let restored = |number, is_manual| {
+        let path = "/proc/sys/kernel/random/boot_id";
+        host.fs.write(path, boot(number)).unwrap();
+        let obstacles = record.obstacles(&host, &changes).unwrap();
+        obstacles.omit_from(&changes, is_manual).wanted
+    };
+    assert_eq!(restored(2, false), builds("aa=1 loader=1 shim-signed=1"));
+
+    let variables = "/sys/firmware/efi/efivars";
+    let secure_boot = format!("{variables}/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c");
+    host.fs.create_dir_all(variables).unwrap();
+    host.fs.write(secure_boot, [6_u8, 0, 0, 0, 1]).unwrap();
+    assert_eq!(restored(1, false), builds("aa=1 loader=1 shim-signed=1"));
+    assert_eq!(restored(2, false), builds("aa=1"));
+    assert_eq!(restored(2, true), builds("aa=1 loki=1"));
 }

@@ -13,11 +13,12 @@ use updates_api::PackageId;
 
 use super::frontend::Frontend;
 use super::listing;
+use crate::downgrader::parse_files;
 use crate::output::{check_output, command_error};
 use crate::prepare::store;
 use crate::rollback::rules::{is_rpm_kernel, outgoing_builds};
 use crate::rpm::{installed_packages, remove_recovery_files, with_epoch};
-use crate::{Downgrade, Downgrader, PackageTransaction};
+use crate::{Downgrade, Downgrader, PackageFiles, PackageTransaction};
 
 const ACTION: &str = "roll back the packages";
 /// The stored files were compared with the installed packages, and their key may have expired.
@@ -93,9 +94,54 @@ impl<F: Frontend> Downgrader for F {
         apply(host, downgrade.changes).await
     }
 
+    async fn installed_files(
+        &self,
+        host: &Machine,
+        names: &BTreeSet<&str>,
+    ) -> Result<PackageFiles> {
+        let query = ["rpm", "-q", "--qf", "%{NAME}\\n[ %{FILENAMES}\\n]"];
+        let argv: Vec<_> = query.into_iter().chain(names.iter().copied()).collect();
+        let out = host.run_monitored(&argv).await?;
+        check_output("list the files of the packages", &out)?;
+        Ok(parse_files(&out.stdout))
+    }
+
+    async fn vendor_builds(
+        &self,
+        host: &Machine,
+        updates: &BTreeSet<PackageId>,
+    ) -> Result<BTreeSet<PackageId>> {
+        let query = ["rpm", "-qa", "--qf", "%{NAME} %{VENDOR}\\n"];
+        let out = host.run_monitored(&query).await?;
+        check_output("list installed packages", &out)?;
+
+        let names = vendor_packages(&out.stdout);
+        let builds = updates.iter().filter(|b| names.contains(b.name()));
+        Ok(builds.cloned().collect())
+    }
+
     fn keeps_installed(&self, build: &PackageId) -> bool {
         is_rpm_kernel(build)
     }
+}
+
+/// Returns the packages with another vendor than the C library, from lines of the form `NAME VENDOR`.
+/// Only the first word counts, because a distribution can spell its name in several ways. openSUSE
+/// Leap also has packages from SUSE.
+fn vendor_packages(output: &str) -> BTreeSet<&str> {
+    let mut vendors = BTreeMap::new();
+    for line in output.lines() {
+        let mut words = line.split(' ');
+        if let (Some(name), Some(vendor)) = (words.next(), words.next()) {
+            vendors.insert(name, vendor.trim_start_matches("open"));
+        }
+    }
+
+    let Some(own) = vendors.get("glibc").copied() else {
+        return BTreeSet::new();
+    };
+    vendors.retain(|_, vendor| *vendor != own);
+    vendors.into_keys().collect()
 }
 
 async fn rpm(
@@ -191,4 +237,23 @@ async fn apply(host: &Machine, changes: &PackageTransaction) -> Result<()> {
         }
     }
     remove_recovery_files(host).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_c_library_identifies_the_distribution() {
+        for (output, expected) in [
+            (
+                "glibc Rocky Enterprise Software Foundation\nchrony Rocky\nloki Grafana Labs\nown (none)",
+                &["loki", "own"][..],
+            ),
+            ("glibc SUSE LLC\nchrony openSUSE", &[][..]),
+            ("chrony Rocky\nloki Grafana Labs", &[][..]),
+        ] {
+            assert_eq!(Vec::from_iter(vendor_packages(output)), expected);
+        }
+    }
 }
