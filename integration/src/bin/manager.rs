@@ -117,6 +117,10 @@ async fn run() -> Result<String> {
             let available = manager.available(&host, &parse("{}")?, &[]).await?;
             json(&rollback::forecast(&host, manager, &available).await)
         }
+        "rollback-keep" => {
+            manager.refresh(&host).await?;
+            json(&rollback::keep_installed(&host, manager).await?)
+        }
         "rollback-records" => json(&rollback::records(&host)?),
         "rollback-plan" => json(
             &rollback::plan(&host, manager, &stdin()?, true)

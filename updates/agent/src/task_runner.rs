@@ -228,6 +228,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                 if let Some(fix) = fix {
                     result.fix =
                         Some(fix_lookup::run(&self.host, self.find_manager, fix, &result).await);
+                } else if matches!(result.packages, Some(Ok(_))) {
+                    Box::pin(self.keep_installed(task)).await;
                 }
                 Ok(TaskOutput::Checked(Box::new(result)))
             }

@@ -294,6 +294,7 @@ scenarios! {
         report_outlasts_a_short_watch,
         rollback_becomes_automatic,
         rollback_is_reported_as_patched,
+        rollback_of_a_dropped_build,
         search_after_boot,
         search_among_many,
         search_for_a_disconnect,

@@ -218,6 +218,21 @@ has 2 /opt/slapd
 rm repo/slapd*
 
 if ! is_apt; then
+  echo '# The repository keeps only the newest build. The first update of a network package has a rollback.'
+  package NetworkManager 1 '' /etc/NetworkManager/main.conf
+  add repo/NetworkManager-*
+  publish
+  run rollback-keep
+  rm repo/NetworkManager-*
+  package NetworkManager 2 '' /etc/NetworkManager/main.conf
+  publish
+  contains "$(run rollback-forecast)" '{}'
+  update
+  has 2 /opt/NetworkManager
+  run rollback
+  has '1 1' /opt/NetworkManager /etc/NetworkManager/main.conf
+  rm repo/NetworkManager-*
+
   echo '# A service of a vendor counts as a data server, unlike a service of the distribution.'
   package glibc 1
   for version in 1 2; do

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use system::{Context as _, Result};
-use updates_api::api::{HostRules, RebootNeed, WithheldKernels};
+use updates_api::api::{HostRules, Installer, Phase, RebootNeed, WithheldKernels};
 use updates_api::{FoundUpdate, K3sUpdate, PackageId};
 use updates_packages::{
     AvailableUpgrades, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, needs_reboot,
@@ -16,7 +16,9 @@ use crate::node_runtime::packages::mark_updates;
 use crate::node_runtime::{K3sHost, RenewableCertificates, describe_node};
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::recovery::{kernel, rollback};
-use crate::task::{CheckResult, RebootBlockers, RecoveryOutlook, reboot_need, shorten_text};
+use crate::task::{
+    CheckResult, HostTask, RebootBlockers, RecoveryOutlook, reboot_need, shorten_text,
+};
 use crate::update_check::{find_packages, is_locked, query_upgrades};
 
 /// The timeout for checking whether a reboot is needed or blocked. An installation does not finish
@@ -141,6 +143,23 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                 None
             },
             reboot: self.reboot_need(rules).await,
+        }
+    }
+
+    /// Keeps the installed packages for later rollbacks, unless the end of an update waits for the check.
+    pub(super) async fn keep_installed(&self, task: &HostTask) {
+        let is_awaited = matches!(
+            task.phase,
+            Some(Phase::Verifying | Phase::Recovering | Phase::Finalizing)
+        );
+        if is_awaited || task.rules.installer == Installer::Host {
+            return;
+        }
+
+        if let Ok(manager) = self.manager()
+            && let Err(e) = updates_packages::rollback::keep_installed(&self.host, &*manager).await
+        {
+            tracing::warn!("cannot keep the installed packages: {}", e.chain());
         }
     }
 

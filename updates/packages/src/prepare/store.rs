@@ -53,7 +53,7 @@ pub(crate) fn absent(host: &Machine, builds: &BTreeSet<PackageId>) -> Result<BTr
 }
 
 /// Returns the size in bytes of each stored file by its device and inode.
-pub(super) fn inodes(host: &Machine) -> Result<BTreeMap<(u64, u64), u64>> {
+pub(crate) fn inodes(host: &Machine) -> Result<BTreeMap<(u64, u64), u64>> {
     let entries = host.fs.entries(DIRECTORY)?;
     let files = entries
         .iter()

@@ -15,6 +15,9 @@ use crate::prepare::cache::{cached_paths, paths_in};
 use crate::prepare::store::{self, Sizes};
 use crate::{Downgrader, PackageManager, PackageTransaction};
 
+/// Maximum time by which the download of installed packages delays an update or a check.
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_mins(5);
+
 pub(super) async fn offered_sizes(
     host: &Machine,
     downgrader: &dyn Downgrader,
@@ -58,6 +61,17 @@ pub(super) async fn obtain(
     }
 
     let offered = offered_sizes(host, downgrader, &store::absent(host, builds)?).await?;
+    download(host, manager, downgrader, offered, timeout).await
+}
+
+/// Downloads the `offered` installed builds, and stores each file that is the original.
+pub(super) async fn download(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    downgrader: &dyn Downgrader,
+    offered: Sizes,
+    timeout: Duration,
+) -> Result<()> {
     if offered.is_empty() {
         return Ok(());
     }
@@ -78,7 +92,7 @@ pub(super) async fn obtain(
             store::add(host, &build, &path)?;
         }
     }
-    Ok(())
+    host.fs.remove_tree(directory).map(drop)
 }
 
 /// Rebuilds the installed `builds` that the store lacks, and that `update` will replace. A failure

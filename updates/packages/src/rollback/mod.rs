@@ -6,6 +6,7 @@
 
 mod boot;
 mod download;
+mod installed;
 mod kernel;
 mod partial;
 mod record;
@@ -15,12 +16,12 @@ pub(crate) mod rules;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use system::{Error, Machine, Result};
 use updates_api::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTrigger};
 use updates_api::{PackageId, TransactionId};
 
+use self::download::FETCH_TIMEOUT;
 use self::record::{Record, Records};
 use self::roles::Roles;
 use self::rules::previous_builds;
@@ -35,15 +36,13 @@ use crate::{
 };
 
 pub use self::boot::boot_id;
+pub use self::installed::keep_installed;
 pub use self::rules::only_adds_kernel;
 pub use crate::kernel_names::is_part_of_kernel;
 pub use crate::prepare::store::path as stored_path;
 
 /// The directories on the host that contain the records and the package files.
 pub const DIRECTORIES: [&str; 2] = [record::DIRECTORY, store::DIRECTORY];
-
-/// Maximum time by which the download of the previous packages delays an update.
-const FETCH_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The changes that roll back an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
