@@ -110,6 +110,7 @@ async fn restore_boot(host: &Machine) -> Result<()> {
         transaction: None,
         phase: None,
         phase_since: None,
+        rollback_optional: BTreeSet::new(),
         rules: HostRules::default(),
         progress_timeout: None,
         action: TaskKind::RestoreBoot,

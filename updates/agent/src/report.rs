@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use updates_api::api::{
     AgentProgress, BootStatus, DownloadProgress, EtcdReport, FixLookup, MAX_HISTORY_LEN,
-    NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord,
+    NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RecordState, RollbackRecord,
     StoredSnapshots, TrialBoot, UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates_api::{BootId, Distribution, PackageId, PatchName, ServiceName};
@@ -314,11 +314,35 @@ fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, no
         .map_or_default(|progress| progress.skipped_packages.as_slice());
     let mut run = UpdateRun::of_transaction(transaction, now);
     run.set_package_names(transaction.packages.iter().filter(|p| !skipped.contains(p)));
+    run.without_rollback = without_rollback(transaction, skipped, &status.rollbacks);
     if run.failure.is_none() {
         status.last_update = Some(Time(now));
     }
     status.history.insert(0, run);
     status.history.truncate(MAX_HISTORY_LEN);
+}
+
+/// Names the packages that the host was allowed to install without a rollback, and that have none.
+fn without_rollback(
+    transaction: &UpdateTransaction,
+    skipped: &[PackageId],
+    records: &[RollbackRecord],
+) -> Option<String> {
+    if !transaction.host_modified() {
+        return None;
+    }
+
+    let covered = records
+        .iter()
+        .find(|r| r.transaction == transaction.id && r.state != RecordState::Unavailable)
+        .map_or_default(|record| record.packages.as_slice());
+    let names: Vec<_> = transaction
+        .rollback_optional
+        .iter()
+        .filter(|p| !p.is_k3s_update() && !skipped.contains(p) && !covered.contains(p))
+        .map(PackageId::name)
+        .collect();
+    (!names.is_empty()).then(|| shorten_text(&config::shorten_names(&names)))
 }
 
 #[cfg(test)]

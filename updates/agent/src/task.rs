@@ -223,6 +223,9 @@ pub(super) struct HostTask {
     /// The settings of the update agent when the task was created.
     #[serde(default)]
     pub rules: HostRules,
+    /// The builds that the task downloads and installs even if it cannot prepare their rollback.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub rollback_optional: BTreeSet<PackageId>,
     /// The time without progress after which the task counts as hung. `None` means no timeout.
     pub progress_timeout: Option<SignedDuration>,
     /// The action that the host task performs, such as an update check, an installation or a

@@ -6,6 +6,7 @@ mod daemons;
 mod fix_lookup;
 mod install;
 mod reboot;
+mod unprepared;
 
 use std::time::Duration;
 
@@ -258,10 +259,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             } => self.install_patches(patches, rules).await,
             TaskKind::Install {
                 items: InstallItems::Packages(packages),
-            } => {
-                self.install_packages(task.transaction.as_ref(), packages, rules)
-                    .await
-            }
+            } => self.install_packages(task, packages).await,
             TaskKind::Install {
                 items: InstallItems::K3s(update),
             } => {

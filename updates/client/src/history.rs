@@ -80,6 +80,9 @@ impl PastUpdate {
             run.skipped_checks
                 .as_ref()
                 .map(|checks| format!("skipped checks: {checks}")),
+            run.without_rollback
+                .as_ref()
+                .map(|names| format!("without a rollback: {names}")),
             (!run.package_names.is_empty()).then(|| {
                 let omitted = run.omitted_package_names.unwrap_or_default();
                 let names = shorten_partial_list(&run.package_names, omitted, usize::MAX, ", ");

@@ -33,6 +33,10 @@ impl Downgrader for ModelManager {
         builds: &BTreeSet<PackageId>,
         directory: &str,
     ) -> Result<()> {
+        if self.repository.fails_old_builds() {
+            return Err(Error::failed("cannot download: 503 Service Unavailable"));
+        }
+
         for build in builds {
             self.download_file(host, build, directory).await?;
         }
@@ -70,6 +74,10 @@ impl Downgrader for ModelManager {
     ) -> Result<PathBuf> {
         if !self.installed(host).await?.contains(build) {
             return Err(Error::failed(format!("{build} is not installed")));
+        }
+
+        if self.repository.fails_old_builds() {
+            return Err(Error::failed(format!("cannot read the files of {build}")));
         }
 
         let path = format!("{directory}/{}", file_name(build));

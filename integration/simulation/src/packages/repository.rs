@@ -82,6 +82,7 @@ struct History {
     builds: BTreeMap<PackageId, (Arc<Build>, Range<u64>)>,
     is_unreachable: bool,
     forbids_rebuilds: bool,
+    fails_old_builds: bool,
 }
 
 impl Repository {
@@ -146,6 +147,15 @@ impl Repository {
 
     pub(super) fn allows_rebuilds(&self) -> bool {
         !self.history().forbids_rebuilds
+    }
+
+    /// Makes each download and each rebuild of an installed build succeed or fail.
+    pub fn set_old_builds_failing(&self, is_failing: bool) {
+        self.history().fails_old_builds = is_failing;
+    }
+
+    pub(super) fn fails_old_builds(&self) -> bool {
+        self.history().fails_old_builds
     }
 
     /// Records a build that hosts have, without offering the build.

@@ -58,6 +58,10 @@ impl Packages {
         self.repository.forbid_rebuilds();
     }
 
+    pub fn set_old_builds_failing(&self, is_failing: bool) {
+        self.repository.set_old_builds_failing(is_failing);
+    }
+
     /// Returns the function with which smartup finds the package manager of a host.
     pub fn finder(&self) -> impl Fn(&Machine) -> Result<Box<dyn PackageManager>> + use<> {
         let manager = self.manager.clone();

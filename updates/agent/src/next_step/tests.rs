@@ -1,5 +1,7 @@
 mod recovery;
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proptest::prelude::*;
 use updates_api::api::{Change, Period, RebootNeed, Reboots};
@@ -213,6 +215,7 @@ impl World {
                     transaction,
                     phase,
                     phase_since: Some(at(0)),
+                    rollback_optional: BTreeSet::new(),
                     rules: HostRules::default(),
                     progress_timeout,
                     action,
@@ -452,6 +455,7 @@ impl Scenario {
             transaction,
             phase,
             phase_since: Some(at(0)),
+            rollback_optional: BTreeSet::new(),
             rules: HostRules::default(),
             progress_timeout: Some(TIMEOUT),
             action,
@@ -962,6 +966,7 @@ fn verification_requires_running_services_and_a_passing_health_check() {
         transaction,
         phase,
         phase_since: Some(at(0)),
+        rollback_optional: BTreeSet::new(),
         rules: HostRules::default(),
         progress_timeout: None,
         action,

@@ -1,5 +1,7 @@
 //! Starts the checks for updates, and records their results.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use system::{Context as _, Machine, Result};
 use updates_api::BootId;
@@ -250,6 +252,7 @@ impl NodeAgent {
             transaction: None,
             phase,
             phase_since: None,
+            rollback_optional: BTreeSet::new(),
             rules: spec.host.clone(),
             progress_timeout: None,
             action,

@@ -295,6 +295,8 @@ impl NodeAgent {
             } => {
                 history::record_request(host, object, &action);
                 let phase_since = transaction.map(|t| t.since.0);
+                let rollback_optional =
+                    transaction.map_or_default(|t| t.rollback_optional.iter().cloned().collect());
                 let (transaction, phase) = requested_work(object).unzip();
                 host::start_task(
                     host,
@@ -306,6 +308,7 @@ impl NodeAgent {
                         transaction,
                         phase: phase.flatten(),
                         phase_since,
+                        rollback_optional,
                         rules: object.spec.host.clone(),
                         progress_timeout,
                         action,

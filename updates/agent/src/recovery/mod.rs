@@ -49,7 +49,7 @@ impl RecoveryState {
             trial_boot,
             holds_kernel,
             rollbacks: rollbacks.unwrap_or_else(|e| {
-                // An impossible rollback must not block an update.
+                // The next download reports this error, and decides whether the update waits.
                 tracing::warn!("cannot offer a rollback: {}", e.chain());
                 Vec::new()
             }),

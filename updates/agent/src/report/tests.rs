@@ -475,3 +475,17 @@ fn history_truncates_the_package_names() {
     assert_eq!(recorded_names(3), (up_to(2), None));
     assert_eq!(recorded_names(2000), (up_to(36), Some(1963)));
 }
+
+#[test]
+fn the_history_names_the_packages_that_lack_their_rollback() {
+    let mut update = transaction(Phase::Installing);
+    assert_eq!(without_rollback(&update, &[], &[]), None);
+
+    update.rollback_optional.clone_from(&update.packages);
+    assert_eq!(without_rollback(&update, &[], &[]).unwrap(), "bash");
+    assert_eq!(without_rollback(&update, &update.packages, &[]), None);
+
+    let record = serde_json::json!({ "transaction": update.id, "packages": ["bash=5"], "state": "Available" });
+    let records = [serde_json::from_value(record).unwrap()];
+    assert_eq!(without_rollback(&update, &[], &records), None);
+}

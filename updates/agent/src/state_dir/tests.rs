@@ -24,6 +24,7 @@ fn task(action: TaskKind) -> HostTask {
         transaction: Some("0123456789abcdef".parse().unwrap()),
         phase,
         phase_since: Some(at),
+        rollback_optional: BTreeSet::new(),
         rules: HostRules::default(),
         progress_timeout,
         action,

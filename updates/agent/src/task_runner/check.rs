@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use system::{Context as _, Result};
-use updates_api::api::{HostRules, Installer, Phase, RebootNeed, WithheldKernels};
+use updates_api::api::{
+    HostRules, Installer, Phase, RebootNeed, RollbackForecast, WithheldKernels,
+};
 use updates_api::{FoundUpdate, K3sUpdate, PackageId};
 use updates_packages::{
     AvailableUpgrades, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, needs_reboot,
 };
 
-use super::{K3sTask, TaskRunner};
+use super::{K3sTask, TaskRunner, unprepared};
 use crate::host_command::find_host_command;
 use crate::node_runtime::packages::mark_updates;
 use crate::node_runtime::{K3sHost, RenewableCertificates, describe_node};
@@ -80,10 +82,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             let packages = match manager.as_deref() {
                 Some(manager) => match query_upgrades(&self.host, manager, &rules.packages).await {
                     Ok(available) => {
-                        forecast = Some(
-                            updates_packages::rollback::forecast(&self.host, manager, &available)
-                                .await,
-                        );
+                        forecast = Some(Box::pin(self.forecast(manager, &available)).await);
                         unclassified = available.unclassified;
                         refusal.clone_from(&available.refusal);
                         let found = self.list_packages(manager, available, &mut unreachable);
@@ -144,6 +143,20 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             },
             reboot: self.reboot_need(rules).await,
         }
+    }
+
+    async fn forecast(
+        &self,
+        manager: &dyn PackageManager,
+        available: &AvailableUpgrades,
+    ) -> RollbackForecast {
+        let mut forecast =
+            updates_packages::rollback::forecast(&self.host, manager, available).await;
+        match unprepared::pending(&self.host, available) {
+            Ok(packages) => forecast.unprepared = packages,
+            Err(e) => forecast.unsupported = Some(shorten_text(&e.chain())),
+        }
+        forecast
     }
 
     /// Keeps the installed packages for later rollbacks, unless the end of an update waits for the check.

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use kubernetes::quorum::StopPurpose;
 use system::{Error, ErrorKind, Result};
 use updates_api::api::{HostRules, Phase};
-use updates_api::{K3sUpdate, PackageId, PatchName, TransactionId};
-use updates_packages::rollback::is_part_of_kernel;
+use updates_api::{K3sUpdate, PackageId, PatchName};
+use updates_packages::rollback::{fetch, is_part_of_kernel, ready_part};
 use updates_packages::{PackageManager, ReadyKernel, ResolvedUpdate};
 
-use super::{K3sTask, TaskRunner};
+use super::{K3sTask, TaskRunner, unprepared};
 use crate::node_runtime::packages::NodePackages;
 use crate::node_runtime::{describe_node, etcd};
 use crate::outdated_services::restart_outdated_services;
@@ -43,21 +43,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                 Box::pin(updates_packages::rollback::finish(&self.host, &*manager)).await;
             }
 
-            match manager
-                .download_allowed(
-                    &self.host,
-                    &packages,
-                    check_space,
-                    &task.rules.skip_boot_checks,
-                )
-                .await
-            {
+            match Box::pin(self.download_packages(task, &*manager, &packages, check_space)).await {
                 Ok(ResolvedUpdate {
                     transaction,
                     excluded,
                 }) => {
-                    updates_packages::rollback::fetch(&self.host, &*manager, &transaction).await;
-
                     let installed = manager.installed(&self.host).await?;
                     skipped = left_out(&packages, &transaction.packages().collect(), &installed);
                     reasons.extend(
@@ -115,12 +105,41 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         })
     }
 
+    /// Downloads the `packages` and prepares their rollback. Returns the part that is ready.
+    async fn download_packages(
+        &self,
+        task: &HostTask,
+        manager: &dyn PackageManager,
+        packages: &BTreeSet<PackageId>,
+        check_space: bool,
+    ) -> Result<ResolvedUpdate> {
+        let update = manager
+            .download_allowed(
+                &self.host,
+                packages,
+                check_space,
+                &task.rules.skip_boot_checks,
+            )
+            .await?;
+
+        let failures = fetch(&self.host, manager, &update.transaction).await;
+        unprepared::record(&self.host, packages.iter(), &failures)?;
+        ready_part(
+            &self.host,
+            manager,
+            update,
+            &failures,
+            &task.rollback_optional,
+        )
+        .await
+    }
+
     pub(super) async fn install_packages(
         &self,
-        id: Option<&TransactionId>,
+        task: &HostTask,
         allowed: &BTreeSet<PackageId>,
-        rules: &HostRules,
     ) -> Result<TaskOutput> {
+        let (id, rules) = (task.transaction.as_ref(), &task.rules);
         let manager = self.manager()?;
         manager.wait_until_idle(&self.host).await?;
         let transaction = manager
@@ -136,7 +155,13 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             && let Err(e) =
                 updates_packages::rollback::prepare(&self.host, &*manager, id, &transaction).await
         {
-            tracing::warn!("cannot prepare a rollback: {}", e.chain());
+            let is_optional = transaction
+                .packages()
+                .all(|p| task.rollback_optional.contains(p));
+            if !is_optional && manager.downgrader().is_some() {
+                return Err(Error::refused("cannot prepare the rollback").because(e));
+            }
+            tracing::warn!("cannot prepare the rollback: {}", e.chain());
         }
 
         let had_routes = k3s_restart::has_pod_routes(&self.host);

@@ -54,7 +54,7 @@ pub use reason::{Reason, State};
 pub use recovery::{
     BootStatus, HostLimits, RecordState, Rollback, RollbackForecast, RollbackOutcome,
     RollbackRecord, RollbackTrigger, Rollbacks, TrialBoot, TrialBootPolicy, TrialBootState,
-    WithheldKernels,
+    UnpreparedRollback, WithheldKernels,
 };
 pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};

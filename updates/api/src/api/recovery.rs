@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::schema;
 use crate::values::string_enum::choice;
 use crate::{BootId, NodeRequest, PackageId, TransactionId};
 
@@ -272,6 +274,19 @@ pub struct RollbackForecast {
     /// refuse their previous versions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub boot_loaders: Vec<String>,
+    /// Packages for which the last download has failed to prepare the rollback.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprepared: Vec<UnpreparedRollback>,
+}
+
+/// A package whose update waits for the preparation of its rollback.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UnpreparedRollback {
+    /// Name of the package.
+    pub name: String,
+    /// Time of the first of the consecutive failures.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub since: Time,
 }
 
 impl RollbackForecast {
@@ -281,6 +296,7 @@ impl RollbackForecast {
             .iter()
             .chain(&self.manual)
             .chain(&self.kernels)
+            .chain(self.unprepared.iter().map(|package| &package.name))
             .any(|excluded| excluded == name)
     }
 }

@@ -58,7 +58,13 @@ impl Recovery {
             planned_among(&forecast.manual).map(|names| format!("{names} (may migrate data)"));
         let kernels = planned_among(&forecast.kernels)
             .map(|names| format!("{names} (smartup cannot control the boot loader)"));
-        let exceptions: Vec<_> = missing.into_iter().chain(manual).chain(kernels).collect();
+        let unprepared: Vec<_> = forecast.unprepared.iter().map(|p| p.name.clone()).collect();
+        let unprepared = planned_among(&unprepared)
+            .map(|names| format!("{names} (the preparation of the rollback has failed)"));
+        let exceptions: Vec<_> = [missing, unprepared, manual, kernels]
+            .into_iter()
+            .flatten()
+            .collect();
 
         if let Some(reason) = &forecast.unsupported {
             Self::Unavailable(reason.clone())
@@ -124,6 +130,17 @@ pub(super) fn predict_recovery(
         })
     };
     nodes.iter().filter_map(predict).collect()
+}
+
+/// Returns one line for each node with a planned package that no rollback would restore.
+pub(super) fn describe_gaps(nodes: &[NodeRecovery]) -> Vec<String> {
+    let describe = |node: &NodeRecovery| {
+        let recovery = node.package_rollback.as_ref()?;
+        let text = recovery.describe("package rollback");
+        matches!(recovery, Recovery::Partial(_) | Recovery::Unavailable(_))
+            .then(|| format!("{}: {text}", node.node).replace(char::is_control, " "))
+    };
+    nodes.iter().filter_map(describe).collect()
 }
 
 /// Formats the section of the plan, with one line for all nodes that share a prediction.
@@ -197,6 +214,27 @@ mod tests {
           h4: only manual package rollback: spec.host.rollback is manual
           h5: package rollback is unknown until a check for updates succeeds
         ");
+    }
+
+    #[test]
+    fn a_failed_preparation_is_a_gap() {
+        let unprepared = serde_json::json!([{ "name": "curl", "since": "2026-11-21T01:00:00Z" }]);
+        let forecast = RollbackForecast {
+            unprepared: serde_json::from_value(unprepared).unwrap(),
+            ..RollbackForecast::default()
+        };
+        let nodes = [("h1", "bash"), ("h2", "curl")].map(|(node, package)| NodeRecovery {
+            node: node.into(),
+            package_rollback: Some(Recovery::of_packages(
+                &[package].into(),
+                Some(&forecast),
+                Rollbacks::Automatic,
+            )),
+            kernel_fallback: Recovery::Automatic,
+            boot_loaders: Vec::new(),
+        });
+
+        insta::assert_snapshot!(describe_gaps(&nodes).join("\n"), @"h2: no automatic package rollback for curl (the preparation of the rollback has failed), which a separate update installs last");
     }
 
     #[test]

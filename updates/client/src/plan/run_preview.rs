@@ -10,6 +10,7 @@ use updates_planner::REQUEST_TTL;
 use updates_planner::simulation::{PassedOver, PlannedUpdate, UpdateForecast, simulate_updates};
 
 use super::blockers::{describe_pauses, describe_unnamed, find_blockers};
+use super::recovery::{describe_gaps, predict_recovery};
 use super::{PlanSources, disruption_cells, disruptions};
 use crate::objects::UpdateObjects;
 
@@ -31,6 +32,12 @@ pub async fn preview_run(
 
     let mut lines = vec![format_forecast(&forecast, nodes)];
     lines.extend(fix.map_or_default(|fix| omitted_packages(&sources, nodes, fix)));
+    let recovery = predict_recovery(
+        &sources.nodes,
+        &forecast.planned,
+        sources.spec.host.rollback,
+    );
+    lines.extend(describe_gaps(&recovery));
     lines.extend(describe_pauses(&sources.status, |node| {
         nodes.contains(node)
     }));

@@ -1,6 +1,6 @@
 //! Fills the store with the files of installed packages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -17,6 +17,9 @@ use crate::{Downgrader, PackageManager, PackageTransaction};
 
 /// Maximum time by which the download of installed packages delays an update or a check.
 pub(super) const FETCH_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// The reason for each build whose rollback is not ready.
+pub type Failures = BTreeMap<PackageId, String>;
 
 pub(super) async fn offered_sizes(
     host: &Machine,
@@ -43,14 +46,53 @@ pub(super) async fn keep_cached(
         .try_for_each(|(build, path)| store::add(host, build, path))
 }
 
-/// Stores verified files of the installed `builds`, from the cache or else from a repository.
-/// Skips the builds that are not offered.
+/// Stores the installed `builds` that `update` will replace: from the cache, from a repository, or by a
+/// rebuild. Returns the reason for each failure. A build that the host has no way to obtain is no failure.
 pub(super) async fn obtain(
     host: &Machine,
     manager: &dyn PackageManager,
     downgrader: &dyn Downgrader,
     builds: &BTreeSet<PackageId>,
-    timeout: Duration,
+    update: &PackageTransaction,
+) -> Result<Failures> {
+    let offered = async {
+        keep_verified(host, manager, downgrader, builds).await?;
+        offered_sizes(host, downgrader, &store::absent(host, builds)?).await
+    };
+    let (expected, result) = match offered.await {
+        Ok(offered) => (
+            offered.keys().cloned().collect(),
+            download(host, manager, downgrader, offered, FETCH_TIMEOUT).await,
+        ),
+        Err(e) => (builds.clone(), Err(e)),
+    };
+
+    if downgrader.can_rebuild() {
+        if let Err(e) = result {
+            tracing::warn!("{}", e.chain());
+        }
+        return rebuild(host, manager, downgrader, builds, update).await;
+    }
+
+    let failure = |build: PackageId| {
+        let reason = match &result {
+            Ok(()) => format!("the repository has not delivered the original file of {build}"),
+            Err(e) => e.chain_with_hint(),
+        };
+        (build, reason)
+    };
+    Ok(store::absent(host, &expected)?
+        .into_iter()
+        .map(failure)
+        .collect())
+}
+
+/// Adds the cached `builds` to the store, and removes those whose stored file is not the original.
+async fn keep_verified(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    downgrader: &dyn Downgrader,
+    builds: &BTreeSet<PackageId>,
 ) -> Result<()> {
     keep_cached(host, manager, downgrader, builds).await?;
     for build in store::sizes(host, builds)?.into_keys() {
@@ -59,9 +101,7 @@ pub(super) async fn obtain(
             host.fs.remove_file(path)?;
         }
     }
-
-    let offered = offered_sizes(host, downgrader, &store::absent(host, builds)?).await?;
-    download(host, manager, downgrader, offered, timeout).await
+    Ok(())
 }
 
 /// Downloads the `offered` installed builds, and stores each file that is the original.
@@ -96,17 +136,18 @@ pub(super) async fn download(
 }
 
 /// Rebuilds the installed `builds` that the store lacks, and that `update` will replace. A failure
-/// affects only its package, and is logged.
-pub(super) async fn rebuild(
+/// affects only its package.
+async fn rebuild(
     host: &Machine,
     manager: &dyn PackageManager,
     downgrader: &dyn Downgrader,
     builds: &BTreeSet<PackageId>,
     update: &PackageTransaction,
-) -> Result<()> {
+) -> Result<Failures> {
+    let mut failures = Failures::new();
     let absent = store::absent(host, builds)?;
-    if absent.is_empty() || !downgrader.can_rebuild() {
-        return Ok(());
+    if absent.is_empty() {
+        return Ok(failures);
     }
 
     let new = update.packages().cloned().collect();
@@ -132,10 +173,12 @@ pub(super) async fn rebuild(
                 store::add(host, build, &file)?;
                 host.fs.remove_file(file)?;
             }
-            Err(e) => tracing::warn!("cannot prepare the rollback of {build}: {}", e.chain()),
+            Err(e) => {
+                failures.insert(build.clone(), e.chain_with_hint());
+            }
         }
     }
-    Ok(())
+    Ok(failures)
 }
 
 /// Creates a directory in the store. The next trim of the store deletes the directory.

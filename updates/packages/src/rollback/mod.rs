@@ -9,6 +9,7 @@ mod download;
 mod installed;
 mod kernel;
 mod partial;
+mod ready;
 mod record;
 mod roles;
 pub(crate) mod rules;
@@ -21,7 +22,6 @@ use system::{Error, Machine, Result};
 use updates_api::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTrigger};
 use updates_api::{PackageId, TransactionId};
 
-use self::download::FETCH_TIMEOUT;
 use self::record::{Record, Records};
 use self::roles::Roles;
 use self::rules::previous_builds;
@@ -36,7 +36,9 @@ use crate::{
 };
 
 pub use self::boot::boot_id;
+pub use self::download::Failures;
 pub use self::installed::keep_installed;
+pub use self::ready::ready_part;
 pub use self::rules::only_adds_kernel;
 pub use crate::kernel_names::is_part_of_kernel;
 pub use crate::prepare::store::path as stored_path;
@@ -123,6 +125,7 @@ async fn predict(
         missing: rules::names(&missing),
         manual: rules::names(previous.iter().filter(|p| roles.migrates_data(p))),
         boot_loaders: rules::names(&roles.enforced_loaders(host, &previous)),
+        unprepared: Vec::new(),
     })
 }
 
@@ -147,33 +150,44 @@ async fn unobtainable(
 }
 
 /// Keeps, downloads or rebuilds the files of the builds that `transaction` will replace. A download
-/// ends after 5 minutes. A failure is only logged, because it must not block the update.
-pub async fn fetch(host: &Machine, manager: &dyn PackageManager, transaction: &PackageTransaction) {
+/// ends after 5 minutes.
+///
+/// Returns the new builds for which this preparation has failed, each with the reason. Omits a build
+/// that is known to have no rollback, because [`forecast`] reports such a build.
+pub async fn fetch(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    transaction: &PackageTransaction,
+) -> Failures {
     let Some(downgrader) = manager.downgrader() else {
-        return;
+        return Failures::new();
     };
     if transaction.is_empty() {
-        return;
+        return Failures::new();
     }
 
-    let previous = previous_builds(transaction);
-    let trim = async { trim_store(host, manager, &Records::read(host)?, transaction).await };
-    for result in [
-        download::obtain(host, manager, downgrader, &previous, FETCH_TIMEOUT).await,
-        download::rebuild(host, manager, downgrader, &previous, transaction).await,
-        trim.await,
-    ] {
-        if let Err(e) = result {
-            tracing::warn!("cannot prepare a rollback: {}", e.chain());
+    let obtain = async {
+        // These are the steps of `prepare` that can fail. A failure must show before the drain.
+        let records = Records::read(host)?;
+        records.write(host)?;
+        downgrader.host_config(host).await?;
+        Roles::of(host, downgrader, &transaction.changes).await?;
+
+        let previous = previous_builds(transaction);
+        let failures = download::obtain(host, manager, downgrader, &previous, transaction).await;
+        if let Err(e) = trim_store(host, manager, &records, transaction).await {
+            tracing::warn!("cannot limit the files for rollbacks: {}", e.chain());
         }
-    }
+        failures
+    };
+    ready::affected_builds(transaction, &Box::pin(obtain).await)
 }
 
 /// Records `transaction` durably before its installation, and keeps its new package files for the
 /// rollback of the next update. A second call with the same `id` extends the record.
 ///
 /// # Errors
-/// Fails if the package database cannot be queried, or if a file cannot be written.
+/// Fails if the package database cannot be queried, or if the record cannot be written.
 pub async fn prepare(
     host: &Machine,
     manager: &dyn PackageManager,
@@ -205,8 +219,13 @@ pub async fn prepare(
         .filter(|c| !rules::adds_kernel(c))
         .map(|change| change.to.clone())
         .collect();
-    download::keep_cached(host, manager, downgrader, &new).await?;
-    trim_store(host, manager, &records, transaction).await
+
+    // The rollback of this update is ready regardless of these steps.
+    let kept = download::keep_cached(host, manager, downgrader, &new).await;
+    if let Err(e) = kept.and(trim_store(host, manager, &records, transaction).await) {
+        tracing::warn!("cannot keep the new packages for a rollback: {}", e.chain());
+    }
+    Ok(())
 }
 
 /// Records the packages that have caused `error` in the installation of the update `id`.

@@ -245,7 +245,10 @@ impl Records {
             self.0.push(record.clone());
             self.forget_old();
         }
+        self.write(host)
+    }
 
+    pub(super) fn write(&self, host: &Machine) -> Result<()> {
         let files = &host.fs;
         files
             .create_private_dir_all(DIRECTORY)

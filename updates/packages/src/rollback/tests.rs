@@ -341,3 +341,18 @@ fn secure_boot_keeps_a_boot_loader_that_has_booted() {
     assert_eq!(restored(2, false), builds("aa=1"));
     assert_eq!(restored(2, true), builds("aa=1 loki=1"));
 }
+
+#[test]
+fn a_failed_preparation_affects_the_builds_that_need_it() {
+    let update = update("aa=1>aa=2 bb=1>bb=2 >cc=1 dd=1>");
+    let affected = |failed: Result<&str>| {
+        let failed = failed.map(|build| [(build.parse().unwrap(), String::new())].into());
+        let builds = ready::affected_builds(&update, &failed).into_keys();
+        builds.collect::<BTreeSet<_>>()
+    };
+
+    let all = builds("aa=2 bb=2 cc=1");
+    assert_eq!(affected(Ok("bb=1")), builds("bb=2"));
+    assert_eq!(affected(Ok("dd=1")), all);
+    assert_eq!(affected(Err(Error::failed("the disk is full"))), all);
+}

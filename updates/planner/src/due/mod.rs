@@ -11,3 +11,4 @@ pub(crate) mod search;
 pub(crate) mod selection;
 pub(crate) mod trial;
 pub(crate) mod undo;
+pub(crate) mod unprepared;

@@ -16,6 +16,7 @@ use crate::context::PlanContext;
 use crate::due::backoff;
 use crate::due::eligibility;
 use crate::due::group_rules::later;
+use crate::due::unprepared::fixes_after_wait;
 use crate::input::NodeInput;
 use crate::plan::{NextStep, PlanAction};
 use crate::steps;
@@ -220,7 +221,8 @@ fn is_current(
     !is_expired && eligibility::due_packages(status, scope, ctx.rules).eq(&request.packages)
 }
 
-/// Returns true if the host skipped every package of a download request, and no live patch is due.
+/// Returns true if the host skipped every package of a download request, and no live patch is due. A fix
+/// that no longer waits for its rollback does not count as skipped.
 fn installs_nothing(
     request: &DownloadRequest,
     node: &NodeInput<'_>,
@@ -233,7 +235,9 @@ fn installs_nothing(
             .iter()
             .all(|package| progress.skipped_packages.contains(package))
     });
-    all_skipped && eligibility::due_patch(status, ctx.rules.node_scope(node), ctx.rules).is_none()
+    all_skipped
+        && eligibility::due_patch(status, ctx.rules.node_scope(node), ctx.rules).is_none()
+        && fixes_after_wait(node, &request.packages, ctx.rules).is_empty()
 }
 
 fn fail_download(

@@ -84,6 +84,7 @@ mod tests {
                 packages: 1,
                 package_names: Vec::new(),
                 omitted_package_names: None,
+                without_rollback: None,
                 changes: Vec::new(),
                 changes_omitted: false,
                 output: None,

@@ -19,6 +19,7 @@ use crate::due::recall::{self, Recall};
 use crate::due::selection;
 use crate::due::trial::DueTrial;
 use crate::due::undo::Undo;
+use crate::due::unprepared::rollback_optional;
 use crate::input::{NodeInput, listed_updates};
 use crate::node_status::{Hold, hold_end, hold_reasons};
 use crate::plan::NextStep;
@@ -231,7 +232,10 @@ impl<'g> Goal<'g> {
             None => {
                 let next = |status| eligibility::next_versions(self.node, status, self.ctx.rules);
                 let (packages, patches) = self.node.status().map_or_default(next);
-                builder.update(packages, patches)
+                UpdateTransaction {
+                    rollback_optional: rollback_optional(self.node, &packages, self.ctx.rules),
+                    ..builder.update(packages, patches)
+                }
             }
         }
     }

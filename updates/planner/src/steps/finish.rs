@@ -141,6 +141,8 @@ impl ActiveUpdate<'_, '_> {
             self.restart_step(UpdateTransaction {
                 id: eligibility::transaction_id(self.node, &packages, &[], self.ctx.now),
                 work: Work::Reinstall,
+                // A wait does not help a node that is already broken.
+                rollback_optional: packages.clone(),
                 packages,
                 patches: Vec::new(),
                 kernel: None,

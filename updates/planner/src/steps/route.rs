@@ -220,6 +220,7 @@ impl TransactionBuilder<'_> {
             id: transaction_id(self.node, &[], &[], self.now),
             work,
             packages: Vec::new(),
+            rollback_optional: Vec::new(),
             patches: Vec::new(),
             plan: None,
             request: None,

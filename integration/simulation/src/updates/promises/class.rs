@@ -48,6 +48,7 @@ impl Class {
             | Command::LoseConfig(_)
             | Command::RejectPods(_)
             | Command::BreakApp(..)
+            | Command::FailOldBuilds
             | Command::Cordon(_)
             | Command::PowerOff(_)
             | Command::Partition(_)

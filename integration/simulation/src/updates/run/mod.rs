@@ -351,6 +351,8 @@ impl Run {
             Command::Publish(build) => self.packages.publish(build),
             Command::DropOldBuilds => self.packages.drop_old_builds(),
             Command::ForbidRebuilds => self.packages.forbid_rebuilds(),
+            Command::FailOldBuilds => self.packages.set_old_builds_failing(true),
+            Command::Recover(_) => self.packages.set_old_builds_failing(false),
             _ => {}
         }
 
@@ -375,6 +377,7 @@ impl Run {
                 model.forbids_rebuilds = true;
                 delay = Duration::ZERO;
             }
+            Command::FailOldBuilds => delay = Duration::ZERO,
             Command::Set(patch) => model.change_settings(&mut state, patch),
             Command::Approve => model.approve(&mut state),
             Command::Unban => person::unban(&mut state, None),

@@ -31,6 +31,7 @@ enum Keyword {
     Publish,
     DropOldBuilds,
     ForbidRebuilds,
+    FailOldBuilds,
     Unban,
     LoseImage,
     LoseConfig,
@@ -81,6 +82,7 @@ pub(super) enum Command {
     Publish(Build),
     DropOldBuilds,
     ForbidRebuilds,
+    FailOldBuilds,
     Unban,
     /// Lifts the ban of one version, or releases its suspect. Only a printed command does this.
     Release(String),
@@ -252,6 +254,7 @@ impl Script {
             Keyword::DropOldBuilds => Command::DropOldBuilds,
             Keyword::Unban => Command::Unban,
             Keyword::ForbidRebuilds => Command::ForbidRebuilds,
+            Keyword::FailOldBuilds => Command::FailOldBuilds,
             Keyword::LoseImage => Command::LoseImage(self.app(words.next()?)?),
             Keyword::LoseConfig => Command::LoseConfig(self.app(words.next()?)?),
             Keyword::RejectPods => Command::RejectPods(self.app(words.next()?)?),

@@ -115,6 +115,9 @@ pub struct UpdateTransaction {
     /// and reported in `status.progress.skippedPackages`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packages: Vec<PackageId>,
+    /// Package versions that the host installs even if it cannot prepare their rollback.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rollback_optional: Vec<PackageId>,
     /// Live patches to install.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub patches: Vec<PatchName>,
@@ -574,6 +577,11 @@ pub struct UpdateRun {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub skipped_checks: Option<String>,
+    /// Names of the packages that were installed without a rollback, on request or after a security fix
+    /// had waited for its rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub without_rollback: Option<String>,
     /// Result of the rollback. Unset if the update needed no rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Rollback")]
@@ -608,6 +616,7 @@ impl UpdateRun {
                 p.has_boot() && !matches!(p.change, Change::UnplannedBoot | Change::Check)
             }),
             skipped_checks: transaction.skipped_checks().map(str::to_owned),
+            without_rollback: None,
             rollback: transaction.rollback(),
             failure: transaction.failure.clone(),
             output: None,

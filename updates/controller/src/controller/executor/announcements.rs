@@ -293,6 +293,10 @@ fn describe_runs(
         format!("Some health checks could not verify the update of {nodes}. Run `smartup doctor`.")
     });
 
+    let unprotected = nodes_with(|run| run.without_rollback.is_some()).map(|nodes| {
+        format!("Some packages were installed without a rollback on {nodes}. For details, run `smartup updates history`.")
+    });
+
     let ineffective = runs.iter().find_map(|(node, run)| {
         let rollback = run
             .rollback
@@ -320,6 +324,7 @@ fn describe_runs(
 
     [
         installed,
+        unprotected,
         rolled_back,
         rebooted,
         failed,

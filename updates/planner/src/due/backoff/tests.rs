@@ -167,6 +167,7 @@ fn ineffective_reboots_are_retried_with_a_growing_delay() {
             packages: *packages,
             package_names: Vec::new(),
             omitted_package_names: None,
+            without_rollback: None,
             changes: Vec::new(),
             changes_omitted: false,
             output: None,

@@ -364,3 +364,45 @@ fn backoff_of_a_download_delays_no_other_version() {
         assert_eq!(step(&["a", "b"]), "h1 downloads a b");
     }
 }
+
+#[test]
+fn only_a_fix_or_a_request_ends_the_wait_for_a_rollback() {
+    let optional = |spec: Value, minutes: i64, is_requested: bool| {
+        let since = now() - SignedDuration::from_mins(minutes);
+        let all = ["fix", "lib", "tool"];
+        let mut status = lacks(&all);
+        status["packages"]["available"][0]["security"] = json!({});
+        status["packages"]["available"][0]["requires"] = json!([package("lib")]);
+        let unprepared = all.map(|name| json!({ "name": name, "since": since }));
+        status["rollbackForecast"] = json!({ "unprepared": unprepared });
+
+        let mut h1 = host("h1", &status)
+            .downloading(&all, 5)
+            .with_download_result("Done", &all);
+        h1.run_requested = is_requested.then(now);
+
+        let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
+        with_plan(
+            &AlertState::Quiet,
+            &OperationState::Idle,
+            &spec,
+            &[h1],
+            |plan| match plan.nodes.into_iter().next().unwrap().1 {
+                NextStep::Act(PlanAction::Start { transaction, .. }) => {
+                    let builds = transaction.rollback_optional.iter();
+                    builds.map(ToString::to_string).collect::<Vec<_>>()
+                }
+                NextStep::Act(PlanAction::FailDownload { .. }) => Vec::new(),
+                other => panic!("{other:?}"),
+            },
+        )
+    };
+    let windows =
+        || json!({ "maintenanceWindows": [{ "schedule": "0 6 * * *", "duration": "12h" }] });
+
+    assert!(optional(json!({}), 179, false).is_empty());
+    assert_eq!(optional(json!({}), 180, false), names(&["fix", "lib"]));
+    assert!(optional(windows(), 5 * 60, false).is_empty());
+    assert_eq!(optional(windows(), 19 * 60, false), names(&["fix", "lib"]));
+    assert_eq!(optional(json!({}), 0, true), names(&["fix", "lib", "tool"]));
+}
