@@ -15,6 +15,7 @@ mod maintenance_window;
 mod merge_patch;
 pub mod migration;
 pub mod names;
+mod near_miss;
 mod node_request;
 mod notice;
 mod patch_status;
@@ -37,7 +38,8 @@ pub use bans::BanLists;
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;
-pub use builds::package::{BannedPackages, PackageId, advisory_name, is_kernel_source};
+pub use builds::matching::BannedPackages;
+pub use builds::package::{PackageId, advisory_name, is_kernel_source};
 pub use dates::publication_dates::PublicationDates;
 pub use dates::seen::{FoundUpdate, SeenUpdates};
 pub use drain::{DrainObservation, NodeCordon, OtherMaintenance, PodBlocker, ResourceState};
@@ -51,6 +53,7 @@ pub use maintenance_window::window::{
 };
 pub use maintenance_window::window_duration::WindowDuration;
 pub use merge_patch::diff_patch;
+pub use near_miss::NearMiss;
 pub use node_request::NodeRequest;
 pub use notice::{Distribution, NodeReleases, Notice, NoticeKind};
 pub use patch_status::{

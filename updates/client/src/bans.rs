@@ -12,7 +12,7 @@ use system::{Error, Result};
 use updates_api::api::{DiagnosisStatus, NodeUpdate, UpdateManagerSpec, Version};
 use updates_api::edit::ManagerEdit;
 use updates_api::names::{INSTANCE, RELEASE_ANNOTATION};
-use updates_api::{BanLists, BannedPackages, Restrictions, UpdateItem, suggest_item, time_format};
+use updates_api::{BanLists, Restrictions, UpdateItem, suggest_item, time_format};
 
 use super::edits::patch_manager;
 use super::objects::{UpdateObjects, missing_manager};
@@ -305,9 +305,7 @@ fn parse_ban(text: &str, available: &[UpdateItem], banned: &[UpdateItem]) -> Res
 
 fn ban_covers(ban: &UpdateItem, known: &UpdateItem) -> bool {
     match (ban, known) {
-        (UpdateItem::Package(ban), UpdateItem::Package(known)) => std::iter::once(ban)
-            .collect::<BannedPackages<'_>>()
-            .includes(known),
+        (UpdateItem::Package(ban), UpdateItem::Package(known)) => ban.covers(known),
         (ban, known) => ban == known,
     }
 }
@@ -436,6 +434,7 @@ mod tests {
             "bash-4.2.46",
             "bash",
             "vim-minimal-8.0.1763-19.el8_6.4.x86_64",
+            "bash:amd64=5.2.15",
             "old-1-1.noarch",
             "postgresql-15.0-1.el9.x86_64",
             "123-4-r5",
@@ -447,6 +446,7 @@ mod tests {
         Invalid: invalid package 'bash-4.2.46': must be NAME-VERSION-RELEASE.ARCH (e.g. bash-4.2.46-34.vl7.x86_64) or NAME=VERSION (e.g. bash=5.2.15-2+b8); hint: did you mean bash-4.2.46-35.vl7.x86_64?
         Invalid: invalid package 'bash': must be NAME-VERSION-RELEASE.ARCH (e.g. bash-4.2.46-34.vl7.x86_64) or NAME=VERSION (e.g. bash=5.2.15-2+b8); hint: did you mean bash=5.2.15-2+b8?
         vim-minimal-8.0.1763-19.el8_6.4.x86_64 is taken
+        bash:amd64=5.2.15 is taken
         old-1-1.noarch is taken
         Invalid: cannot ban postgresql-15.0-1.el9.x86_64: no node lists this update as available; hint: to add the ban anyway, run `kubectl -n vz-maintenance-operator edit updatemanagers default`
         123-4-r5 is taken

@@ -224,10 +224,7 @@ impl UpdateManagerSpec {
                 Version::Package(package) => Some(package),
                 _ => None,
             });
-        BannedPackages::new(
-            self.banned_packages.iter().chain(automatic),
-            &self.excluded_packages,
-        )
+        BannedPackages::new(&self.banned_packages, automatic, &self.excluded_packages)
     }
 
     /// Returns `bannedPackages`, `bannedPatches` and the versions of the `automatic` bans.

@@ -3,4 +3,5 @@
 pub(crate) mod impact;
 pub(crate) mod item;
 pub(crate) mod k3s_update;
+pub(crate) mod matching;
 pub(crate) mod package;

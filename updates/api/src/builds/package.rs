@@ -1,14 +1,12 @@
-//! Names of package builds, and matching of banned packages.
+//! Names of package builds.
 
 use std::cmp::Ordering;
-use std::collections::HashSet;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use config::InvalidInput;
 
-use crate::NamePattern;
 use crate::values::string_type::text_type;
 
 /// Name and exact version of a package build.
@@ -41,7 +39,7 @@ enum NameForm {
 /// Architectures of RPM and Arch Linux packages on hosts that can run Kubernetes. The list is
 /// needed to detect a missing architecture. Otherwise, `bash-4.2.46-34.vl7` would parse as a
 /// package for the architecture `vl7`.
-const RPM_ARCHES: [&str; 22] = [
+pub(super) const RPM_ARCHES: [&str; 22] = [
     "noarch",
     "any",
     "x86_64",
@@ -147,18 +145,24 @@ impl PackageId {
         }
     }
 
-    /// Returns a copy of the package name without the part that a ban may omit: the RPM epoch or
-    /// the Debian architecture.
-    fn without_optional(&self) -> Self {
-        let mut bare = self.clone();
+    pub(super) fn epoch(&self) -> Option<u32> {
         match &*self.0 {
-            NameForm::Rpm { epoch: None, .. } | NameForm::Debian { arch: None, .. } => {}
-            _ => match Arc::make_mut(&mut bare.0) {
-                NameForm::Rpm { epoch, .. } => *epoch = None,
-                NameForm::Debian { arch, .. } => *arch = None,
-            },
+            NameForm::Rpm { epoch, .. } => *epoch,
+            NameForm::Debian { version, .. } => split_epoch(version)?.0,
         }
-        bare
+    }
+
+    pub(super) fn version_without_epoch(&self) -> String {
+        strip_epoch(&self.version()).to_owned()
+    }
+
+    /// Returns the upstream version without any suffix, e.g. `3.5.4` for `1:3.5.4+dfsg-1`.
+    pub(crate) fn base_version(&self) -> &str {
+        let (NameForm::Rpm { version, .. } | NameForm::Debian { version, .. }) = &*self.0;
+        let version = strip_epoch(version);
+        version
+            .split_once(['-', '+', '~'])
+            .map_or(version, |(base, _)| base)
     }
 
     /// Returns true if no clone shares the allocation of this `PackageId`.
@@ -265,55 +269,6 @@ pub fn is_kernel_source(source: &str) -> bool {
     matches!(advisory_name(source), "linux" | "kernel" | "kernel-source")
 }
 
-/// Packages that must not be installed: banned builds, and all builds of excluded packages. A ban
-/// without an epoch or without a Debian architecture matches every epoch or architecture.
-#[derive(Debug, Default)]
-pub struct BannedPackages<'a> {
-    builds: HashSet<&'a PackageId>,
-    exclusions: &'a [NamePattern],
-}
-
-impl<'a> BannedPackages<'a> {
-    pub(crate) fn new(
-        builds: impl IntoIterator<Item = &'a PackageId>,
-        exclusions: &'a [NamePattern],
-    ) -> Self {
-        Self {
-            builds: builds.into_iter().collect(),
-            exclusions,
-        }
-    }
-
-    /// Returns true if `package` is banned or excluded.
-    pub fn includes(&self, package: &PackageId) -> bool {
-        self.is_banned(package) || self.is_excluded(package)
-    }
-
-    fn is_banned(&self, package: &PackageId) -> bool {
-        !self.builds.is_empty()
-            && (self.builds.contains(package) || self.builds.contains(&package.without_optional()))
-    }
-
-    /// Returns true if `package` is an OS package whose name matches an exclusion pattern.
-    /// Exclusions do not apply to k3s updates. Otherwise, a broad pattern would silently stop k3s
-    /// upgrades and certificate renewals.
-    fn is_excluded(&self, package: &PackageId) -> bool {
-        self.exclusions
-            .iter()
-            .any(|pattern| pattern.matches(package.name()))
-            && !package.is_k3s_update()
-    }
-}
-
-impl<'a> FromIterator<&'a PackageId> for BannedPackages<'a> {
-    fn from_iter<I: IntoIterator<Item = &'a PackageId>>(packages: I) -> Self {
-        Self {
-            builds: packages.into_iter().collect(),
-            exclusions: &[],
-        }
-    }
-}
-
 /// Maximum length of a package name with version, in bytes. No real package reaches this limit. The
 /// limit exists because etcd stores an entire package list in a single value.
 const MAX_LENGTH: usize = 255;
@@ -325,6 +280,10 @@ fn consists_of(text: &str, symbols: &str) -> bool {
 
 fn is_lower_or_digit(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit()
+}
+
+fn strip_epoch(evr: &str) -> &str {
+    evr.split_once(':').map_or(evr, |(_, version)| version)
 }
 
 fn split_epoch(evr: &str) -> Option<(Option<u32>, &str)> {

@@ -13,7 +13,7 @@ use updates_api::api::{
     WithheldKernels, make_condition,
 };
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
-use updates_api::{K3S_VERSION_WITHOUT_K3S, Notice, names};
+use updates_api::{K3S_VERSION_WITHOUT_K3S, NearMiss, Notice, names};
 use updates_planner::node_status::{
     self, Cause, desired_specs, manager_conditions, summarize_nodes,
 };
@@ -266,6 +266,7 @@ fn overview_of(
             .filter_map(notice_cause)
             .chain(unknown_nodes_cause(cluster))
             .chain(k3s_version_cause(cluster, manager))
+            .chain(near_miss_cause(cluster, manager))
             .collect(),
         before: before.map_or(&[], |before| &before.findings),
     };
@@ -274,6 +275,34 @@ fn overview_of(
         overview.replace_k3s_commands();
     }
     overview
+}
+
+/// Returns a cause if a ban or an exclusion misses the pending update that it probably means.
+fn near_miss_cause(cluster: &ObservedCluster, manager: &ManagerView) -> Option<Cause> {
+    const MAX_LISTED: usize = 3;
+
+    let spec = manager.spec.as_ref().ok()?;
+    let listings = cluster
+        .updates
+        .iter()
+        .filter(|(name, _)| spec.manages(name))
+        .filter_map(|(_, update)| update.status.as_ref()?.packages.as_ref());
+    let misses = NearMiss::find(spec, listings);
+    if misses.is_empty() {
+        return None;
+    }
+
+    let misses: Vec<_> = misses.iter().map(ToString::to_string).collect();
+    let message = format!(
+        "An update is not withheld, because {}",
+        config::shorten_list(&misses, MAX_LISTED, ", ")
+    );
+    Some(Cause {
+        remedy: Some(
+            "Use the package name from `smartup updates report`, or remove the entry.".into(),
+        ),
+        ..Cause::new(None, &message).needs_action(true)
+    })
 }
 
 fn k3s_version_cause(cluster: &ObservedCluster, manager: &ManagerView) -> Option<Cause> {

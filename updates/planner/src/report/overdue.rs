@@ -108,7 +108,7 @@ fn lacks<'a>(
             build.requires.contains(&other.name)
                 || other.name == build.name
                 || other.fix_source() == build.fix_source()
-                    && spec.banned_packages.contains(&other.name)
+                    && refused.is_banned(&other.name)
                     && other.name.cmp_version(&build.name).is_ge()
                     && (other.name.is_kernel() || !build.name.is_kernel())
         })

@@ -244,6 +244,33 @@ fn pilot_on(node: &str) -> ObservedCluster {
 }
 
 #[test]
+fn an_exclusion_that_misses_a_pending_update_needs_action() {
+    let mut all = cluster(&["a"]);
+    settle(&mut all);
+    let update =
+        serde_json::json!({ "name": "openssh-server=2", "source": "openssh", "since": now() });
+    let status = serde_json::json!({
+        "agentVersion": "1", "reportedAt": now(), "kernel": "6.1", "check": "",
+        "reboot": { "needed": "no" }, "packages": { "available": [update] },
+    });
+    Arc::make_mut(all.updates.get_mut("a").unwrap()).status =
+        serde_json::from_value(status).unwrap();
+
+    for (entry, needs_action) in [("openssh", true), ("openssh-*", false)] {
+        let manager = Arc::make_mut(all.manager.as_mut().unwrap());
+        manager.spec.as_mut().unwrap().excluded_packages = vec![entry.parse().unwrap()];
+
+        let decided = NodeDecisions::for_test(&all, now());
+        let overview = overview_of(&all, all.manager.as_ref().unwrap(), &decided, now());
+        let is_reported = overview
+            .findings
+            .iter()
+            .any(|f| f.needs_action && f.message.contains("does not match openssh-server=2"));
+        assert_eq!(is_reported, needs_action, "{entry}");
+    }
+}
+
+#[test]
 fn a_ban_withholds_no_kernel_outside_the_pilot() {
     let mut all = cluster(&["a", "b"]);
     let spec = r#"{"pilotNodes":["a"],"bannedPackages":["linux-image-6.1-amd64=1"]}"#;
