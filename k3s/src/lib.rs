@@ -76,7 +76,7 @@ pub use removal::credentials::{erase_credentials, known_tokens, stop_all_units};
 pub use removal::handover::Handover;
 pub use removal::mounts::{check_identity_storage, check_reset_storage};
 pub use removal::pod_routes::PodRoutes;
-pub use removal::remove::{check_k3s_record, undo_k3s};
+pub use removal::remove::{check_k3s_record, undo_k3s, volumes_lost_by_reset};
 pub use secrets::bootstrap_token::{create_bootstrap_token, revoke_bootstrap_tokens};
 pub use secrets::certificates::{
     RenewableCertificates, StoredCertificate, read_certificates, record_unrenewed_certificates,

@@ -51,8 +51,9 @@ pub struct ResetCommand {
     /// Also uninstall the packages that smartup installed
     #[arg(long)]
     packages: bool,
-    /// Reset this host even if etcd loses quorum, or if the host is a stopped server whose data the
-    /// other servers can need. The cluster can become unavailable and lose data. Implies --local
+    /// Reset this host even if it has local volumes, if etcd loses quorum, or if the host is a
+    /// stopped server whose data the other servers can need. The cluster can become unavailable and
+    /// lose data. Implies --local
     #[arg(long, conflicts_with = "file")]
     force: bool,
     /// Clean up this host after `smartup remove`. smartup deletes the k3s data, even on a host that

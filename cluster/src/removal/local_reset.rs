@@ -6,7 +6,9 @@ use config::Role;
 use host::Membership;
 use host::job::removal::{LeaveCluster, ResetHost};
 use host::removal::node::RemovalOptions;
-use host::removal::reset::{ResetMode, check_departure, describe_change, has_rejoined};
+use host::removal::reset::{
+    ResetMode, check_departure, describe_change, describe_lost_volumes, has_rejoined,
+};
 use system::{EventReporter, Host, Result, UndoneChange};
 
 use crate::hosts::local::LocalHost;
@@ -16,7 +18,8 @@ use crate::removal::prune::REMOVAL_OPTIONS;
 /// Resets this host. Prompts for confirmation unless `agreed` is true. Returns `None` in a dry run.
 ///
 /// # Errors
-/// Refuses if etcd could lose quorum. Fails if the user declines, or if a change cannot be reverted.
+/// Refuses if etcd could lose quorum, or if a local volume would be lost. Fails if the user declines,
+/// or if a change cannot be reverted.
 pub async fn reset_this_host(
     local: &LocalHost,
     job: ResetHost,
@@ -40,7 +43,7 @@ pub async fn reset_this_host(
             check_departure(&local.k3s, &host).await?;
         }
         if !agreed && !local.is_dry_run() {
-            confirm_reset(local, &host, job.mode == ResetMode::Removed)?;
+            confirm_reset(local, &host, job.mode == ResetMode::Removed).await?;
         }
     }
 
@@ -63,7 +66,8 @@ pub async fn reset_this_host(
     local.change(&local.spec, &job).await
 }
 
-fn confirm_reset(local: &LocalHost, host: &Host, removed: bool) -> Result<()> {
+async fn confirm_reset(local: &LocalHost, host: &Host, removed: bool) -> Result<()> {
+    let lost_volumes = describe_lost_volumes(&local.k3s, host).await?;
     let entries = host.journal.entries();
     let stays_member = local.k3s.is_adopted() && !removed;
     let effect = if stays_member {
@@ -79,6 +83,12 @@ fn confirm_reset(local: &LocalHost, host: &Host, removed: bool) -> Result<()> {
     for entry in entries.iter().rev() {
         text.push_str("  ");
         text.push_str(&describe_change(&entry.undo));
+        text.push('\n');
+    }
+
+    if let Some(volumes) = lost_volumes {
+        text.push_str("The data in these local volumes is deleted: ");
+        text.push_str(&volumes);
         text.push('\n');
     }
 

@@ -32,7 +32,7 @@ const COMPONENTS: [&str; 5] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ResetMode {
     /// Resets the host while the rest of the cluster keeps running. A server takes the cluster
-    /// Lease and checks etcd's quorum first.
+    /// Lease and checks etcd's quorum first. Local volumes prevent the reset.
     KeepQuorum,
     /// Resets the host without checking etcd's quorum, for example because the whole cluster is
     /// deleted.
@@ -205,13 +205,42 @@ fn existing_k3s(k3s: &K3sHost, host: &Host) -> Result<Option<Handover>> {
     Handover::prepare(k3s)
 }
 
+/// Checks that a reset of this host loses neither etcd's quorum nor a local volume.
+///
+/// # Errors
+/// Refuses if either could be lost, and fails if the host cannot be inspected.
+pub async fn check_departure(k3s: &K3sHost, host: &Host) -> Result<()> {
+    check_quorum(k3s, host).await?;
+
+    let Some(volumes) = describe_lost_volumes(k3s, host).await? else {
+        return Ok(());
+    };
+    Err(Error::refused(format!(
+        "cannot reset this host: the data in its local volumes would be lost: {volumes}"
+    ))
+    .hint(
+        "migrate the data and delete these directories, or run `smartup reset --local --force` to \
+         accept the loss",
+    ))
+}
+
+/// Lists the local volumes that a reset deletes. Returns `None` if there is no such volume.
+///
+/// # Errors
+/// Fails if the host cannot be inspected.
+pub async fn describe_lost_volumes(k3s: &K3sHost, host: &Host) -> Result<Option<String>> {
+    let volumes = k3s::volumes_lost_by_reset(k3s, host).await?;
+    let paths: Vec<_> = volumes.iter().map(|path| path.to_string_lossy()).collect();
+    Ok((!paths.is_empty()).then(|| paths.join(", ")))
+}
+
 /// Checks that the other servers keep etcd's quorum without this host. Always succeeds on a host
 /// that is not a server, or that uses SQLite.
 ///
 /// # Errors
 /// Refuses if etcd would lose its quorum, if the state of etcd cannot be determined, or if the
 /// reset would delete the data of a stopped member that other servers can need.
-pub async fn check_departure(k3s: &K3sHost, host: &Host) -> Result<()> {
+async fn check_quorum(k3s: &K3sHost, host: &Host) -> Result<()> {
     if k3s.uses_sqlite()? {
         return Ok(());
     }

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::K3sHost;
 use crate::paths::{self, KUBELET};
 use crate::removal::mounts::{
-    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, movable_directories, resolve,
-    unmount_pods,
+    DIRECTORIES, MountTable, belongs_to_k3s, check_reset_storage, find_mounts_and_links,
+    movable_directories, resolve, unmount_pods,
 };
 use crate::removal::packet_filter::remove_rules;
 
@@ -201,6 +201,27 @@ impl SetupRecord {
         Ok(kept)
     }
 
+    /// Returns the local-path volumes in the data directory, except for mounted or linked storage.
+    fn local_volumes(&self, fs: &FileSystem) -> Result<Vec<PathBuf>> {
+        let table = self.mount_table(fs)?;
+        let (storage, resolved) = (
+            self.data_dir.join("storage"),
+            table.data_dir.join("storage"),
+        );
+        if table.is_mounted(&resolved) || fs.link_target(&storage)?.is_some() {
+            return Ok(Vec::new());
+        }
+
+        let mounts = table.below(fs, &storage)?;
+        let mut volumes = Vec::new();
+        for path in fs.entries(&storage)? {
+            if !mounts.contains(&path) && fs.link_target(&path)?.is_none() {
+                volumes.push(path);
+            }
+        }
+        Ok(volumes)
+    }
+
     /// Returns the paths that were added since the setup, in the order of their deletion.
     fn added_paths(self, fs: &FileSystem) -> Result<Vec<PathBuf>> {
         let table = self.mount_table(fs)?;
@@ -232,6 +253,38 @@ impl SetupRecord {
         paths.retain(|path| !uncovered.iter().any(|kept| path.starts_with(kept)));
         Ok(paths)
     }
+}
+
+/// Returns the directories of the local-path volumes in which [`undo_k3s`] deletes data. Needs no
+/// Kubernetes API, which an agent node may not query and a broken node cannot reach.
+///
+/// # Errors
+/// Fails if the journal record is invalid, or if the storage of k3s cannot be read.
+pub async fn volumes_lost_by_reset(k3s: &K3sHost, host: &Host) -> Result<Vec<PathBuf>> {
+    let mut lost = Vec::new();
+    for entry in host.journal.entries().iter().rev() {
+        let record = match &entry.undo {
+            UndoRecord::Other { component, data } if component == "k3s" => {
+                SetupRecord::parse(data)?
+            }
+            _ => continue,
+        };
+
+        let mut volumes = record.local_volumes(&host.fs)?;
+        if volumes.is_empty() {
+            continue;
+        }
+
+        check_reset_storage(k3s).await?;
+        let added = record.added_paths(&host.fs)?;
+        volumes.retain(|volume| {
+            added
+                .iter()
+                .any(|path| volume.starts_with(path) || path.starts_with(volume))
+        });
+        lost.extend(volumes);
+    }
+    Ok(lost)
 }
 
 /// Checks that [`undo_k3s`] accepts the journal record `data`.

@@ -740,6 +740,27 @@ fn a_reset_unmounts_only_pod_volumes_and_keeps_the_files_at_other_mounts() {
 }
 
 #[test]
+fn a_reset_deletes_a_local_volume_only_if_forced() {
+    let world = World::cluster();
+    let volume = format!("{DATA}/storage/pvc-1_shop_orders");
+    let file = format!("{volume}/table");
+    world.disk(A1).write(&file, "rows");
+
+    let error = world.execute(A1, RESET).unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Refused);
+    assert!(error.message.contains(&volume), "{}", error.message);
+    assert!(error.hint.unwrap().contains(FORCED_RESET));
+    assert!(world.disk(A1).exists(&file));
+
+    let migrated = world.fork();
+    migrated.disk(A1).remove(&volume);
+    migrated.execute(A1, RESET).unwrap();
+
+    world.execute(A1, FORCED_RESET).unwrap();
+    assert!(!world.disk(A1).exists(&file));
+}
+
+#[test]
 fn a_reset_never_discards_the_backup_of_a_binary() {
     let binary = k3s::paths::DEFAULT_BINARY;
     let original = integration_simulation::k3s_binary("v1.35.0+k3s1");
