@@ -11,7 +11,7 @@ use k3s::restore::RestoreMarker;
 use k3s::{EtcdSnapshot, K3sHost};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::api::{DeleteParams, ObjectMeta, PostParams};
+use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams};
 use kubernetes::NodeInfo;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -35,6 +35,8 @@ const PREFIX: &str = "smartup-scheduled";
 /// The name of the `ConfigMap` in `kube-system` whose UID identifies the backup lineage
 /// ([`StoredName::lineage`]).
 const LINEAGE: &str = "smartup-backup-lineage";
+/// The key in that `ConfigMap` for the time of the newest snapshot that this cluster has uploaded.
+const LAST_UPLOAD: &str = "lastUpload";
 /// The time for which [`start_new_lineage`] retries after transient API errors.
 const LINEAGE_TIMEOUT: Duration = Duration::from_secs(120);
 const LINEAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,18 +78,36 @@ pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupRe
     let _lock = lock_for_changes(k3s, LOCK)?;
     let cluster = cluster_id(k3s)?;
     let api = config_maps(k3s).await?;
-    let lineage = if k3s.dry_run.is_active() {
+    let mut lineage = if k3s.dry_run.is_active() {
         // Before the first backup there is no lineage, and the empty lineage matches no snapshot.
         read_lineage(&api).await?.unwrap_or_default()
     } else {
         ensure_lineage(&api).await?
     };
 
+    let mut survey = survey_stores(k3s, &schedule, &cluster, &lineage, only_if_due).await;
+
+    // A server records its upload first, so the record must be read after the listing.
+    let mut last_upload = read_last_upload(&api).await?;
+    if is_shared(last_upload, survey.last_listed) {
+        tracing::warn!(
+            "another cluster uploads backups of lineage {lineage}; starting a new lineage"
+        );
+        lineage = if k3s.dry_run.is_active() {
+            String::new()
+        } else {
+            delete_lineage(&api).await?;
+            ensure_lineage(&api).await?
+        };
+        last_upload = None;
+        survey = survey_stores(k3s, &schedule, &cluster, &lineage, only_if_due).await;
+    }
     let StoreSurvey {
         due,
         mut newest,
         mut failures,
-    } = survey_stores(k3s, &schedule, &cluster, &lineage, only_if_due).await;
+        ..
+    } = survey;
 
     k3s.dry_run.record(due.iter().map(|DueStore { url, .. }| {
         format!(
@@ -109,7 +129,13 @@ pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupRe
         node: k3s.node_name()?.to_string(),
         verified: false,
     };
+    // The snapshot must contain a record that is older than the snapshot itself.
+    if last_upload.is_none() {
+        record_upload(&api, name.taken - SignedDuration::from_secs(1)).await;
+    }
     let snapshot = take_snapshot(k3s, &membership).await?;
+    record_upload(&api, next_record(last_upload, name.taken)).await;
+
     let sent = send_snapshot(k3s, &snapshot, &schedule, &mut name, &due, &mut failures).await;
     k3s.fs.remove_file(&snapshot.path)?;
     let stores = sent?;
@@ -281,6 +307,42 @@ async fn ensure_lineage(api: &Api<ConfigMap>) -> Result<String> {
     }
 }
 
+/// Returns `None` if the lineage has no upload yet, or only uploads of an earlier release.
+async fn read_last_upload(api: &Api<ConfigMap>) -> Result<Option<Timestamp>> {
+    let found = api
+        .get_opt(LINEAGE)
+        .await
+        .map_err(|e| lineage_error("read", &e))?;
+    let text = found.and_then(|config_map| config_map.data?.remove(LAST_UPLOAD));
+
+    // An unreadable record accounts for no upload, so that no snapshot of its lineage is deleted.
+    Ok(text.map(|text| text.parse().unwrap_or(Timestamp::MIN)))
+}
+
+/// A failure must not prevent the backup of a full etcd. The next backup then starts a new lineage.
+async fn record_upload(api: &Api<ConfigMap>, taken: Timestamp) {
+    let patch = Patch::Merge(serde_json::json!({ "data": { LAST_UPLOAD: taken.to_string() } }));
+    if let Err(e) = api.patch(LINEAGE, &PatchParams::default(), &patch).await {
+        tracing::warn!("{}", lineage_error("update", &e).chain());
+    }
+}
+
+/// Keeps the record of a server whose clock is slightly ahead, but not a record far in the future.
+fn next_record(last_upload: Option<Timestamp>, taken: Timestamp) -> Timestamp {
+    match last_upload {
+        Some(last) if last <= taken + MAX_CLOCK_SKEW => last.max(taken),
+        _ => taken,
+    }
+}
+
+/// Returns true if a backup target has a snapshot of this lineage that is newer than this cluster's last
+/// upload. This cluster is then a copy of another one, or the reverse, and must not prune the lineage.
+fn is_shared(last_upload: Option<Timestamp>, last_listed: Option<Timestamp>) -> bool {
+    last_upload
+        .zip(last_listed)
+        .is_some_and(|(own, listed)| listed > own)
+}
+
 /// Deletes the backup lineage `ConfigMap` that a restore brought back, so that the next backup
 /// starts a new lineage. Call this function on the restored server before the restore marker is
 /// cleared.
@@ -362,6 +424,8 @@ struct StoreSurvey<'a> {
     due: Vec<DueStore<'a>>,
     /// The time of the newest verified snapshot in each backup target that is not due.
     newest: Vec<Timestamp>,
+    /// The time of the newest snapshot in any backup target.
+    last_listed: Option<Timestamp>,
     /// The errors of the backup targets that could not be checked.
     failures: Vec<Error>,
 }
@@ -390,6 +454,7 @@ async fn survey_stores<'a>(
                 };
 
                 let newest = listed.last().map(|snapshot| snapshot.name.taken);
+                survey.last_listed = survey.last_listed.max(newest);
                 if !only_if_due || is_due(newest, schedule.every.get(), now) {
                     let url = &store.url;
                     survey.due.push(DueStore { url, open, listed });

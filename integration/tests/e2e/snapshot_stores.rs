@@ -98,5 +98,16 @@ fn backs_up_to_an_s3_bucket() -> Result<()> {
         after.lines().count() == 3 && kept.lines().all(|name| after.contains(name)),
         "{kept}, then {after}"
     );
+
+    // A copy of the cluster has an outdated record of the last upload, and prunes nothing.
+    h1.sh(r#"k3s kubectl -n kube-system patch configmap smartup-backup-lineage -p '{"data":{"lastUpload":"2020-01-01T00:00:00Z"}}'"#)?;
+    for _ in 0..2 {
+        smartup_ok(h2, &["snapshot", "save", "--upload", "-f", FILE])?;
+    }
+    let of_copy = objects()?;
+    ensure!(
+        after.lines().all(|name| of_copy.contains(name)),
+        "{after}, then {of_copy}"
+    );
     Ok(())
 }

@@ -109,6 +109,37 @@ async fn a_lineage_persists_until_a_restore() {
 }
 
 #[tokio::test]
+async fn a_copy_of_the_cluster_does_not_account_for_later_uploads() {
+    let at = |hours| Some(stored(hours).name.taken);
+    let (original, copy) = (FakeApi::default(), FakeApi::default());
+    let api = |fake: &FakeApi| Api::<ConfigMap>::namespaced(fake.client(), "kube-system");
+    let is_shared_in =
+        async |fake: &FakeApi| is_shared(read_last_upload(&api(fake)).await.unwrap(), at(12));
+
+    original.put(LINEAGE_PATH, json!({ "metadata": { "uid": "7d2e4a60-0" } }));
+    assert!(
+        !is_shared_in(&original).await,
+        "an earlier release has no record"
+    );
+
+    record_upload(&api(&original), stored(0).name.taken).await;
+    copy.put(LINEAGE_PATH, original.get(LINEAGE_PATH).unwrap());
+    record_upload(&api(&original), stored(12).name.taken).await;
+
+    assert!(!is_shared_in(&original).await);
+    assert!(is_shared_in(&copy).await);
+}
+
+#[test]
+fn the_record_of_the_last_upload_tolerates_clock_skew() {
+    let now = stored(0).name.taken;
+    let ahead = now + SignedDuration::from_mins(5);
+    assert_eq!(next_record(Some(ahead), now), ahead);
+    assert_eq!(next_record(Some(stored(-12).name.taken), now), now);
+    assert_eq!(next_record(Some(stored(9000).name.taken), now), now);
+}
+
+#[tokio::test]
 async fn old_snapshots_are_pruned_only_after_a_verified_upload() {
     let (old, new) = (stored(0).name, stored(1).name);
     let archive = tempfile::NamedTempFile::new().unwrap();
