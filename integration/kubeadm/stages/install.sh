@@ -41,7 +41,7 @@ stage_disable() {
 # chart VERB PILOT_NODES
 chart() {
   note "helm $1 with the pilot [$2]"
-  echo "updateManager: {create: true, spec: {$SETTINGS, pilotNodes: [$2]}}" > "$WORK/values.yaml"
+  echo "updateManager: {create: true, spec: {$SETTINGS, maintenanceWindows: [], pilotNodes: [$2]}}" > "$WORK/values.yaml"
   logged helm "$1" smartup-operator ./chart --values values.yaml --wait --timeout 10m
 }
 

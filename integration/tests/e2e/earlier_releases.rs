@@ -189,7 +189,8 @@ impl Upgrade<'_> {
              smartup {save_image} /root/operator.tar
              for node in {} {}; do ssh $node k3s ctr images import - < /root/operator.tar; done
              smartup operator chart {CHART}
-             helm {verb} smartup-operator {CHART} --set updateManager.create=true",
+             helm {verb} smartup-operator {CHART} --set updateManager.create=true \
+             --set-json 'updateManager.spec.maintenanceWindows=[]'",
             self.server.name(),
             self.agent.name(),
         ))?;

@@ -302,6 +302,7 @@ fn chart_installs_and_uninstalls_the_operator() -> Result<()> {
          --set 'updateManager.spec.pilotNodes[0]=h1'",
     )?;
     ensure!(pilot.contains("Pilot nodes: h1"), "{pilot}");
+    ensure!(pilot.contains(r#""0 1 * * *" (UTC) for 4h"#), "{pilot}");
 
     a_kubeconfig_is_sufficient(h1, &updater)
 }

@@ -48,6 +48,15 @@ fn chart_file(path: &str) -> String {
 }
 
 #[test]
+fn the_chart_updates_only_at_night_by_default() {
+    let values: Value = serde_saphyr::from_str(&chart_file("values.yaml")).unwrap();
+    assert_eq!(
+        values["updateManager"]["spec"],
+        json!({ "maintenanceWindows": [{ "schedule": "0 1 * * *", "duration": "4h" }] })
+    );
+}
+
+#[test]
 fn the_default_values_of_the_chart_match_the_manifest() {
     let values: Value = serde_saphyr::from_str(&chart_file("values.yaml")).unwrap();
     assert_eq!(
