@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use config::Role;
 use k3s::K3sHost;
-use kube::Client;
+use kube::{Client, ResourceExt as _};
 use system::Result;
 use tokio::sync::watch;
 
@@ -105,6 +105,10 @@ async fn reconcile(
     });
     let is_settled = dns::reconcile(&client, &nodes, settings.scale_dns).await?;
     controllers::spread(&client, &nodes).await?;
+
+    for node in nodes.iter().filter(|n| kubernetes::has_stale_cordon(n)) {
+        kubernetes::clear_stale_cordon(&client, &node.name_any()).await?;
+    }
     Ok(is_settled)
 }
 

@@ -206,9 +206,8 @@ pub fn check_nodes(
                     format!("node {} is cordoned", n.info.name),
                     format!(
                         "unless the node is under maintenance or has failed an update, run \
-                         `kubectl uncordon {0}` and `kubectl annotate node {0} {1}-`",
-                        n.info.name,
-                        kubernetes::CORDON
+                         `kubectl uncordon {}`",
+                        n.info.name
                     ),
                 )
             }),

@@ -87,7 +87,9 @@ fn keep_essentials(node: &mut Node) {
         });
     }
     if let Some(annotations) = &mut metadata.annotations {
-        annotations.retain(|key, _| FLANNEL_ANNOTATIONS.contains(&key.as_str()));
+        annotations.retain(|key, _| {
+            key == kubernetes::CORDON || FLANNEL_ANNOTATIONS.contains(&key.as_str())
+        });
     }
 
     node.status = node.status.take().map(|status| {

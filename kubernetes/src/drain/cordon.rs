@@ -111,6 +111,31 @@ pub async fn uncordon_during_surge(
     uncordon_if(client, node, uid, |found| found == reason).await
 }
 
+/// Returns true if `node` is schedulable but still has the annotation [`CORDON`], which
+/// `kubectl uncordon` keeps. The next cordon of an administrator would count as smartup's.
+pub fn has_stale_cordon(node: &Node) -> bool {
+    CordonOwner::of_node(node) == CordonOwner::None && node.annotations().contains_key(CORDON)
+}
+
+/// Removes the annotation [`CORDON`] if [`has_stale_cordon`] is still true for the node.
+///
+/// # Errors
+/// Fails if the API is unavailable for several seconds or rejects the request.
+pub async fn clear_stale_cordon(client: &Client, node: &str) -> Result<()> {
+    patch_node(
+        client,
+        node,
+        None,
+        "remove the cordon annotation of",
+        |found| {
+            has_stale_cordon(found)
+                .then(|| json!({ "metadata": { "annotations": { CORDON: null } } }))
+        },
+    )
+    .await
+    .map(drop)
+}
+
 /// Returns true if a node is cordoned, by smartup or by anyone else.
 ///
 /// # Errors
@@ -293,6 +318,22 @@ mod tests {
             Some(CordonOwner::None)
         );
         assert_eq!(state(&api), (Value::Null, Value::Null));
+    }
+
+    #[tokio::test]
+    async fn a_cordon_after_a_manual_uncordon_belongs_to_the_administrator() {
+        let api = api(json!({ "spec": {} }));
+        let client = api.client();
+        cordon_node(&client, "h1", None, "update").await.unwrap();
+        clear_stale_cordon(&client, "h1").await.unwrap();
+        assert_eq!(state(&api), (json!(true), json!("update")));
+
+        api.change(NODE, |n| n["spec"]["unschedulable"] = json!(false));
+        clear_stale_cordon(&client, "h1").await.unwrap();
+        api.change(NODE, |n| n["spec"]["unschedulable"] = json!(true));
+
+        let owner = uncordon_node(&client, "h1").await.unwrap();
+        assert_eq!(owner, Some(CordonOwner::Theirs));
     }
 
     #[tokio::test(start_paused = true)]

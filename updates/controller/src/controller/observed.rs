@@ -121,6 +121,8 @@ pub(super) struct NodeView {
     /// The node's first `InternalIP` address.
     pub(super) address: Option<String>,
     pub(super) cordon: NodeCordon,
+    /// True if the node is schedulable, but still has the annotation of smartup's cordon.
+    pub(super) has_stale_cordon: bool,
     /// True if the node has the taint that marks nodes with a pending drain.
     pub(super) awaits_drain: bool,
     pub(super) maintenance: MaintenanceConditions,
@@ -150,6 +152,8 @@ impl NodeView {
             runs_api: Role::runs_api(labels),
             address: status.and_then(PartialStatus::internal_address),
             cordon: NodeCordon::of(node.spec.unschedulable, annotations.get(kubernetes::CORDON)),
+            has_stale_cordon: !node.spec.unschedulable
+                && annotations.contains_key(kubernetes::CORDON),
             awaits_drain: node
                 .spec
                 .taints

@@ -365,6 +365,18 @@ impl Executor {
         executed
     }
 
+    /// Removes the annotations that `kubectl uncordon` has left. Errors are only logged.
+    pub(super) async fn clear_stale_cordons(&self, cluster: &ObservedCluster) {
+        let client = &self.clients.request_client;
+        for (name, node) in &cluster.nodes {
+            if node.has_stale_cordon
+                && let Err(e) = kubernetes::clear_stale_cordon(client, name).await
+            {
+                tracing::warn!("{}", e.chain());
+            }
+        }
+    }
+
     /// Removes the extra pods that a killed command or another controller has left, if that is due. Errors
     /// are only logged.
     pub(super) async fn restore_abandoned_pods(&mut self, now: Timestamp) {

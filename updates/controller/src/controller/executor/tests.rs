@@ -108,6 +108,7 @@ fn cluster(
             runs_api: false,
             address: None,
             cordon: NodeCordon::No,
+            has_stale_cordon: false,
             awaits_drain: false,
             maintenance: MaintenanceConditions::default(),
             run_requested: None,

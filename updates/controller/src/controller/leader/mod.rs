@@ -388,6 +388,7 @@ impl LeadingController {
         };
 
         executor.restore_abandoned_pods(now).await;
+        executor.clear_stale_cordons(&cluster).await;
 
         let recovering = executor.recoveries.take_due(&cluster, now);
         let draining = executor.blockers.take_due(&cluster, &decided, now);

@@ -18,6 +18,7 @@ fn view(name: &str, labels: BTreeMap<String, String>) -> NodeView {
         runs_api: false,
         address: None,
         cordon: NodeCordon::No,
+        has_stale_cordon: false,
         awaits_drain: false,
         maintenance: MaintenanceConditions::default(),
         run_requested: None,
