@@ -1,10 +1,12 @@
 //! `smartup ui`: serves the controller's status page on localhost through port forwarding.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
+use std::path::Path;
 use std::process::{ExitCode, Stdio};
 
 use clap::Args;
 use system::Result;
+use tempfile::NamedTempFile;
 use updates_client::status_page::{PageProxy, REQUEST_TIMEOUT, listen};
 
 use super::api_target::ApiTargetArgs;
@@ -44,16 +46,19 @@ impl UiCommand {
         let url = proxy.url(&listener)?;
         output::print_line(&url)?;
         anstream::eprintln!("Serving the status page. Press Ctrl-C to stop.");
-        if !self.no_browser {
-            open_browser(&url);
-        }
+        let _redirect = if self.no_browser {
+            None
+        } else {
+            open_browser(&url)
+        };
         proxy.serve(&listener, &stop).await?;
         Ok(ExitCode::SUCCESS)
     }
 }
 
-/// Opens `url` in the default browser if a graphical session exists and stdout is a terminal.
-fn open_browser(url: &str) {
+/// Opens `url` in the default browser if a graphical session exists and stdout is a terminal. The URL is
+/// already printed, so errors are ignored. Returns the file that the browser reads, until it is dropped.
+fn open_browser(url: &str) -> Option<NamedTempFile> {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
         .iter()
         .any(|name| std::env::var_os(name).is_some());
@@ -62,15 +67,55 @@ fn open_browser(url: &str) {
     } else {
         ("open", true)
     };
-    if has_desktop && std::io::stdout().is_terminal() {
-        // The URL is already printed, so errors are ignored. The separate process group keeps
-        // Ctrl-C from stopping the browser.
-        let _ = system::child_command(opener)
-            .arg(url)
-            .process_group(0)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
+    if !has_desktop || !std::io::stdout().is_terminal() {
+        return None;
+    }
+
+    // A browser in a snap can read neither /tmp nor hidden files.
+    let redirect = write_redirect(&std::env::home_dir()?, url).ok()?;
+
+    // The separate process group keeps Ctrl-C from stopping the browser.
+    let _ = system::child_command(opener)
+        .arg(redirect.path())
+        .process_group(0)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
+    Some(redirect)
+}
+
+/// Writes a private page that redirects to `url`. As an argument of the browser, the token in the URL
+/// would be visible to other users.
+fn write_redirect(directory: &Path, url: &str) -> std::io::Result<NamedTempFile> {
+    let mut file = tempfile::Builder::new()
+        .prefix("smartup-ui-")
+        .suffix(".html")
+        .tempfile_in(directory)?;
+    writeln!(
+        file,
+        r#"<!doctype html><meta http-equiv="refresh" content="0; url={url}">"#
+    )?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn only_the_user_can_read_the_token() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = write_redirect(directory.path(), "http://127.0.0.1:8081/the-token/").unwrap();
+
+        let page = std::fs::read_to_string(file.path()).unwrap();
+        assert!(
+            page.contains("url=http://127.0.0.1:8081/the-token/"),
+            "{page}"
+        );
+        let mode = file.as_file().metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
     }
 }
