@@ -36,13 +36,14 @@ Gu13mu8J
 ";
 const SCHEDULER: &str = "/var/lib/rancher/k3s/server/tls/client-scheduler.crt";
 
-/// Stores a k3s release in the directory that the server serves to all nodes.
-fn publish(server: &Host, release: &str) -> Result<()> {
+/// Stores a k3s release in the directory that the server serves to all nodes. Returns the line for
+/// `/etc/smartup/k3s-checksums`, without which no node trusts that mirror.
+fn publish(server: &Host, release: &str) -> Result<String> {
     let directory = format!("/var/lib/rancher/k3s/server/static/k3s/{release}");
-    server.sh(&format!(
-        "set -e; mkdir -p {directory}; cd {directory}; cp /usr/local/bin/k3s k3s; printf '\\nlab-k3s-release={release}\\n' >> k3s; sha256sum k3s > sha256sum-amd64.txt"
+    let sum = server.sh(&format!(
+        "set -e; mkdir -p {directory}; cd {directory}; cp /usr/local/bin/k3s k3s; printf '\\nlab-k3s-release={release}\\n' >> k3s; sha256sum k3s | cut -d' ' -f1"
     ))?;
-    Ok(())
+    Ok(format!("{}  {release}\n", sum.trim()))
 }
 
 /// Stores a fake k3s release that reports its version but exits when started. Configures the local
@@ -54,6 +55,7 @@ fn install_broken_release(host: &Host) -> Result<()> {
     let directory = format!("/srv/k3s/{BROKEN}");
     host.run(["mkdir", "-p", &directory, "/etc/smartup"])?;
     host.write(&format!("{directory}/k3s"), 0o755, script)?;
+    host.run(["rm", "-f", "/etc/smartup/k3s-checksums"])?;
     host.write("/etc/smartup/k3s-mirror", 0o644, "/srv/k3s\n")
 }
 
@@ -185,11 +187,13 @@ fn upgrades_servers_before_agents(
     all @ [server, agent]: [&Host; 2],
 ) -> Result<()> {
     allow_jobs(admin)?;
-    publish(server, NEW)?;
+    let checksums = publish(server, NEW)?;
+    let checksums = checksums.as_str();
     in_parallel(all.map(|host| {
         move || {
             host.run(["mkdir", "-p", "/etc/smartup"])?;
             host.write("/etc/smartup/k3s-mirror", 0o644, MIRROR)?;
+            host.write("/etc/smartup/k3s-checksums", 0o644, checksums)?;
             install_command(host, "before", "echo before >> /root/hook-log")?;
             install_command(host, "after", "echo after >> /root/hook-log")?;
             repository(host)?;

@@ -250,7 +250,13 @@ pub fn checksum_of(list: &str, name: &str) -> Option<String> {
     })
 }
 
-fn cluster_cas(k3s: &K3sHost) -> Vec<Certificate> {
+/// Returns the CAs of the cluster that a mirror of `release` may use. A node could impersonate such a
+/// mirror, so the release must have a pinned checksum.
+fn cluster_cas(k3s: &K3sHost, release: &ReleaseReference) -> Vec<Certificate> {
+    if release.sha256().is_none() {
+        return Vec::new();
+    }
+
     let found = [paths::server_ca(k3s), paths::agent_ca(k3s)].map(|path| k3s.fs.read(path));
     found
         .iter()
@@ -312,7 +318,7 @@ async fn download_release(
     let client = ReleaseClient {
         k3s: k3s.clone(),
         base: &base,
-        cluster_cas: cluster_cas(k3s),
+        cluster_cas: cluster_cas(k3s, pinned),
         default_base: OFFICIAL_RELEASES,
         https_only: pinned.sha256().is_none(),
         proxy: download_proxy(k3s, mirror).await?,
@@ -323,7 +329,17 @@ async fn download_release(
     } else {
         let list = client
             .request(list_name)
-            .await?
+            .await
+            .map_err(|e| {
+                if mirror == OFFICIAL_RELEASES {
+                    return e;
+                }
+                e.hint(format!(
+                    "{}. If the servers of the cluster are the mirror, pin the release as \
+                     {version}@sha256:CHECKSUM, or for the operator in /etc/smartup/k3s-checksums",
+                    download_hint(k3s.syntax)
+                ))
+            })?
             .text()
             .await
             .context(format!("cannot download {list_name}"))?;
@@ -408,8 +424,8 @@ fn download_hint(syntax: OptionSyntax) -> String {
 /// An HTTP client that downloads the files of one k3s release.
 ///
 /// The servers can act as a mirror (`/static/`), which requires trust in the cluster CA. That CA
-/// also signs certificates for agent nodes, so it is trusted only for a configured mirror: never
-/// for the default release host, and never after a redirect away from the mirror.
+/// also signs certificates for agent nodes, so it is trusted only for a pinned release on a
+/// configured mirror: never for the default release host, and never after a redirect away from the mirror.
 struct ReleaseClient<'a> {
     k3s: K3sHost,
     /// The URL of the directory that contains the files of the k3s release.
@@ -570,6 +586,22 @@ mod tests {
         let client = client_for(&mirror, &ca);
         let error = client.request("k3s").await.unwrap_err().chain();
         assert!(error.contains("certificate"), "{error}");
+    }
+
+    #[test]
+    fn the_cluster_ca_is_trusted_only_for_a_pinned_release() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (path, key) = (paths::server_ca(&k3s), KeyPair::generate().unwrap());
+        let ca = CertificateParams::default().self_signed(&key).unwrap();
+        k3s.fs.create_dir_all(path.parent().unwrap()).unwrap();
+        k3s.fs.write(&path, ca.pem()).unwrap();
+
+        let sum = "a".repeat(64);
+        for (pin, expected) in [(None, 0), (Some(sum.as_str()), 1)] {
+            let release = ReleaseReference::new("v1.36.3+k3s1".parse().unwrap(), pin).unwrap();
+            assert_eq!(cluster_cas(&k3s, &release).len(), expected);
+        }
     }
 
     #[tokio::test]
