@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use system::Machine;
 use updates_api::HostCommand;
 use updates_api::api::{
-    FailureCause, FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase,
-    RebootNeed, RollbackForecast, RollbackTarget, Tristate, WithheldKernels,
+    Coverage, FailureCause, FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part,
+    Phase, RebootNeed, RollbackForecast, RollbackTarget, Tristate, WithheldKernels,
 };
 use updates_api::{
     BootId, FoundUpdate, K3sUpdate, PackageId, PatchName, ServiceName, TransactionId,
@@ -322,6 +322,8 @@ pub(super) struct CheckResult {
     /// The listed packages that belong to the tool that upgrades Kubernetes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kubernetes_packages: Vec<String>,
+    #[serde(default, skip_serializing_if = "Coverage::is_empty")]
+    pub coverage: Coverage,
     /// The reason why the host must install no package, although the check has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
@@ -359,6 +361,7 @@ impl CheckResult {
             replaced_updater: None,
             unclassified: false,
             kubernetes_packages: Vec::new(),
+            coverage: Coverage::default(),
             refusal: None,
             is_busy: false,
             patches: None,

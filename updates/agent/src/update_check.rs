@@ -475,7 +475,7 @@ pub async fn check_packages(
         return Err(system::Error::refused(refusal));
     }
 
-    let unclassified = available.unclassified;
+    let (unclassified, coverage) = (available.unclassified, available.coverage.clone());
     let found = find_packages(host, manager, available, &mut unreachable).await?;
 
     let builds = if cves.is_empty() {
@@ -495,6 +495,7 @@ pub async fn check_packages(
     let listing = UpdateListing {
         unreachable,
         unclassified,
+        coverage,
         ..seen.list_packages(found, host.now())
     };
     Ok((listing, builds))

@@ -7,7 +7,8 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::PackageId;
 use crate::api::{
-    AvailableUpdate, BlockCause, BlockedUpdate, Reason, SecurityFix, Severity, State, UpdateListing,
+    AvailableUpdate, BlockCause, BlockedUpdate, FixGaps, Reason, SecurityFix, Severity, State,
+    UpdateListing,
 };
 use crate::time_format::in_utc;
 
@@ -191,9 +192,19 @@ impl<T> UpdateListing<T> {
         self.unclassified && !self.available.is_empty()
     }
 
+    /// Describes a security index whose age needs an administrator.
+    pub fn index_problem(&self) -> Option<String> {
+        self.coverage.index_problem(self.checked_at.as_ref()?.0)
+    }
+
     /// Returns the error of the check, and each reason why the listing can be incomplete.
     pub fn errors(&self) -> impl Iterator<Item = &String> {
         self.error.iter().chain(&self.unreachable)
+    }
+
+    /// Returns everything that makes a report on the host incomplete.
+    pub fn report_errors(&self) -> Vec<String> {
+        self.errors().cloned().chain(self.index_problem()).collect()
     }
 
     /// Returns the time since which the host has lacked its oldest missing fix.
@@ -239,6 +250,41 @@ impl UpdateListing<PackageId> {
         None
     }
 
+    /// Returns what the check leaves open. A package with a known fix counts as missing instead.
+    pub fn gaps(&self) -> FixGaps {
+        let coverage = &self.coverage;
+        let blocked = self.blocked.iter().map(|blocked| &blocked.update);
+        let has_no_fix = |name: &&String| {
+            !self
+                .available
+                .iter()
+                .chain(blocked.clone())
+                .any(|build| build.security.is_some() && build.name.name() == name.as_str())
+        };
+        let is_offered = |name: &&String| {
+            self.available
+                .iter()
+                .any(|b| b.name.name() == name.as_str())
+                || self.blocked.iter().any(|b| {
+                    b.cause != BlockCause::NotRunning && b.update.name.name() == name.as_str()
+                })
+        };
+
+        let checked_at = self.checked_at.as_ref();
+        let of_vendors = coverage.vendor_updates.iter();
+        let of_kubernetes = self.kubernetes_packages.iter().filter(is_offered);
+        FixGaps {
+            known_until: checked_at.and_then(|at| coverage.stale_index(at.0)),
+            kubernetes_updates: of_kubernetes.filter(has_no_fix).cloned().collect(),
+            vendor_updates: of_vendors
+                .filter(|name| !self.kubernetes_packages.contains(name) && has_no_fix(name))
+                .cloned()
+                .collect(),
+            subscription_fixes: coverage.subscription_fixes.iter().cloned().collect(),
+            subscription_unknown: coverage.subscription_unknown,
+        }
+    }
+
     /// Returns the known security fixes that the host lacks, including the blocked fixes.
     pub fn missing_fixes(&self) -> impl Iterator<Item = MissingFix> {
         self.builds_by_package()
@@ -256,6 +302,7 @@ pub struct FixReport {
     pub unchecked: Option<Reason>,
     /// True if the host has updates, but does not mark which of them are security fixes.
     pub has_unclassified: bool,
+    pub gaps: FixGaps,
     pub errors: Vec<String>,
     pub checked_at: Option<Timestamp>,
     pub fixes: Vec<(MissingFix, PatchStatus)>,
@@ -287,7 +334,8 @@ impl FixReport {
             status: statuses.max().unwrap_or(PatchStatus::UpToDate),
             unchecked,
             has_unclassified: listing.has_unclassified(),
-            errors: listing.errors().cloned().collect(),
+            gaps: listing.gaps(),
+            errors: listing.report_errors(),
             checked_at: listing.checked_at.as_ref().map(|at| at.0),
             fixes: listing.missing_fixes().map(with_status).collect(),
         }

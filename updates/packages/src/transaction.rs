@@ -6,7 +6,7 @@ use derive_more::Display;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use system::Error;
-use updates_api::api::{BlockCause, SecurityFix};
+use updates_api::api::{BlockCause, Coverage, SecurityFix};
 use updates_api::{BannedPackages, PackageId, UpdateImpact};
 
 /// An available build of a package that is newer than the installed build.
@@ -50,6 +50,8 @@ pub struct AvailableUpgrades {
     pub unreachable: Vec<UnreachableRepository>,
     /// True if nothing identifies the security fixes, so that any upgrade can be a fix.
     pub unclassified: bool,
+    #[serde(default)]
+    pub coverage: Coverage,
     /// The reason why the host must install no update. The lists are then empty.
     pub refusal: Option<String>,
 }

@@ -114,6 +114,7 @@ impl NodeAgent {
                 replaced_updater: result.replaced_updater,
                 unclassified: result.unclassified,
                 kubernetes_packages: result.kubernetes_packages,
+                coverage: result.coverage,
                 ..seen.list_packages(found, now)
             },
             Err(reason) => failed_listing(before.and_then(|b| b.packages.as_ref()), reason),

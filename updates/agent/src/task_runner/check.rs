@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::tz::TimeZone;
 use system::{Context as _, Result};
 use updates_api::api::{
-    HostRules, Installer, Phase, RebootNeed, RollbackForecast, WithheldKernels,
+    Coverage, HostRules, Installer, Phase, RebootNeed, RollbackForecast, WithheldKernels,
 };
 use updates_api::{FoundUpdate, K3sUpdate, PackageId};
 use updates_packages::{
@@ -73,6 +73,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         let mut unreachable = Vec::new();
         let mut forecast = None;
         let mut unclassified = false;
+        let mut coverage = Coverage::default();
         let mut refusal = None;
         let mut is_busy = false;
         let mut kubernetes_packages = Vec::new();
@@ -84,6 +85,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                     Ok(available) => {
                         forecast = Some(Box::pin(self.forecast(manager, &available)).await);
                         unclassified = available.unclassified;
+                        coverage.clone_from(&available.coverage);
                         refusal.clone_from(&available.refusal);
                         let found = self.list_packages(manager, available, &mut unreachable);
                         Some(found.await.map(|(found, of_kubernetes)| {
@@ -130,6 +132,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             replaced_updater: replaced_updater.as_deref().map(shorten_text),
             unclassified,
             kubernetes_packages,
+            coverage,
             refusal,
             is_busy,
             packages,

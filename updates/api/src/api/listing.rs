@@ -1,5 +1,7 @@
 //! The updates that a host lacks.
 
+pub(super) mod coverage;
+
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
@@ -7,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use self::coverage::Coverage;
 use crate::schema;
 use crate::values::string_enum::choice;
 use crate::{PackageId, UpdateImpact, advisory_name};
@@ -48,6 +51,9 @@ pub struct UpdateListing<T> {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub kubernetes_packages: Vec<String>,
+    /// Facts that limit which security fixes the check can find.
+    #[serde(default, skip_serializing_if = "Coverage::is_empty")]
+    pub coverage: Coverage,
 }
 
 impl<T> Default for UpdateListing<T> {
@@ -61,6 +67,7 @@ impl<T> Default for UpdateListing<T> {
             replaced_updater: None,
             unclassified: false,
             kubernetes_packages: Vec::new(),
+            coverage: Coverage::default(),
         }
     }
 }

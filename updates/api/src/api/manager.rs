@@ -619,7 +619,7 @@ pub struct NodeSummary {
     /// Number of nodes whose update status is unknown.
     pub unknown: u32,
     /// Number of nodes, in any state, on which a recent and complete check found no missing
-    /// security fix.
+    /// security fix. A node with a stale security index or without support does not count.
     pub with_all_fixes: u32,
     /// Number of nodes, in any state, without a recent and complete check.
     pub unchecked: u32,

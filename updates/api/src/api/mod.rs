@@ -35,6 +35,7 @@ pub use diagnosis::{Ban, DiagnosisStatus, Suspect, Symptom, describe_versions};
 pub use download::{DownloadProgress, DownloadRequest};
 pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
 pub use group_status::{Exposure, GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};
+pub use listing::coverage::{Coverage, FixGaps};
 pub use listing::{
     AvailableUpdate, BlockCause, BlockedUpdate, SecurityFix, Severity, UpdateListing,
 };

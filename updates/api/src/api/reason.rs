@@ -136,6 +136,8 @@ words! {
         NotReported,
         /// The check for updates failed, or is incomplete.
         CheckFailed,
+        /// The index of the security repository is outdated.
+        OutdatedIndex,
         /// Something on the host blocks a package.
         BlockedOnHost,
         /// The host might not boot again, so it must not reboot.
@@ -228,6 +230,10 @@ impl Reason {
             ),
             Self::CheckFailed => format!(
                 "Repair the packages or repositories of {node}, then run `smartup updates check`."
+            ),
+            Self::OutdatedIndex => format!(
+                "Synchronize the mirror of {node}, then run `smartup updates check`. If the age is \
+                 intended, create the file /etc/smartup/repositories-provide-fixes on the host."
             ),
             Self::BlockedOnHost => {
                 format!("Remove the cause on {node}, then run `smartup updates check`.")

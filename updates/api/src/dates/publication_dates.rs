@@ -178,9 +178,7 @@ mod tests {
             unreachable: Vec::new(),
             available: packages,
             blocked: Vec::new(),
-            replaced_updater: None,
-            unclassified: false,
-            kubernetes_packages: Vec::new(),
+            ..UpdateListing::default()
         });
         status.patches = Some(UpdateListing {
             checked_at,
@@ -188,9 +186,7 @@ mod tests {
             unreachable: Vec::new(),
             available: patches,
             blocked: Vec::new(),
-            replaced_updater: None,
-            unclassified: false,
-            kubernetes_packages: Vec::new(),
+            ..UpdateListing::default()
         });
         status
     }

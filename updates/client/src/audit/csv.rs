@@ -55,6 +55,12 @@ pub fn format_csv(report: &Report) -> String {
         for error in &node.errors {
             add("error", None, message_cells(error), None);
         }
+        let until = node.gaps.known_until;
+        let dated =
+            until.map(|day| format!("The fixes after {} are unknown.", day.strftime("%Y-%m-%d")));
+        for notice in dated.into_iter().chain(node.gaps.describe_uncovered(&[])) {
+            add("notice", None, message_cells(&notice), None);
+        }
         for entry in &node.missing {
             let status = status_cells(&entry.status);
             add("missing", Some(&entry.fix), status, None);

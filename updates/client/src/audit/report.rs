@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use system::Result;
 use updates_agent::{HostReleases, PackageCheck, UpdateRecord};
-use updates_api::api::{ChangeOutcome, Reason, Severity, State, UpdateListing};
+use updates_api::api::{ChangeOutcome, FixGaps, Reason, Severity, State, UpdateListing};
 use updates_api::{FixReport, NodeReleases, Notice, PackageId, PatchStatus};
 use updates_installer::life_cycle::overview::current_overview;
 
@@ -52,6 +52,8 @@ pub(super) struct NodeReport {
     /// True if the node has updates, but does not mark which of them are security fixes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_unclassified: bool,
+    #[serde(flatten)]
+    pub(super) gaps: FixGaps,
     pub(super) missing: Vec<MissingEntry>,
     pub(super) installed: Vec<InstalledEntry>,
     /// False if `installed` has only the latest fixes, from the Kubernetes API.
@@ -179,6 +181,7 @@ impl NodeReport {
             checked_at: report.checked_at,
             missing_count: report.unchecked.is_none().then_some(missing.len()),
             has_unclassified: report.has_unclassified,
+            gaps: report.gaps,
             missing,
             installed,
             history_from_host: node.responded,
@@ -295,7 +298,11 @@ async fn check_host(
     if let Err(e) = &releases {
         node.errors.push(e.chain_with_hint());
     }
-    (NodeReport::of_check(node, check), releases.ok())
+
+    let (mut report, releases) = (NodeReport::of_check(node, check), releases.ok());
+    let distribution = releases.as_ref().and_then(|r| r.distribution.as_ref());
+    report.gaps.add_support_end(distribution, Timestamp::now());
+    (report, releases)
 }
 
 /// Returns the notices for hosts without the operator, given the name and the releases of each host.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use config::{format_table, pluralize, shorten_list, shorten_names};
 use jiff::Timestamp;
-use updates_api::api::{SecurityFix, Severity, State};
+use updates_api::api::{FixGaps, SecurityFix, Severity, State};
 use updates_api::{Notice, PatchStatus, is_kernel_source};
 
 use super::report::{MissingEntry, NodeReport, Report};
@@ -104,7 +104,7 @@ pub fn format_report(report: &Report) -> String {
         )
     });
 
-    let mut conclusion = summary(nodes, &rows, report.headline.is_some());
+    let mut conclusion = summary(report, &rows);
     conclusion.extend(report.notices.iter().map(describe_notice));
     conclusion.extend(next_steps(nodes));
     conclusion.extend(report.headline.clone());
@@ -215,8 +215,12 @@ fn errors(nodes: &[NodeReport]) -> Vec<String> {
         .collect()
 }
 
-/// Summarizes the table. If `has_verdict` is true, the verdict counts the missing fixes instead.
-fn summary(nodes: &[NodeReport], rows: &[Row<'_>], has_verdict: bool) -> Vec<String> {
+/// Summarizes the table. A verdict counts the missing fixes itself, and names what is not covered.
+fn summary(report: &Report, rows: &[Row<'_>]) -> Vec<String> {
+    let (nodes, has_verdict) = (&report.nodes, report.headline.is_some());
+    let gaps = FixGaps::union(nodes.iter().map(|node| &node.gaps));
+    let uncovered = gaps.describe_uncovered(&report.notices);
+
     let names = |selects: fn(&NodeReport) -> bool| {
         let selected = nodes.iter().filter(|node| selects(node));
         Some(list(selected.map(|node| node.node.as_str()))).filter(|names| !names.is_empty())
@@ -241,9 +245,19 @@ fn summary(nodes: &[NodeReport], rows: &[Row<'_>], has_verdict: bool) -> Vec<Str
             "The distribution of {unmarked} marks no fixes, so any update can be one."
         ));
     }
-    if let Some(patched) = names(|node| node.missing_count == Some(0) && !node.has_unclassified) {
-        lines.push(format!("No security fix is missing on {patched}."));
+    if let Some(patched) = names(|node| {
+        node.missing_count == Some(0) && !node.has_unclassified && node.gaps.known_until.is_none()
+    }) {
+        lines.push(if uncovered.is_some() {
+            format!("No security fix of the distribution is missing on {patched}.")
+        } else {
+            format!("No security fix is missing on {patched}.")
+        });
     }
+    if !has_verdict {
+        lines.extend(uncovered);
+    }
+    lines.extend(dated_nodes(nodes));
     if let Some(pending) = names(|n| n.missing.is_empty() && n.status.state == State::Pending) {
         lines.push(format!("Other updates are available for {pending}."));
     }
@@ -256,6 +270,21 @@ fn summary(nodes: &[NodeReport], rows: &[Row<'_>], has_verdict: bool) -> Vec<Str
         ));
     }
     lines
+}
+
+/// Returns one sentence for each day after which the fixes of some nodes are unknown.
+fn dated_nodes(nodes: &[NodeReport]) -> Vec<String> {
+    let mut days: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for node in nodes {
+        if let Some(until) = node.gaps.known_until {
+            let day = until.strftime("%Y-%m-%d").to_string();
+            days.entry(day).or_default().push(node.node.as_str());
+        }
+    }
+
+    days.into_iter()
+        .map(|(day, names)| format!("The fixes after {day} are unknown on {}.", list(names)))
+        .collect()
 }
 
 fn describe_notice(notice: &Notice) -> String {

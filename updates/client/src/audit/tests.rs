@@ -186,17 +186,42 @@ fn a_host_without_support_is_not_up_to_date() {
         "distribution": { "name": "Debian 11", "supportEnd": "2026-08-31T00:00:00Z" },
         "k3s": "v1.36.3+k3s1", "latestPatches": ["v1.36.5+k3s1"],
     }));
+    let mut node = checked("h1", &[], json!({}));
+    let distribution = releases.distribution.as_ref();
+    node.gaps
+        .add_support_end(distribution, CHECKED.parse().unwrap());
     let report = Report {
         headline: None,
-        nodes: vec![checked("h1", &[], json!({}))],
+        nodes: vec![node],
         notices: host_notices([("h1", &releases)].into_iter(), CHECKED.parse().unwrap()),
     };
 
     assert!(report.is_complete() && report.lacks_fixes());
     insta::assert_snapshot!(format_report(&report), @"
-    No security fix is missing on h1.
+    This does not cover the newer k3s v1.36.5+k3s1 for 1 node.
+    The fixes after 2026-08-31 are unknown on h1.
     Support for Debian 11 ended on 2026-08-31, so upgrade or replace h1 (see docs/guides/updates/release-upgrade.md).
     k3s v1.36.5+k3s1 is available for h1. Run `smartup upgrade --to v1.36.5+k3s1`.
+    ");
+}
+
+#[test]
+fn the_report_dates_an_old_index_and_names_the_updates_of_vendors() {
+    let with = |coverage: Value| report(vec![checked("h1", &[], json!({ "coverage": coverage }))]);
+
+    let old = with(json!({ "indexDate": "2024-11-01T00:00:00Z" }));
+    assert!(!old.is_complete());
+    insta::assert_snapshot!(format_report(&old), @"
+    h1: the security repository has had no new index since 2024-11-01
+
+    The fixes after 2024-11-01 are unknown on h1.
+    ");
+
+    let vendor = with(json!({ "indexDate": CHECKED, "vendorUpdates": ["containerd.io"] }));
+    assert!(vendor.is_complete() && !vendor.lacks_fixes());
+    insta::assert_snapshot!(format_report(&vendor), @"
+    No security fix of the distribution is missing on h1.
+    This does not cover 1 unclassified update of other vendors (containerd.io).
     ");
 }
 

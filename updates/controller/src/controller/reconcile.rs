@@ -268,6 +268,7 @@ fn overview_of(
             .chain(k3s_version_cause(cluster, manager))
             .chain(near_miss_cause(cluster, manager))
             .collect(),
+        notices: &decided.notices,
         before: before.map_or(&[], |before| &before.findings),
     };
     let mut overview = overview(&input, now);

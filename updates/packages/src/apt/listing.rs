@@ -1,5 +1,7 @@
 //! Lists the updates that a host lacks.
 
+mod coverage;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Error, Machine, Result};
@@ -62,6 +64,7 @@ pub(crate) async fn available(
         cache.release.as_ref(),
     )?);
     unreachable.extend(kernel.missing_source(host, is_tracked)?);
+    let coverage = coverage::find(host, &tables, cache.release.as_ref(), &mut unreachable).await?;
 
     let installed = Installed::new(&builds);
     let mut offers = cache
@@ -78,6 +81,7 @@ pub(crate) async fn available(
     let security_only = selection.security_only == Some(true);
     Ok(AvailableUpgrades {
         unreachable,
+        coverage,
         ..select(&offers, &requirements, security_only)?
     })
 }

@@ -46,7 +46,7 @@ pub(super) fn is_updates_suite(source: &Source, release: Option<&Release>) -> bo
     is_own_release(source, release) && source.field("a").ends_with("-updates")
 }
 
-fn is_distribution(source: &Source, release: &Release) -> bool {
+pub(super) fn is_distribution(source: &Source, release: &Release) -> bool {
     release
         .ids
         .contains(&source.field("o").to_ascii_lowercase())
@@ -105,7 +105,7 @@ fn replaces_libc(old: &PackageId, new: &PackageId) -> bool {
 
 /// Returns true for the security archive of the base system. An archive for a vendor's packages, for
 /// another component or for Ubuntu's universe does not replace that archive.
-fn covers_base(source: &Source, release: Option<&Release>) -> bool {
+pub(super) fn covers_base(source: &Source, release: Option<&Release>) -> bool {
     let is_own_suite = |release: &Release| {
         release
             .codenames
@@ -151,19 +151,27 @@ pub(super) fn missing_source(
 /// Returns the repositories without any package, which `apt-cache policy` omits. The security archive
 /// of a new release starts empty. See `integration/findings/apt-policy-omits-empty-repository.sh`.
 fn empty_repositories(host: &Machine) -> Result<Vec<Source>> {
-    let mut sources = Vec::new();
+    read_release_files(host, empty_repository)
+}
+
+/// Returns what `read` finds in the text of each Release file that apt has downloaded.
+pub(super) fn read_release_files<T>(
+    host: &Machine,
+    read: impl Fn(&str) -> Result<Option<T>>,
+) -> Result<Vec<T>> {
+    let mut found = Vec::new();
     for path in host.fs.entries(LISTS)? {
         if path.to_string_lossy().ends_with("Release")
             && let Some(text) = host.fs.read_text(&path)?
         {
             // An invalid file is no evidence of a security repository, and must not block the other updates.
-            match empty_repository(&text) {
-                Ok(source) => sources.extend(source),
+            match read(&text) {
+                Ok(item) => found.extend(item),
                 Err(e) => tracing::warn!("ignoring {}: {}", path.display(), e.chain()),
             }
         }
     }
-    Ok(sources)
+    Ok(found)
 }
 
 /// Returns the repository of a Release file, or `None` if the repository may have packages.

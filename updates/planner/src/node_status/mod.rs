@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use sha2::{Digest as _, Sha256};
 use updates_api::api::{
-    AGENTS_REPORTING, Drain, HostRules, Installer, ItemsStatus, K3sRequest, NodeStatus,
+    AGENTS_REPORTING, Drain, FixGaps, HostRules, Installer, ItemsStatus, K3sRequest, NodeStatus,
     NodeSummary, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State,
     UpdateManagerSpec, make_condition,
 };
@@ -321,6 +321,7 @@ pub struct NodeAssessment {
     pub oldest_missing_fix: Option<Timestamp>,
     /// True if the node has updates, but does not mark which of them are security fixes.
     pub has_unclassified: bool,
+    pub gaps: FixGaps,
     /// The health checks that could not verify the last update, with their errors.
     pub skipped_checks: Option<String>,
     /// Status of each missing security fix, by source package.
@@ -407,7 +408,9 @@ pub fn summarize_nodes<'n>(nodes: impl IntoIterator<Item = &'n NodeAssessment>) 
 
         let oldest = node.oldest_missing_fix.and_then(whole_seconds);
         summary.unchecked += u32::from(node.unchecked.is_some());
-        summary.with_all_fixes += u32::from(node.unchecked.is_none() && oldest.is_none());
+        summary.with_all_fixes += u32::from(
+            node.unchecked.is_none() && node.gaps.known_until.is_none() && oldest.is_none(),
+        );
         summary.oldest_missing_fix = oldest.into_iter().chain(summary.oldest_missing_fix).min();
     }
     summary

@@ -463,9 +463,7 @@ fn reports_an_unreachable_repository_once() {
         unreachable: vec!["gone: no route to host".into()],
         available: Vec::new(),
         blocked: Vec::new(),
-        replaced_updater: None,
-        unclassified: false,
-        kubernetes_packages: Vec::new(),
+        ..UpdateListing::default()
     });
     all.updates.insert("a".into(), Arc::new(reported));
     let write = pending_writes(&all).status_write.unwrap();
@@ -532,9 +530,7 @@ fn large_status(nodes: usize) -> UpdateManagerStatus {
             unreachable: Vec::new(),
             available: available.clone(),
             blocked: Vec::new(),
-            replaced_updater: None,
-            unclassified: false,
-            kubernetes_packages: Vec::new(),
+            ..UpdateListing::default()
         });
         status.patches = Some(UpdateListing {
             checked_at,
@@ -542,9 +538,7 @@ fn large_status(nodes: usize) -> UpdateManagerStatus {
             unreachable: Vec::new(),
             available: vec![],
             blocked: Vec::new(),
-            replaced_updater: None,
-            unclassified: false,
-            kubernetes_packages: Vec::new(),
+            ..UpdateListing::default()
         });
         let node = view(
             name,

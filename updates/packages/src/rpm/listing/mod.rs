@@ -1,6 +1,7 @@
 //! Lists the updates that a host with dnf, yum or zypper lacks. This module queries the tools
 //! through [`Frontend`]. The other modules are pure.
 
+mod coverage;
 mod graph;
 mod release;
 mod selection;
@@ -74,6 +75,8 @@ pub(crate) async fn available(
         });
     }
 
+    let coverage = coverage::find(manager, host, &catalog, &base).await?;
+
     let installed = catalog.installed.keys().cloned().collect();
     let kernel = KernelPackages::of_host(manager, host, &installed).await?;
     let is_tracked = is_offered(manager, host, &catalog, &kernel.builds).await?;
@@ -84,6 +87,7 @@ pub(crate) async fn available(
     Ok(AvailableUpgrades {
         unreachable,
         unclassified,
+        coverage,
         ..selection::select_updates(&catalog, security_only, &selection.repositories)
     })
 }

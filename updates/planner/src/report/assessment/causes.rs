@@ -38,6 +38,7 @@ impl Assessor<'_> {
         }
         causes.extend(self.overdue_resources());
         causes.extend(self.unconfirmed_ban(packages));
+        causes.extend(self.outdated_index());
         causes.extend(self.missing_fact());
         causes.extend(self.members_outside());
 
@@ -79,6 +80,15 @@ impl Assessor<'_> {
             .filter(|wait| wait.reason != Reason::Suspect)
             .filter_map(|wait| wait.finding())
             .collect()
+    }
+
+    fn outdated_index(&self) -> Option<Cause> {
+        // The index of a node without a recent check ages for another reason.
+        if !self.has_recent_listing() {
+            return None;
+        }
+        let problem = self.listing()?.index_problem()?;
+        Some(Cause::new(Reason::OutdatedIndex, &problem).needs_action(true))
     }
 
     fn missing_fact(&self) -> Option<Cause> {

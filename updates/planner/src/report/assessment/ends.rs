@@ -63,9 +63,13 @@ impl Assessor<'_> {
         }
 
         let mut ends = self.waits.iter().map(|wait| &wait.end);
-        // A pause stops a node only if the node has a wait for it.
+        // A pause stops a node only if the node has a wait for it, and an outdated index stops nothing.
         let calls = |cause: &Cause| {
-            cause.grace_period.is_some() && cause.reason != Some(Reason::DrainsPaused)
+            cause.grace_period.is_some()
+                && !matches!(
+                    cause.reason,
+                    Some(Reason::DrainsPaused | Reason::OutdatedIndex)
+                )
         };
         if causes.iter().any(calls)
             || ends.clone().any(|end| matches!(end, End::Outside(_)))

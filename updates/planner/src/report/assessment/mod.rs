@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, BlockedUpdate, NodeUpdateStatus, Phase, Reason, UpdateListing,
-    Work,
+    AvailableUpdate, BlockCause, BlockedUpdate, FixGaps, NodeUpdateStatus, Phase, Reason,
+    UpdateListing, Work,
 };
 use updates_api::{FixReport, MissingFix, PackageId, PatchStatus};
 
@@ -185,6 +185,7 @@ impl<'a> Assessor<'a> {
                 .or_else(|| live_patches?.unchecked_reason(self.rules.now)),
             oldest_missing_fix: self.oldest_missing_fix(),
             has_unclassified: self.listing().is_some_and(UpdateListing::has_unclassified),
+            gaps: self.gaps(),
             skipped_checks: self
                 .node
                 .spec()
@@ -252,17 +253,21 @@ impl<'a> Assessor<'a> {
             status: assessment.packages,
             unchecked: assessment.unchecked,
             has_unclassified: assessment.has_unclassified,
-            errors: listing
-                .into_iter()
-                .flat_map(UpdateListing::errors)
-                .cloned()
-                .collect(),
+            gaps: assessment.gaps,
+            errors: listing.map_or_default(UpdateListing::report_errors),
             checked_at: assessment.checked_at,
         }
     }
 
     fn listing(&self) -> Option<&'a UpdateListing<PackageId>> {
         self.goal.listing()
+    }
+
+    fn gaps(&self) -> FixGaps {
+        let mut gaps = self.listing().map_or_default(UpdateListing::gaps);
+        let distribution = self.node.status().and_then(|s| s.distribution.as_ref());
+        gaps.add_support_end(distribution, self.rules.now);
+        gaps
     }
 
     fn recent_report(&self) -> Result<&NodeUpdateStatus, Reason> {

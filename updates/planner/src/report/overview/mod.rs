@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use updates_api::Notice;
 use updates_api::api::{
     Ban, DiagnosisStatus, Finding, Overview, Reason, UpdateManagerSpec, Version,
 };
@@ -28,6 +29,8 @@ pub struct OverviewInput<'a> {
     /// The suspects and the automatic bans of the cluster.
     pub diagnosis: &'a DiagnosisStatus,
     pub causes: Vec<Cause>,
+    /// The notices, of which some limit what the verdict covers.
+    pub notices: &'a [Notice],
     /// The findings of the previous overview, which have the start of each cause.
     pub before: &'a [Finding],
 }

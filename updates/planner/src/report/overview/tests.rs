@@ -1,3 +1,5 @@
+mod claims;
+
 use jiff::SignedDuration;
 use serde_json::{Value, from_value, json};
 use updates_api::NodeCordon;
@@ -108,6 +110,7 @@ fn pass(
         nodes: &names.zip(assessments).collect(),
         diagnosis: &DiagnosisStatus::default(),
         causes: Vec::new(),
+        notices: &[],
         before,
     };
     overview(&input, now)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use config::pluralize;
-use updates_api::api::{Finding, UpdateManagerSpec};
+use updates_api::api::{Finding, FixGaps, UpdateManagerSpec};
 
 use super::OverviewInput;
 use crate::node_status::{FixStatus, NodeAssessment, Start};
@@ -60,13 +60,49 @@ fn fixes(input: &OverviewInput<'_>) -> String {
         pluralize(unchecked, "node")
     );
 
-    match (lacking, unchecked, input.nodes.len()) {
-        (0, 0, 1) => "The node has every security fix.".to_owned(),
-        (0, 0, total) => format!("All {total} nodes have every security fix."),
-        (0, _, total) if total == unchecked => format!("The {unknown}."),
-        (0, _, _) => format!("The {unknown}, and no other node lacks a security fix."),
-        (_, 0, _) => all_missing(input),
+    let gaps = FixGaps::union(nodes().map(|node| &node.gaps));
+    let uncovered = gaps.describe_uncovered(input.notices);
+    let until = gaps
+        .known_until
+        .map(|day| day.strftime("%Y-%m-%d").to_string());
+
+    let total = input.nodes.len();
+    let mut sentences = vec![match (lacking, unchecked) {
+        (0, 0) => all_present(input, until.as_deref(), uncovered.is_some()),
+        (0, _) if total == unchecked => format!("The {unknown}."),
+        (0, _) => format!("The {unknown}, and no other node lacks a security fix."),
+        (_, 0) => all_missing(input),
         _ => format!("{} The {unknown}.", all_missing(input)),
+    }];
+    if let Some(day) = until
+        && lacking + unchecked > 0
+    {
+        let dated = nodes().filter(|node| node.gaps.known_until.is_some());
+        sentences.push(format!(
+            "The fixes after {day} can be unknown on {}.",
+            pluralize(dated.count(), "node")
+        ));
+    }
+    sentences.extend(uncovered);
+    sentences.join(" ")
+}
+
+/// Returns the sentence for a cluster in which no check has found a missing fix. `until` is the day after
+/// which no fix is known.
+fn all_present(input: &OverviewInput<'_>, until: Option<&str>, has_uncovered: bool) -> String {
+    let subject = match input.nodes.len() {
+        1 => "The node has".to_owned(),
+        total => format!("All {total} nodes have"),
+    };
+    let origin = if has_uncovered {
+        " of the distribution"
+    } else {
+        ""
+    };
+
+    match until {
+        Some(day) => format!("{subject} the security fixes{origin} up to {day}."),
+        None => format!("{subject} every security fix{origin}."),
     }
 }
 

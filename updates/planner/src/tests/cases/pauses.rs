@@ -118,6 +118,7 @@ fn overview_of(pause: &DrainPause, host: Host) -> Overview {
         nodes: &std::iter::once("h1".to_owned()).zip(assessments).collect(),
         diagnosis: &RolloutStatuses::default().diagnosis,
         causes: Vec::new(),
+        notices: &[],
         before: &[],
     };
     overview(&input, now())

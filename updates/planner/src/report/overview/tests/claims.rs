@@ -1,0 +1,47 @@
+//! Tests that the verdict claims only what the reports of the nodes show.
+
+use super::*;
+
+#[test]
+fn a_stale_index_or_the_end_of_support_dates_the_claim() {
+    let dated = |date: &str, is_declared: bool, fixes: &[Value]| {
+        let coverage =
+            json!({ "indexDate": format!("{date}T00:00:00Z"), "declaredMirror": is_declared });
+        let listing = json!({ "coverage": coverage, "available": fixes });
+        let nodes = [node("h1", &listing, None), lacking("h2", &[])];
+        overview_with(json!({}), &nodes, &[], 0).verdict
+    };
+    let mut unsupported = lacking("h1", &[]);
+    let status = unsupported.update.as_mut().unwrap().status.as_mut();
+    status.unwrap().distribution =
+        from_value(json!({ "name": "Debian 11", "supportEnd": "2026-08-31T00:00:00Z" })).unwrap();
+
+    let all = [
+        dated("2026-11-01", false, &[]),
+        dated("2026-10-01", false, &[]),
+        dated("2026-09-01", true, &[]),
+        dated("2026-09-01", false, &[]),
+        dated("2026-09-01", false, &[fix("sudo", "sudo", OLD)]),
+        text(json!({}), &[unsupported]),
+    ];
+    insta::assert_snapshot!(all.join("\n"), @"
+    demo: All 2 nodes have every security fix. No action is needed.
+    demo: All 2 nodes have the security fixes up to 2026-10-01. No action is needed.
+    demo: All 2 nodes have the security fixes up to 2026-09-01. No action is needed.
+    demo: All 2 nodes have the security fixes up to 2026-09-01. Action is needed on h1: the index of the security repository is outdated.
+    demo: 1 security fix is missing on 1 node, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. The fixes after 2026-09-01 can be unknown on 1 node. Action is needed on h1: the index of the security repository is outdated.
+    demo: The node has the security fixes up to 2026-08-31. No action is needed.
+    ");
+}
+
+#[test]
+fn the_verdict_counts_what_it_does_not_cover() {
+    let kubelet = json!({ "name": "kubelet=1.36.2", "installed": "kubelet=1.36.1", "since": OLD });
+    let listing = json!({
+        "available": [kubelet],
+        "kubernetesPackages": ["kubelet"],
+        "coverage": { "vendorUpdates": ["containerd.io", "kubelet"], "subscriptionFixes": ["a", "b"] },
+    });
+    let nodes = [node("h1", &listing, None), node("h2", &listing, None)];
+    insta::assert_snapshot!(overview_with(json!({}), &nodes, &[], 0).verdict, @"demo: All 2 nodes have every security fix of the distribution. This does not cover 1 package update of Kubernetes (kubelet), and 1 unclassified update of other vendors (containerd.io), and 2 packages with a fix that needs a subscription (a, b). No action is needed.");
+}
