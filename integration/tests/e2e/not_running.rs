@@ -43,6 +43,7 @@ fn old_services_and_kernels_are_not_up_to_date() -> Result<()> {
         host.sh(OUTDATED_SERVICE)?;
         let found = report(host)?;
         ensure!(found["reason"] == "BlockedOnHost", "{manager}: {found:#}");
+        ensure!(found["missingCount"] == 1, "{manager}: {found:#}");
         host.sh("systemctl restart served")?;
         let found = report(host)?;
         ensure!(found["state"] == "UpToDate", "{manager}: {found:#}");

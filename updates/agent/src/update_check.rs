@@ -476,7 +476,7 @@ pub async fn check_packages(
     }
 
     let (unclassified, coverage) = (available.unclassified, available.coverage.clone());
-    let found = find_packages(host, manager, available, &mut unreachable).await?;
+    let mut found = find_packages(host, manager, available, &mut unreachable).await?;
 
     let builds = if cves.is_empty() {
         Vec::new()
@@ -492,6 +492,7 @@ pub async fn check_packages(
     };
 
     let mut seen = StateDir::of(host).first_seen()?;
+    seen.assume_fixes(&mut found);
     let listing = UpdateListing {
         unreachable,
         unclassified,

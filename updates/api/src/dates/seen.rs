@@ -91,6 +91,18 @@ impl SeenUpdates {
             .collect()
     }
 
+    /// Marks each build that is installed but not running as a fix, unless this record knows the build. Package
+    /// managers no longer report a fix after its installation, and the version that still runs is unknown.
+    pub fn assume_fixes(&self, found: &mut [FoundUpdate<PackageId>]) {
+        for update in found {
+            if matches!(update.blocked, Some((BlockCause::NotRunning, _)))
+                && !self.0.contains_key(&update.name.to_string())
+            {
+                update.security.get_or_insert_default();
+            }
+        }
+    }
+
     /// Records the live patches that a check found at `now`, and returns their listing.
     pub fn list_patches(
         &mut self,
@@ -420,5 +432,21 @@ mod tests {
         };
         assert_eq!(ids(MAX_NAMED_FIXES - 1), (1, Some(1)));
         assert_eq!(ids(MAX_NAMED_FIXES), (0, Some(1)));
+    }
+
+    #[test]
+    fn a_build_that_is_not_running_is_a_fix_unless_it_was_seen_as_an_ordinary_update() {
+        let mut informed = SeenUpdates::default();
+        informed.list_packages(vec![build(1, 2)], day(0));
+
+        for (mut seen, expected) in [(SeenUpdates::default(), 1), (informed, 0)] {
+            let mut found = vec![FoundUpdate {
+                blocked: Some((BlockCause::NotRunning, String::new())),
+                ..build(1, 2).name.into()
+            }];
+            seen.assume_fixes(&mut found);
+            let listing = seen.list_packages(found, day(1));
+            assert_eq!(listing.missing_fixes().count(), expected);
+        }
     }
 }
