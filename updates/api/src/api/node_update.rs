@@ -139,6 +139,19 @@ impl NodeUpdate {
         report.is_some_and(EtcdReport::may_be_member)
     }
 
+    /// Returns true if no check has finished yet, so that a missing listing says nothing about the host.
+    pub fn awaits_first_check(&self) -> bool {
+        self.status.as_ref().is_none_or(|status| {
+            status.packages.is_none() && status.check.is_empty() && self.has_open_check()
+        })
+    }
+
+    /// Returns true if the status does not reflect the check that the spec requests.
+    pub fn has_open_check(&self) -> bool {
+        let reported = self.status.as_ref().map(|status| &status.check);
+        reported != Some(&self.spec.check)
+    }
+
     /// Returns true if this object belongs to the node with this UID, instead of another node with
     /// the same name. Also returns true if the object has no owner, for example after a restore
     /// from a backup, because garbage collection would never remove such an object.
@@ -346,7 +359,8 @@ pub struct NodeUpdateStatus {
     pub distribution: Option<Distribution>,
     /// Value of `spec.check` that this status reflects.
     pub check: String,
-    /// Available package updates. Unset if the host has no supported package manager.
+    /// Available package updates. Unset before the first check, and if the host has no supported package
+    /// manager.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packages: Option<UpdateListing<PackageId>>,
     /// Available live patches. Unset if the host has no live patching tool.

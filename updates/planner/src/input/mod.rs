@@ -18,7 +18,7 @@ use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Reason, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
 };
-use updates_api::api::{RollbackRecord, Rollbacks, UpdateBackoff};
+use updates_api::api::{NodeUpdate, RollbackRecord, Rollbacks, UpdateBackoff};
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{
     DrainObservation, NodeCordon, NodeRequest, OtherMaintenance, SlotLease, UpdateStage,
@@ -217,6 +217,10 @@ impl<'a> NodeInput<'a> {
                 .as_ref()
                 .is_none_or(|listing| listing.error.is_none() && listing.checked_at.is_some())
         })
+    }
+
+    pub(super) fn awaits_first_check(&self) -> bool {
+        self.node.update.is_none_or(NodeUpdate::awaits_first_check)
     }
 
     pub(super) fn rollback_record(&self, update: &TransactionId) -> Option<&'a RollbackRecord> {

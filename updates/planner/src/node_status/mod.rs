@@ -322,6 +322,8 @@ pub struct NodeAssessment {
     /// True if the node has updates, but does not mark which of them are security fixes.
     pub has_unclassified: bool,
     pub gaps: FixGaps,
+    /// True if a requested check for updates has no result yet.
+    pub is_checking: bool,
     /// The health checks that could not verify the last update, with their errors.
     pub skipped_checks: Option<String>,
     /// Status of each missing security fix, by source package.

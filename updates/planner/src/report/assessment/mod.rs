@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, BlockedUpdate, FixGaps, NodeUpdateStatus, Phase, Reason,
-    UpdateListing, Work,
+    AvailableUpdate, BlockCause, BlockedUpdate, FixGaps, NodeUpdate, NodeUpdateStatus, Phase,
+    Reason, UpdateListing, Work,
 };
 use updates_api::{FixReport, MissingFix, PackageId, PatchStatus};
 
@@ -186,6 +186,7 @@ impl<'a> Assessor<'a> {
             oldest_missing_fix: self.oldest_missing_fix(),
             has_unclassified: self.listing().is_some_and(UpdateListing::has_unclassified),
             gaps: self.gaps(),
+            is_checking: self.is_checking(),
             skipped_checks: self
                 .node
                 .spec()
@@ -263,6 +264,18 @@ impl<'a> Assessor<'a> {
         self.goal.listing()
     }
 
+    /// An update postpones a requested check, and a node that is down cannot run one.
+    fn is_checking(&self) -> bool {
+        self.node.ready
+            && self.node.transaction().is_none()
+            && self.recent_report().is_ok()
+            && self
+                .node
+                .node
+                .update
+                .is_some_and(NodeUpdate::has_open_check)
+    }
+
     fn gaps(&self) -> FixGaps {
         let mut gaps = self.listing().map_or_default(UpdateListing::gaps);
         let distribution = self.node.status().and_then(|s| s.distribution.as_ref());
@@ -286,6 +299,7 @@ impl<'a> Assessor<'a> {
     fn unchecked_packages(&self) -> Option<Reason> {
         match self.recent_report().map(|report| &report.packages) {
             Err(reason) => Some(reason),
+            Ok(None) if self.node.awaits_first_check() => Some(Reason::NotReported),
             Ok(None) => Some(Reason::CheckFailed),
             Ok(Some(_)) if self.has_unlisted_rollback() => Some(Reason::NotReported),
             Ok(Some(listing)) => listing.unchecked_reason(self.rules.now),

@@ -84,15 +84,24 @@ fn fixes(input: &OverviewInput<'_>) -> String {
         ));
     }
     sentences.extend(uncovered);
+
+    let checking = nodes().filter(|node| node.is_checking).count();
+    if checking > 0 {
+        let nodes = pluralize(checking, "node");
+        sentences.push(format!("A check for updates is running on {nodes}."));
+    }
     sentences.join(" ")
 }
 
 /// Returns the sentence for a cluster in which no check has found a missing fix. `until` is the day after
 /// which no fix is known.
 fn all_present(input: &OverviewInput<'_>, until: Option<&str>, has_uncovered: bool) -> String {
-    let subject = match input.nodes.len() {
-        1 => "The node has".to_owned(),
-        total => format!("All {total} nodes have"),
+    let is_checking = input.nodes.values().any(|node| node.is_checking);
+    let subject = match (input.nodes.len(), is_checking) {
+        (1, false) => "The node has".to_owned(),
+        (1, true) => "At the last check, the node had".to_owned(),
+        (total, false) => format!("All {total} nodes have"),
+        (total, true) => format!("At the last check, all {total} nodes had"),
     };
     let origin = if has_uncovered {
         " of the distribution"

@@ -266,6 +266,9 @@ pub(crate) fn unchecked(goal: &Goal<'_>) -> Option<Wait> {
     if is_agent_silent(status, goal.ctx.now) {
         return late("no report for more than 25 hours", SignedDuration::ZERO);
     }
+    if goal.node.awaits_first_check() {
+        return late(first_check, GRACE_PERIOD);
+    }
 
     let (packages, patches, now) = (
         status.packages.as_ref(),

@@ -45,3 +45,37 @@ fn the_verdict_counts_what_it_does_not_cover() {
     let nodes = [node("h1", &listing, None), node("h2", &listing, None)];
     insta::assert_snapshot!(overview_with(json!({}), &nodes, &[], 0).verdict, @"demo: All 2 nodes have every security fix of the distribution. This does not cover 1 package update of Kubernetes (kubelet), and 1 unclassified update of other vendors (containerd.io), and 2 packages with a fix that needs a subscription (a, b). No action is needed.");
 }
+
+#[test]
+fn a_check_without_a_result_is_neither_good_news_nor_a_missing_package_manager() {
+    let reporting = |check: &str, has_listing: bool| {
+        let mut h1 = lacking("h1", &[]);
+        let update = h1.update.as_mut().unwrap();
+        update.spec.check = "new".into();
+        let status = update.status.as_mut().unwrap();
+        status.check = check.into();
+        if !has_listing {
+            status.packages = None;
+        }
+
+        let overview = overview_with(json!({}), &[h1], &[], 0);
+        let causes = overview.findings.iter().map(Finding::describe_cause);
+        let lines: Vec<_> = std::iter::once(overview.verdict.clone())
+            .chain(causes)
+            .collect();
+        lines.join("\n  ")
+    };
+
+    let all = [
+        reporting("old", true),
+        reporting("", false),
+        reporting("new", false),
+    ];
+    insta::assert_snapshot!(all.join("\n"), @"
+    demo: At the last check, the node had every security fix. A check for updates is running on 1 node. No action is needed.
+    demo: The patch status of 1 node is unknown. A check for updates is running on 1 node. No action is needed yet.
+      NotReported on h1: the first check has not finished.
+    demo: The patch status of 1 node is unknown. No action is needed.
+      CheckFailed on h1: the host has no supported package manager.
+    ");
+}
