@@ -29,6 +29,36 @@ pub enum Start {
     At(Timestamp),
 }
 
+/// The wait of a scheduled fix that ends last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LastWait {
+    OtherNodes,
+    /// The node first installs a fix that an administrator has requested.
+    RequestedFix,
+    /// A backoff, or the recovery from a drain.
+    NextAttempt,
+    Delay,
+    Window,
+    Suspension,
+    Blackout,
+}
+
+/// When a node installs a scheduled fix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Schedule {
+    /// `None` if other work goes first.
+    pub start: Option<Start>,
+    pub last_wait: LastWait,
+}
+
+impl Schedule {
+    /// Returns the schedule with the earlier start. An unknown start comes last.
+    #[must_use]
+    pub fn earlier(self, other: Self) -> Self {
+        std::cmp::min_by_key(self, other, |s| (s.start.is_none(), s.start, s.last_wait))
+    }
+}
+
 /// Something that the user should know. Equal causes of several nodes become one finding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cause {

@@ -19,7 +19,7 @@ use updates_api::{
     AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
 };
 
-pub use cause::{Cause, FixStatus, Start};
+pub use cause::{Cause, FixStatus, LastWait, Schedule, Start};
 
 /// Returns true if the last report of an update agent is older than [`AGENT_REPORT_TIMEOUT`].
 pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {
@@ -328,8 +328,8 @@ pub struct NodeAssessment {
     pub skipped_checks: Option<String>,
     /// Status of each missing security fix, by source package.
     pub fixes: BTreeMap<String, FixStatus>,
-    /// Earliest start of a scheduled fix. `None` if each of them first waits for another node.
-    pub fix_start: Option<Start>,
+    /// Earliest schedule of each of the `fixes` that has a scheduled package.
+    pub schedules: BTreeMap<String, Schedule>,
     /// The `fixes` that are past their delay.
     pub due_fixes: BTreeSet<String>,
     /// Earliest start of the next update. `None` if that is now, or if the time is unknown.

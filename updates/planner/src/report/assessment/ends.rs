@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use updates_api::PatchStatus;
+use jiff::Timestamp;
 use updates_api::api::Reason;
+use updates_api::{PatchStatus, WindowGate, window_gate};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::permission::Permission;
-use crate::node_status::{Cause, FixStatus, NodeAssessment, Start};
+use crate::node_status::{Cause, FixStatus, LastWait, NodeAssessment, Schedule, Start};
 use crate::plan::NextStep;
 use crate::report::overdue::{LIVE_PATCH, is_required_by_fix};
 use crate::start::gates::next_start;
@@ -171,26 +172,38 @@ impl Assessor<'_> {
             ));
         }
 
-        for (source, (status, start), is_due) in fixes {
+        for (source, (status, schedule), is_due) in fixes {
             let known = assessment.fixes.entry(source.to_owned()).or_insert(status);
             *known = status.max(*known);
             assessment
                 .due_fixes
                 .extend(is_due.then(|| source.to_owned()));
-            assessment.fix_start = assessment.fix_start.into_iter().chain(start).min();
+            if let Some(schedule) = schedule {
+                let known = assessment
+                    .schedules
+                    .entry(source.to_owned())
+                    .or_insert(schedule);
+                *known = known.earlier(schedule);
+            }
         }
 
         let own = self
             .goal
             .pending
             .and_then(|p| self.end_of(&[p.permission], p.is_reboot, links).1);
-        if let Some(Start::At(at)) = own.into_iter().chain(assessment.fix_start).min() {
+        let schedules = own.iter().chain(assessment.schedules.values());
+        let first = schedules.filter_map(|schedule| schedule.start).min();
+        if let Some(Start::At(at)) = first {
             assessment.next_update = Some(at);
         }
     }
 
     /// Returns the end of the waits of an installed fix with `status`, which only a reboot can activate.
-    fn end_of_status(&self, status: &PatchStatus, links: &Links<'_>) -> (FixStatus, Option<Start>) {
+    fn end_of_status(
+        &self,
+        status: &PatchStatus,
+        links: &Links<'_>,
+    ) -> (FixStatus, Option<Schedule>) {
         let permission = match status.reason() {
             Some(Reason::Banned) => Permission::Banned,
             Some(Reason::HostManaged) => Permission::HostManaged,
@@ -203,13 +216,13 @@ impl Assessor<'_> {
         self.end_of(&[permission], true, links)
     }
 
-    /// Returns the status of a version with these refusals, and its start unless another node goes first.
+    /// Returns the status of a version with these refusals, and its schedule if it has one.
     fn end_of(
         &self,
         refusals: &[Permission],
         drains: bool,
         links: &Links<'_>,
-    ) -> (FixStatus, Option<Start>) {
+    ) -> (FixStatus, Option<Schedule>) {
         let unscheduled = refusals.iter().find_map(|permission| match permission {
             Permission::Banned => Some(FixStatus::Banned),
             Permission::HostManaged => Some(FixStatus::HostManaged),
@@ -234,33 +247,76 @@ impl Assessor<'_> {
             .iter()
             .filter(|wait| wait.holds != Holds::Versions && (drains || !wait.only_drains));
 
-        let (mut latest, mut follows) = (self.rules.now, false);
+        let now = self.rules.now;
+        let (mut latest, mut follows) = (now, false);
+        // The last wait apart from the maintenance windows, which count from the end of that wait.
+        let mut last = (now, LastWait::OtherNodes);
         for wait in own.iter().chain(of_node) {
             match &wait.end {
                 // These times are timeouts of work that is in progress.
                 End::At(_) if matches!(wait.reason, Reason::Queued | Reason::Updating) => {}
-                End::At(at) => latest = latest.max(*at),
+                End::At(at) => {
+                    latest = latest.max(*at);
+                    if wait.reason != Reason::WindowClosed {
+                        last = last.max((*at, kind_of(&wait.reason)));
+                    }
+                }
                 End::After(node) if *follow(node, links) == Link::Advances => follows = true,
                 End::After(_) | End::Outside(_) => return (FixStatus::HeldUp, None),
             }
         }
 
-        let start = if latest == self.rules.now {
-            Some(Start::Now)
+        let start = if latest == now {
+            Start::Now
+        } else if let Some(at) = next_start(self.goal, latest) {
+            Start::At(at)
         } else {
-            next_start(self.goal, latest).map(Start::At)
+            return (FixStatus::HeldUp, None);
         };
-        match start {
-            None => (FixStatus::HeldUp, None),
-            Some(Start::Now) if self.goal.survey.updating.is_some() => {
-                (FixStatus::Scheduled, start)
+
+        let is_updating = self.goal.survey.updating.is_some();
+        let (start, last_wait) = match start {
+            Start::Now if refusals.contains(&Permission::AfterRequestedFix) => {
+                (None, LastWait::RequestedFix)
             }
-            // A node that updates now can become a canary, for which this node would wait.
-            Some(Start::At(at)) if at == latest && self.goal.survey.updating.is_some() => {
-                (FixStatus::Scheduled, None)
+            Start::Now if follows && !is_updating => (None, LastWait::OtherNodes),
+            Start::Now => (Some(start), LastWait::OtherNodes),
+            Start::At(at) => {
+                let last_wait = if self.meets_blackout(last.0) {
+                    LastWait::Blackout
+                } else if follows {
+                    LastWait::OtherNodes
+                } else if at > last.0 {
+                    LastWait::Window
+                } else {
+                    last.1
+                };
+                // A node that updates now can become a canary, for which this node would wait.
+                let is_known = !(follows || at == latest && is_updating);
+                (is_known.then_some(start), last_wait)
             }
-            Some(_) if follows => (FixStatus::Scheduled, None),
-            Some(_) => (FixStatus::Scheduled, start),
-        }
+        };
+        (FixStatus::Scheduled, Some(Schedule { start, last_wait }))
+    }
+
+    /// Returns true if a blackout covers the first maintenance window of the node from `at` on.
+    pub(super) fn meets_blackout(&self, at: Timestamp) -> bool {
+        self.rules.spec.blackouts.iter().any(|blackout| {
+            at < blackout.end
+                && blackout.contains(match window_gate(self.scope.group.windows, &[], at) {
+                    WindowGate::Closed(Some(opens)) => opens,
+                    WindowGate::Closed(None) | WindowGate::Open(_) | WindowGate::Always => at,
+                })
+        })
+    }
+}
+
+/// Classifies a wait that ends at a known time.
+fn kind_of(reason: &Reason) -> LastWait {
+    match reason {
+        Reason::WaitingForStageDelay => LastWait::Delay,
+        Reason::WaitingForCanary => LastWait::OtherNodes,
+        Reason::ManuallySuspended => LastWait::Suspension,
+        _ => LastWait::NextAttempt,
     }
 }

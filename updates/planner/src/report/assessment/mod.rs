@@ -195,7 +195,7 @@ impl<'a> Assessor<'a> {
                 .map(str::to_owned),
             fixes: BTreeMap::new(),
             due_fixes: BTreeSet::new(),
-            fix_start: None,
+            schedules: BTreeMap::new(),
             next_update: None,
             drain: self.goal.pending_drain(),
             checked_at: self
@@ -497,6 +497,9 @@ impl<'a> Assessor<'a> {
             Permission::Banned => PatchStatus::of(Reason::Banned, None),
             Permission::HostManaged | Permission::ClusterManaged => {
                 PatchStatus::of(Reason::HostManaged, None)
+            }
+            Permission::TooNew(end) if self.meets_blackout(end) => {
+                PatchStatus::of(Reason::WindowClosed, gates::next_start(self.goal, end))
             }
             _ => match gates::versions::wait_for(permission, self.goal) {
                 Some(wait) => PatchStatus::of(wait.reason.clone(), wait.end_time()),

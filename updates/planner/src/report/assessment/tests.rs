@@ -75,6 +75,11 @@ fn a_missing_fix_is_waiting_or_blocked() {
             waiting(Reason::WaitingForStageDelay, "2026-11-22T12:00:00Z"),
         ),
         (
+            json!({ "blackouts": [{ "from": "2026-11-22", "to": "2026-11-30" }] }),
+            &listing(&[fix("ssl=2", NOW)]),
+            waiting(Reason::WindowClosed, "2026-12-01T00:00:00Z"),
+        ),
+        (
             nightly(),
             &due,
             waiting(Reason::WindowClosed, "2026-11-22T01:00:00Z"),

@@ -155,12 +155,12 @@ fn the_verdict_names_the_time_of_the_installation() {
     demo: All 2 nodes have every security fix. No action is needed.
     demo: 2 security fixes are missing on 2 nodes, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. No action is needed.
     demo: 1 security fix is missing on 1 node, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. No action is needed.
-    demo: 2 security fixes are missing on 2 nodes, and will be installed starting on Sunday 2026-11-22 at 01:00 CET. No action is needed.
+    demo: 2 security fixes are missing on 2 nodes: 1 will be installed starting on Sunday 2026-11-22 at 01:00 CET, and 1 will be installed in a later maintenance window. No action is needed.
     demo: 1 security fix is missing on 1 node, and will be installed starting on Sunday 2026-11-29 at 01:00 CET. No action is needed.
       ManuallySuspended: updates are suspended for the cluster until Mon 2026-11-23 01:00 CET. To end the suspension earlier, run `smartup updates resume`.
     demo: 1 security fix is missing on 1 node, and will be installed starting on Thursday 2026-11-19 at 12:00 UTC. No action is needed.
     demo: 1 security fix is missing on 2 nodes, and is being installed. No action is needed.
-    demo: 2 security fixes are missing on 2 nodes, and are being installed. No action is needed.
+    demo: 2 security fixes are missing on 2 nodes: 1 is being installed, and 1 will be installed after the delay. No action is needed.
     ");
 }
 

@@ -6,7 +6,7 @@ use config::pluralize;
 use updates_api::api::{Finding, FixGaps, UpdateManagerSpec};
 
 use super::OverviewInput;
-use crate::node_status::{FixStatus, NodeAssessment, Start};
+use crate::node_status::{FixStatus, LastWait, NodeAssessment, Schedule, Start};
 
 /// Returns the verdict. `first` is the most urgent finding. `is_pending` is true if a finding will
 /// need an administrator unless its cause ends soon.
@@ -145,7 +145,14 @@ fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> 
         *known = *status.max(known);
     }
     let count = |status: FixStatus| worst.values().filter(|fix| **fix == status).count();
-    let start = nodes.iter().filter_map(|node| node.fix_start).min();
+    let schedules: Vec<_> = worst
+        .iter()
+        .filter(|(_, status)| **status == FixStatus::Scheduled)
+        .filter_map(|(source, _)| {
+            let all = nodes.iter().filter_map(|node| node.schedules.get(*source));
+            all.copied().reduce(Schedule::earlier)
+        })
+        .collect();
 
     let withheld = match input.spec {
         Ok(spec) if spec.excluded_packages.is_empty() => "banned",
@@ -154,8 +161,7 @@ fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> 
         }
         _ => "banned or excluded",
     };
-    let scheduled = count(FixStatus::Scheduled);
-    let mut parts = vec![(scheduled, installation(start, scheduled, input))];
+    let mut parts = installations(&schedules, input);
     for (status, state) in [
         (FixStatus::HeldUp, "held up"),
         (FixStatus::Banned, withheld),
@@ -185,22 +191,53 @@ fn missing(input: &OverviewInput<'_>, nodes: &[&NodeAssessment], noun: &str) -> 
     format!("{subject}: {}.", parts.join(", and "))
 }
 
-/// Describes `count` scheduled fixes with the earliest `start` on any node. `smartup updates plan` predicts
-/// the rest of the rollout.
-fn installation(start: Option<Start>, count: usize, input: &OverviewInput<'_>) -> String {
-    let default = UpdateManagerSpec::default();
-    let spec = input.spec.unwrap_or(&default);
+/// Counts and describes the fixes that start first, and then the other fixes by the wait that ends last.
+/// `smartup updates plan` predicts the later dates.
+fn installations(schedules: &[Schedule], input: &OverviewInput<'_>) -> Vec<(usize, String)> {
+    let start = schedules.iter().filter_map(|schedule| schedule.start).min();
+    let (first, later): (Vec<&Schedule>, Vec<_>) = schedules
+        .iter()
+        .partition(|schedule| start.is_some() && schedule.start == start);
 
+    let mut parts = Vec::new();
     match start {
-        Some(Start::Now) => format!("{} being installed", be(count)),
-        Some(Start::At(at)) => {
-            format!(
-                "will be installed starting on {}",
-                spec.format_time(at, "%A %Y-%m-%d at %H:%M %Z")
-            )
+        Some(Start::Now) => {
+            parts.push((first.len(), format!("{} being installed", be(first.len()))));
         }
-        None => "will be installed after other nodes".to_owned(),
+        Some(Start::At(at)) => {
+            let default = UpdateManagerSpec::default();
+            let spec = input.spec.unwrap_or(&default);
+            let time = spec.format_time(at, "%A %Y-%m-%d at %H:%M %Z");
+            let cause = if first.iter().any(|s| s.last_wait == LastWait::Blackout) {
+                " after a blackout,"
+            } else {
+                ""
+            };
+            parts.push((
+                first.len(),
+                format!("will be installed{cause} starting on {time}"),
+            ));
+        }
+        None => {}
     }
+
+    let mut counts = BTreeMap::<_, usize>::new();
+    for schedule in later {
+        *counts.entry(schedule.last_wait).or_default() += 1;
+    }
+    parts.extend(counts.into_iter().map(|(wait, count)| {
+        let when = match wait {
+            LastWait::OtherNodes => "after other nodes",
+            LastWait::RequestedFix => "after the requested fix",
+            LastWait::NextAttempt => "in a later attempt",
+            LastWait::Delay => "after the delay",
+            LastWait::Window => "in a later maintenance window",
+            LastWait::Suspension => "after the suspension",
+            LastWait::Blackout => "after a blackout",
+        };
+        (count, format!("will be installed {when}"))
+    }));
+    parts
 }
 
 fn be(count: usize) -> &'static str {

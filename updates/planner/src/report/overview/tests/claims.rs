@@ -79,3 +79,16 @@ fn a_check_without_a_result_is_neither_good_news_nor_a_missing_package_manager()
       CheckFailed on h1: the host has no supported package manager.
     ");
 }
+
+#[test]
+fn the_verdict_names_a_blackout_that_outlasts_the_other_waits() {
+    let blackouts = json!([{ "from": "2026-11-17", "to": "2026-11-25" }]);
+    for since in [OLD, NOW] {
+        let nodes = [lacking("h1", &[fix("sudo", "sudo", since)])];
+        assert_eq!(
+            text(json!({ "blackouts": blackouts }), &nodes),
+            "demo: 1 security fix is missing on 1 node, and will be installed after a blackout, \
+             starting on Sunday 2026-11-29 at 01:00 CET. No action is needed."
+        );
+    }
+}
