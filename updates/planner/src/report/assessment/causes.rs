@@ -60,9 +60,16 @@ impl Assessor<'_> {
             causes.extend(self.possible_blocker());
         }
 
-        // A wait comes first, so its alarm remains.
+        // A wait comes first, so its alarm remains. The current blockers of a reboot also come before those
+        // that the last attempt has met.
         let mut known = BTreeSet::new();
-        causes.retain(|cause| known.insert((cause.reason.clone(), cause.message.clone())));
+        causes.retain(|cause| {
+            let is_distinct = cause.reason != Some(Reason::RebootBlocked);
+            known.insert((
+                cause.reason.clone(),
+                is_distinct.then(|| cause.message.clone()),
+            ))
+        });
         causes
     }
 

@@ -92,3 +92,14 @@ fn the_verdict_names_a_blackout_that_outlasts_the_other_waits() {
         );
     }
 }
+
+#[test]
+fn a_blocked_reboot_appears_once_with_its_current_cause() {
+    let mut h1 = node("h1", &json!({}), Some(("RebootBlocked", 1)));
+    let status = h1.update.as_mut().unwrap().status.as_mut().unwrap();
+    status.reboot = from_value(json!({ "needed": "yes", "blockedBy": "new swap" })).unwrap();
+
+    let findings = overview_with(json!({}), &[h1], &[], 0).findings;
+    let causes: Vec<_> = findings.iter().map(Finding::describe_cause).collect();
+    assert_eq!(causes, ["RebootBlocked on h1: new swap."]);
+}
