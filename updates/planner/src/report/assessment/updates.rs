@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 use updates_api::api::{PeriodResult, Reason, Version, WatchSubject, describe_versions};
-use updates_api::{RecoveryWait, Sample};
+use updates_api::{RecoveryWait, Sample, SampleResult};
 
 use super::{Assessor, PackageBuilds};
 use crate::due::undo;
@@ -68,25 +68,39 @@ impl Assessor<'_> {
     fn degradation(&self) -> Option<Cause> {
         let (name, watch) = (self.node.name(), self.node.any_watch()?);
         let (checks, since) = (watch.message.as_ref()?, watch.degraded_since.as_ref()?.0);
-        let (message, remedy) = match self.node.software().active().first() {
-            Some(update) if watch.subject != WatchSubject::Rollback => (
-                format!(
-                    "the node got {} ({checks})",
-                    software::describe(update, self.rules.spec)
-                ),
-                format!(
-                    "If the update is the cause, run `smartup updates rollback {name}`. Otherwise, repair what fails, or add it to `healthChecks.excluded`."
-                ),
+        let result = self.node.sample.map(|sample| &sample.result);
+        let is_unknown = matches!(result, Some(SampleResult::Unknown(_)));
+        let active = self.node.software().active();
+        let update = match watch.subject {
+            WatchSubject::Rollback => None,
+            _ => active.first(),
+        };
+        let message = match update {
+            _ if is_unknown => format!("the checks have no result ({checks})"),
+            Some(update) => format!(
+                "the node got {} ({checks})",
+                software::describe(update, self.rules.spec)
             ),
-            _ => (
-                format!("the node has rolled back ({checks})"),
-                "Repair what fails, or add it to `healthChecks.excluded`.".to_owned(),
+            None => format!("the node has rolled back ({checks})"),
+        };
+
+        // Only a failure that no other node explains is a reason for a rollback.
+        let is_compared = matches!(result, Some(SampleResult::Failed(_)));
+        let has_failed = !is_unknown && (result.is_some() || watch.failing_since.is_some());
+        let explanation = self.input.other_nodes(self.node).find(|other| {
+            !is_compared && !other.ready && (is_unknown || other.transaction().is_some())
+        });
+        let remedy = match explanation {
+            Some(other) => format!("First check {}, which is not ready.", other.name()),
+            None if has_failed && update.is_some() => format!(
+                "If the update is the cause, run `smartup updates rollback {name}`. Otherwise, repair what fails, or add it to `healthChecks.excluded`."
             ),
+            None => "Repair what fails, or add it to `healthChecks.excluded`.".to_owned(),
         };
 
         // A comparison with another node ends a failure of the probes earlier, with a rollback.
         let (grace_period, next) = match failing_since(self.node) {
-            Some(_) if self.input.is_stopped => (LONG_FAILURE_TIME * 2, ""),
+            Some(_) if self.input.is_stopped || is_unknown => (LONG_FAILURE_TIME * 2, ""),
             Some(_) => (
                 LONG_FAILURE_TIME * 2,
                 " If the probes fail for an hour, one node rolls back by itself.",

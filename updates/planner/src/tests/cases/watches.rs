@@ -3,10 +3,13 @@
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
-use updates_api::api::{Baseline, UpdateManagerSpec, Watch};
-use updates_api::{Sample, SampleResult};
+use updates_api::api::{
+    Baseline, Change, Period, PeriodResult, Reason, UpdateManagerSpec, Version, Watch,
+};
+use updates_api::{FailedChecks, Sample, SampleResult};
 
-use super::{Host, host, now, with_plan};
+use super::pauses::assess;
+use super::{Host, host, now, package, with_plan};
 use crate::{AlertState, OperationState, WatchStep};
 
 fn minutes_ago(minutes: i64) -> Time {
@@ -119,4 +122,37 @@ fn the_late_report_of_a_crash_is_no_second_outage() {
     });
     node.update.status.as_mut().unwrap().crashed_at = Some(minutes_ago(2));
     assert!(!stored_watch(node).has_failed);
+}
+
+#[test]
+fn only_a_failure_offers_a_rollback() {
+    let remedy = |result: SampleResult, is_peer_ready: bool| {
+        let mut node = failing_canary(1, result);
+        let watch = node.update.spec.watch.as_mut().unwrap();
+        watch.degraded_since = Some(minutes_ago(1));
+        let update = Period {
+            versions: [Version::Package(package("a").parse().unwrap())].into(),
+            result: PeriodResult::Passed,
+            ..Period::new("h1", &watch.transaction, Change::Install, minutes_ago(70).0)
+        };
+        node.update.spec.evidence.push(update);
+        let peer = Host {
+            ready: is_peer_ready,
+            ..host("h2", &json!({}))
+        };
+
+        let causes = assess(None, &json!({}), &[node, peer]).remove(0).causes;
+        let degraded = causes
+            .into_iter()
+            .find(|cause| cause.reason == Some(Reason::Degraded));
+        degraded.unwrap().remedy.unwrap()
+    };
+
+    let failed = SampleResult::Failed(FailedChecks::unnamed("network/dns: timed out"));
+    assert!(remedy(failed, false).contains("`smartup updates rollback h1`"));
+    assert!(!remedy(unknown(), true).contains("roll"));
+    assert_eq!(
+        remedy(unknown(), false),
+        "First check h2, which is not ready."
+    );
 }
