@@ -9,12 +9,12 @@ use config::{pluralize, shorten_list};
 use jiff::{RoundMode, SignedDuration, Timestamp, TimestampRound, Unit};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, Exposure, Reason, RolloutStatuses, SecurityFix, UpdateManagerSpec,
-    Version,
+    AvailableUpdate, BlockCause, Exposure, Period, Reason, RolloutStatuses, SecurityFix, Step,
+    UpdateManagerSpec, Version, Work,
 };
 use updates_api::{
     BannedPackages, Blackout, LISTING_INTERVAL, MaintenanceWindow, PackageId, WindowGate,
-    window_gate,
+    advisory_name, window_gate,
 };
 
 use crate::due::filter::UpdateFilter;
@@ -164,6 +164,44 @@ fn lacks<'a>(
         }
     }
     found
+}
+
+/// Lists the builds that the running rollback of `node` removes, as fixes with the details `unknown`. The node
+/// lists them only with its next check, which follows the reboot. Only a build with an exposure is a fix.
+fn removed<'a>(
+    node: &NodeInput<'a>,
+    refused: &BannedPackages<'_>,
+    unknown: &'a SecurityFix,
+) -> Vec<Lack<'a>> {
+    let Some(t) = node.transaction() else {
+        return Vec::new();
+    };
+    if t.is_broken() || t.work == Work::Reinstall {
+        return Vec::new();
+    }
+
+    let mut packages: Vec<_> = t
+        .last_rollback()
+        .into_iter()
+        .flat_map(Period::packages)
+        .collect();
+    if let Step::RollingBack { updates } = &t.step {
+        let records = updates.iter().filter_map(|id| node.rollback_record(id));
+        packages.extend(records.flat_map(|record| &record.packages));
+    }
+
+    let listed = node.listed_packages();
+    packages
+        .into_iter()
+        .filter(|package| !listed.iter().any(|b| b.name.is_same_package(package)))
+        .map(|package| Lack {
+            source: advisory_name(package.name()),
+            versions: vec![format!("before {}", package.version())],
+            build: Version::Package(package.clone()),
+            fix: unknown,
+            is_acknowledged: refused.includes(package),
+        })
+        .collect()
 }
 
 /// Sets the `exposures` and the time of the last check in the next `statuses`.
@@ -364,11 +402,12 @@ pub(super) fn find<'a>(
     rules: &UpdateFilter<'_>,
 ) -> Option<(Cause, BTreeSet<&'a str>)> {
     let (spec, now) = (input.spec?, rules.now);
+    // A rollback continues an exposure that has ended.
     let old: BTreeMap<_, _> = input
         .rollout_statuses
         .exposures
         .iter()
-        .filter(|exposure| exposure.until.is_none() && later(exposure.since.0, MIN_AGE) <= now)
+        .filter(|exposure| later(exposure.since.0, MIN_AGE) <= now)
         .map(|exposure| {
             (
                 (exposure.source.as_str(), exposure.version.as_str()),
@@ -381,6 +420,7 @@ pub(super) fn find<'a>(
     }
 
     let refused = spec.blocked_packages(&[]);
+    let unknown = SecurityFix::default();
     let mut builds = BTreeSet::new();
     let mut deadlines = BTreeMap::new();
     let (mut fixes, mut nodes) = (BTreeMap::new(), BTreeSet::new());
@@ -392,7 +432,9 @@ pub(super) fn find<'a>(
             .update
             .and_then(|update| update.metadata.creation_timestamp.as_ref());
 
-        for lack in lacks(node, spec, &refused) {
+        let mut missing = lacks(node, spec, &refused);
+        missing.extend(removed(node, &refused, &unknown));
+        for lack in missing {
             let starts = lack
                 .versions
                 .iter()

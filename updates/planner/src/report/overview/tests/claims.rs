@@ -1,5 +1,7 @@
 //! Tests that the verdict claims only what the reports of the nodes show.
 
+use updates_api::api::{Step, UpdateTransaction};
+
 use super::*;
 
 #[test]
@@ -102,4 +104,31 @@ fn a_blocked_reboot_appears_once_with_its_current_cause() {
     let findings = overview_with(json!({}), &[h1], &[], 0).findings;
     let causes: Vec<_> = findings.iter().map(Finding::describe_cause).collect();
     assert_eq!(causes, ["RebootBlocked on h1: new swap."]);
+}
+
+#[test]
+fn a_rollback_makes_an_old_fix_overdue_before_the_node_lists_it_again() {
+    let mut stored = RolloutStatuses::default();
+    let mut is_overdue = |day: i64, h1: SimulatedNode| {
+        let findings = pass(json!({}), &[h1], &[], day * 24 * 60, &mut stored).findings;
+        findings.iter().any(|f| f.reason == Some(Reason::Overdue))
+    };
+    assert!(!is_overdue(0, lacking("h1", &[fix("sudo", "sudo", NOW)])));
+    assert!(!is_overdue(20, lacking("h1", &[])));
+
+    let id = "0123456789abcdef";
+    let mut transaction: UpdateTransaction = from_value(json!({
+        "id": id, "reboot": "never", "startedAt": NOW, "phase": "Installing", "since": NOW,
+    }))
+    .unwrap();
+    transaction.step = Step::RollingBack {
+        updates: vec![transaction.id.clone()],
+    };
+    let mut h1 = lacking("h1", &[]);
+    let update = h1.update.as_mut().unwrap();
+    update.spec.transaction = Some(transaction);
+    update.status.as_mut().unwrap().rollbacks =
+        from_value(json!([{ "transaction": id, "state": "Running", "packages": ["sudo=2"] }]))
+            .unwrap();
+    assert!(is_overdue(20, h1));
 }
