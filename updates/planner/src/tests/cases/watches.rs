@@ -115,6 +115,50 @@ fn an_unknown_sample_does_not_end_the_hold_at_once() {
 }
 
 #[test]
+fn the_reboot_of_a_control_plane_node_explains_an_outage_except_on_k3s() {
+    let members = json!([{ "id": "a", "name": "etcd-a", "healthy": true }]);
+    let kubeadm = json!({ "etcd": { "members": members, "local": "a" } });
+    let server = |status: &serde_json::Value, phase: &str| Host {
+        server: true,
+        labels: [(
+            "node-role.kubernetes.io/control-plane".into(),
+            String::new(),
+        )]
+        .into(),
+        ..host("h2", status).in_phase(phase, &[], &json!({}))
+    };
+    let counts = |other: Host| {
+        let down = Host {
+            ready: false,
+            unready_since: Some(minutes_ago(2).0),
+            ..watched(|_| {})
+        };
+        let spec = UpdateManagerSpec::default();
+        let step = with_plan(
+            &AlertState::Quiet,
+            &OperationState::Idle,
+            &spec,
+            &[down, other],
+            |plan| plan.watches.into_values().next(),
+        );
+        matches!(step, Some(WatchStep::Store { watch: Some(watch), .. }) if watch.down_since.is_some())
+    };
+
+    assert!(!counts(server(&kubeadm, "Rebooting")));
+    assert!(!counts(server(&kubeadm, "Verifying")));
+
+    let broken = server(&kubeadm, "Verifying").with_period(Change::Repair);
+    let worker = Host {
+        server: false,
+        ..server(&kubeadm, "Rebooting")
+    };
+    assert!(counts(server(&kubeadm, "Checking")));
+    assert!(counts(server(&json!({}), "Rebooting")));
+    assert!(counts(broken));
+    assert!(counts(worker));
+}
+
+#[test]
 fn the_late_report_of_a_crash_is_no_second_outage() {
     let mut node = watched(|watch| {
         watch.boot_id = None;
