@@ -117,10 +117,15 @@ impl NodeAgent {
             let renewed = self.leader_renewal().await;
             let is_stopped = match &current.spec.transaction {
                 Some(t) if guard_link::may_act(&self.host, &current, renewed) => {
-                    // Without an answer, the host protects itself as it does without the API.
-                    matches!(self.is_stopped(t).await, Ok(true))
+                    let is_stopped = self.is_stopped(t).await.inspect_err(|e| {
+                        tracing::warn!(
+                            "postponing any rollback: cannot read the emergency stop: {}",
+                            kubernetes::describe_api_error(e)
+                        );
+                    });
+                    is_stopped.ok()
                 }
-                _ => false,
+                _ => Some(false),
             };
             if let Err(e) = guard_link::record_contact(&self.host, &current, renewed, is_stopped) {
                 tracing::warn!("cannot notify the host guard: {}", e.chain());

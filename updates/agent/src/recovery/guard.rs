@@ -366,7 +366,7 @@ impl Guard<'_> {
             let is_stopped = self.query_stop().await.inspect_err(|e| {
                 tracing::error!("postponing any rollback: {}", e.chain_with_hint());
             });
-            self.own_contact = Contact::without_agent(is_stopped.ok(), uptime);
+            self.own_contact = Contact::of_stop(is_stopped.ok(), uptime);
         }
         Ok(())
     }

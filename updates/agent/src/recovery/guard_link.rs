@@ -149,13 +149,24 @@ impl Contact {
         }
     }
 
-    /// Returns the contact of a guard that has reached the API at `uptime`, or `None` if there is no emergency stop.
+    /// Returns the contact of a host that has reached the API at `uptime`, or `None` if there is no emergency stop.
     /// An unknown stop postpones a rollback, but leaves the timer of a trial boot running.
-    pub(super) fn without_agent(is_stopped: Option<bool>, uptime: SignedDuration) -> Option<Self> {
+    pub(super) fn of_stop(is_stopped: Option<bool>, uptime: SignedDuration) -> Option<Self> {
         (is_stopped != Some(false)).then(|| Self {
             is_stopped: is_stopped.is_some(),
             ..Self::during_stop(uptime)
         })
+    }
+
+    /// Adds the emergency stop, which is `None` after a failed query.
+    fn with_stop(self, is_stopped: Option<bool>) -> Self {
+        match Self::of_stop(is_stopped, self.api) {
+            Some(held) => Self {
+                renewed: self.renewed,
+                ..held
+            },
+            None => self,
+        }
     }
 
     /// Returns the contact after a response of the API at `uptime`. Only a change of `renewed` is a
@@ -201,12 +212,12 @@ pub(crate) fn may_act(machine: &Machine, current: &NodeUpdate, renewed: Option<T
 }
 
 /// Records that the API has just returned `current`. `renewed` is the `renewTime` of the
-/// controller's leader Lease, or `None` if that time is unknown.
+/// controller's leader Lease. `renewed` and `is_stopped` are `None` if they are unknown.
 pub(crate) fn record_contact(
     machine: &Machine,
     current: &NodeUpdate,
     renewed: Option<Timestamp>,
-    is_stopped: bool,
+    is_stopped: Option<bool>,
 ) -> Result<()> {
     if current.spec.transaction.is_none() {
         return remove_guard(machine);
@@ -214,14 +225,8 @@ pub(crate) fn record_contact(
 
     let state_dir = StateDir::of(machine);
     let before = Contact::read(&state_dir)?;
-    let mut contact = Contact::after(before.as_ref(), renewed, host_uptime(machine));
-    if is_stopped {
-        contact = Contact {
-            renewed: contact.renewed,
-            ..Contact::during_stop(contact.api)
-        };
-    }
-    state_dir.write_volatile(CONTACT_FILE, &contact)
+    let contact = Contact::after(before.as_ref(), renewed, host_uptime(machine));
+    state_dir.write_volatile(CONTACT_FILE, &contact.with_stop(is_stopped))
 }
 
 /// Starts, updates or removes the host guard, as the transaction requires.
@@ -341,6 +346,21 @@ mod tests {
             Some(5),
             "the next leader has another clock"
         );
+    }
+
+    #[test]
+    fn a_failed_query_for_the_stop_postpones_a_rollback() {
+        let uptime = SignedDuration::from_mins(30);
+        let contact = |is_stopped| {
+            let renewed = Some(Timestamp::UNIX_EPOCH);
+            let contact = Contact::after(None, renewed, uptime).with_stop(is_stopped);
+            assert_eq!((contact.api, contact.renewed), (uptime, renewed));
+            (contact.heartbeat, contact.is_stopped)
+        };
+
+        assert_eq!(contact(Some(false)), (None, false));
+        assert_eq!(contact(Some(true)), (Some(uptime), true));
+        assert_eq!(contact(None), (Some(uptime), false));
     }
 
     #[test]

@@ -59,7 +59,7 @@ fn an_unknown_stop_postpones_a_rollback_while_the_api_answers() {
     let after = |is_stopped, at, trial_boot| {
         action(|_, now| {
             now.trial_boot = trial_boot;
-            now.contact = Contact::without_agent(is_stopped, minute(at)).or(now.contact.take());
+            now.contact = Contact::of_stop(is_stopped, minute(at)).or(now.contact.take());
         })
     };
 
