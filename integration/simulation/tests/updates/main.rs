@@ -156,6 +156,7 @@ scenarios! {
         outside_member_of_k3s_is_stopped,
         parallel_drains_take_both_replicas,
         pdb_during_a_rollback,
+        peer_loses_power_during_the_checks,
         ready_server_has_no_member,
         rollback_waits_for_quorum,
         rook_outlasts_the_drain,

@@ -50,15 +50,25 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Rolls the update back, if possible, because a check that ran before the update cannot run at its
-    /// deadline. Such a failure never bans a version.
+    /// deadline. Such a failure never bans a version. The last node that can run pods serves instead. Its
+    /// result proves no version, and its watch repeats the checks.
     fn on_missing_result(&self) -> Option<NextStep> {
-        match self.node.health? {
-            HealthResult::Unknown(checks) if !self.transaction.has_rollback() => self.roll_back(
-                self.with_failure(self.health_failure(checks)),
-                Change::Rollback,
-            ),
-            _ => None,
+        let HealthResult::Unknown(checks) = self.node.health? else {
+            return None;
+        };
+        if self.transaction.has_rollback() {
+            return None;
         }
+        if self.ctx.input.has_other_schedulable_node(self.node) {
+            let failed = self.with_failure(self.health_failure(checks));
+            return self.roll_back(failed, Change::Rollback);
+        }
+
+        let mut t = self.with_result(self.transaction.clone(), PeriodResult::Incomplete);
+        if t.step == Step::Verifying {
+            t.next = RETURN_TO_SERVICE.to_vec();
+        }
+        Some(self.next_step(t))
     }
 
     /// Returns the step of a node that has passed the checks before the uncordon.

@@ -469,6 +469,8 @@ impl Watched<'_> {
             }))),
             (WatchSubject::Rollback, SampleResult::Passed(_)) => Some(self.end(None)),
             _ if overtime < RESULT_TIMEOUT => None,
+            // The failure would roll back the last node that can run pods.
+            _ if !self.ctx.input.has_other_schedulable_node(self.node) => None,
             _ => self.fail(
                 PeriodResult::Unsteady,
                 &FailedChecks::unnamed("the checks had no result for a day"),

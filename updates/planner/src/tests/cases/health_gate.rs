@@ -72,13 +72,14 @@ fn every_result_has_a_timeout() {
             "h1 CheckHealth"
         );
         assert_eq!(decide(phase, None, &late), "h1 CheckHealth");
-        for result in [
-            HealthResult::Waiting("check".into()),
-            HealthResult::Unknown(FailedChecks::unnamed("check")),
+        for (result, expected) in [
+            (HealthResult::Waiting("check".into()), unverified),
+            // No other node can run the pods.
+            (HealthResult::Unknown(FailedChecks::unnamed("check")), next),
         ] {
             assert_eq!(
                 decide(phase, Some(result), &late),
-                format!("h1 goes to {unverified} None")
+                format!("h1 goes to {expected} None")
             );
         }
         assert_eq!(

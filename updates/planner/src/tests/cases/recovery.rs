@@ -15,17 +15,37 @@ fn with_record(mut status: Value, fields: &Value) -> Value {
 }
 
 #[test]
-fn a_check_that_cannot_run_at_its_deadline_has_failed() {
+fn a_check_that_cannot_run_at_its_deadline_rolls_back_any_node_but_the_last() {
     let status = with_record(json!({}), &json!({ "state": "Available" }));
     let fields = json!({ "deadline": now(), "baseline": Baseline::empty(now()) });
-    let mut h1 = host("h1", &status)
-        .in_phase("Verifying", &["a"], &fields)
-        .reports("Done", &json!({}));
-    h1.health = Some(HealthResult::Unknown(FailedChecks::unnamed("dns")));
-    assert_eq!(
-        decided(&json!({}), &[h1]),
-        "h1 goes to RollingBack Some(HealthCheckFailed)"
-    );
+
+    for (phase, next) in [("Verifying", "Recovering"), ("Recovering", "Finalizing")] {
+        let mut h1 = host("h1", &status)
+            .in_phase(phase, &["a"], &fields)
+            .reports("Done", &json!({}));
+        h1.health = Some(HealthResult::Unknown(FailedChecks::unnamed("dns")));
+
+        for (ready, expected) in [
+            (
+                true,
+                "Draining(Isolation) Some(HealthCheckFailed)".to_owned(),
+            ),
+            (false, format!("{next} None")),
+        ] {
+            let h2 = Host {
+                ready,
+                ..host("h2", &json!({}))
+            };
+            let decision = decided(&json!({}), &[h1.clone(), h2]);
+            assert!(
+                decision.starts_with(&format!("h1 goes to {expected}")),
+                "{phase}: {decision}"
+            );
+        }
+
+        let result = next_transaction(h1).periods[0].result;
+        assert_eq!(result, PeriodResult::Incomplete, "{phase}");
+    }
 }
 
 #[test]
