@@ -23,7 +23,7 @@ use self::requested_fix::RequestedFix;
 use crate::diagnosis::Diagnosis;
 use crate::due::group_rules::{GroupRules, later};
 use crate::due::permission::{Choice, Permission};
-use crate::due::recall::{self, Recall};
+use crate::due::recall::{self, FailingWorkload, Recall};
 use crate::input::outage::is_set_aside;
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::{is_agent_silent, takes_updates};
@@ -184,18 +184,10 @@ impl<'a> UpdateFilter<'a> {
             .filter_map(|node| Some((node.name(), reboots::hold(node, diagnosis, &bans)?)))
             .collect();
 
-        let waits = input
-            .nodes
-            .iter()
-            .filter_map(NodeInput::spec)
-            .flat_map(|spec| spec.disrupted.workload_waits());
-        let failing: HashSet<_> = waits
-            .flat_map(|wait| &wait.failing)
-            .map(String::as_str)
-            .collect();
+        let failing = FailingWorkload::all(input);
         let mut recalls = HashMap::new();
         for node in input.nodes {
-            let own = recall::recalls(node, &diagnosis.bans, failing.contains(node.name()));
+            let own = recall::recalls(node, &diagnosis.bans, &failing);
             if own.iter().any(|recall| recall.prevents_reboot) {
                 reboot_holds.insert(node.name(), Permission::Banned);
             }

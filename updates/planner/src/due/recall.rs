@@ -4,9 +4,9 @@
 use crate::input::software;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    Ban, Change, Probe, RecordState, Rollbacks, Symptom, Version, WatchSubject,
+    Ban, Change, Period, Probe, RecordState, Rollbacks, Symptom, Version, WatchSubject,
 };
-use updates_api::{PackageId, TransactionId};
+use updates_api::{PackageId, RecoveryWait, TransactionId};
 
 use crate::input::{NodeInput, PlanInput};
 
@@ -43,11 +43,71 @@ impl Recall<'_> {
     }
 }
 
+/// A workload with a pod that has failed to start after a drain.
+pub(crate) struct FailingWorkload<'a> {
+    /// The node on which the workload ran before that drain.
+    drained: &'a str,
+    drain: &'a TransactionId,
+    wait: &'a RecoveryWait,
+    /// The nodes on which a pod has failed.
+    nodes: Vec<&'a NodeInput<'a>>,
+}
+
+impl<'a> FailingWorkload<'a> {
+    pub(crate) fn all(input: &PlanInput<'a>) -> Vec<Self> {
+        let mut all = Vec::new();
+        for node in input.nodes {
+            let Some(spec) = node.spec() else { continue };
+            for entry in &spec.disrupted.workloads {
+                let Some(wait) = entry.wait.as_ref().filter(|w| !w.failing.is_empty()) else {
+                    continue;
+                };
+                all.push(Self {
+                    drained: node.name(),
+                    drain: &entry.transaction,
+                    wait,
+                    nodes: wait.failing.iter().filter_map(|n| input.node(n)).collect(),
+                });
+            }
+        }
+        all
+    }
+
+    /// Returns true if the workload fails on `node`, and has not worked there since `update` installed the
+    /// versions of `ban`. A workload that also fails without those versions is no witness.
+    fn is_symptom(&self, ban: &Ban, node: &NodeInput<'_>, update: &Period) -> bool {
+        let lacks_versions =
+            |other: &&NodeInput<'_>| !other.software().lacking().is_disjoint(&ban.versions);
+
+        self.nodes.iter().any(|other| other.name() == node.name())
+            && !self.has_worked_with(ban, node, update)
+            && !self.nodes.iter().any(lacks_versions)
+    }
+
+    /// Returns true if another pod of the workload runs on `node`, or if the drain has evicted a working pod from
+    /// that node while the versions were active.
+    fn has_worked_with(&self, ban: &Ban, node: &NodeInput<'_>, update: &Period) -> bool {
+        let precedes_drain = |period: &Period| {
+            period.transaction != *self.drain && period.since < self.wait.deadline
+        };
+        let was_active = if ban.after_boot {
+            node.evidence()
+                .iter()
+                .any(|boot| boot.has_boot() && boot.since >= update.since && precedes_drain(boot))
+        } else {
+            precedes_drain(update)
+        };
+
+        self.wait.nodes.iter().any(|name| name == node.name())
+            || self.drained == node.name() && was_active
+    }
+}
+
 /// Returns the banned versions that `node` still has, starting with the newest update.
 pub(crate) fn recalls<'a>(
     node: &NodeInput<'a>,
     bans: &'a [Ban],
-    has_failing_workload: bool,
+    failing: &[FailingWorkload<'_>],
 ) -> Vec<Recall<'a>> {
     let mut recalls = Vec::new();
 
@@ -85,7 +145,11 @@ pub(crate) fn recalls<'a>(
             recalls.push(Recall {
                 package,
                 update: &update.period.transaction,
-                has_symptom: ban.workload.is_some() && has_failing_workload && !update.owes_boot,
+                has_symptom: ban.workload.is_some()
+                    && !update.owes_boot
+                    && failing
+                        .iter()
+                        .any(|w| w.is_symptom(ban, node, update.period)),
                 prevents_reboot,
                 // An eviction could move the failing workload to another node with the same version.
                 drains: software::needs_drain(update.period),

@@ -191,6 +191,44 @@ fn nodes_without_the_symptom_keep_a_banned_version() {
 }
 
 #[test]
+fn a_recall_needs_a_workload_that_has_not_worked_with_the_version() {
+    use crate::due::recall::{FailingWorkload, recalls};
+
+    // h1 has the version, and h2 lacks it.
+    let is_recalled = |drained: usize, after_boot: bool, failing: &[&str], working: &[&str]| {
+        let ban = json!({
+            "versions": [package("a")], "node": "h0", "transaction": "2".repeat(16), "at": now(), "message": "",
+            "symptom": "Workload", "workload": "Deployment/default/shop", "afterBoot": after_boot,
+        });
+        let bans: [updates_api::api::Ban; 1] = [serde_json::from_value(ban).unwrap()];
+        let entry = json!({
+            "transaction": "3".repeat(16), "ready": 2,
+            "owner": { "kind": "Deployment", "namespace": "default", "name": "web" },
+            "wait": { "deadline": now(), "message": "", "failing": failing, "nodes": working },
+        });
+        let mut hosts = [updated_host("h1"), host("h2", &lacks(&["a"]))];
+        hosts[drained].update.spec.disrupted.workloads =
+            vec![serde_json::from_value(entry).unwrap()];
+
+        let state = (&AlertState::Quiet, &OperationState::Idle);
+        let (stored, spec) = (RolloutStatuses::default(), UpdateManagerSpec::default());
+        with_input(state, &stored, &spec, &hosts, |input| {
+            recalls(&input.nodes[0], &bans, &FailingWorkload::all(input))[0].has_symptom
+        })
+    };
+
+    assert!(is_recalled(1, false, &["h1"], &["h2"]));
+    assert!(!is_recalled(1, false, &["h2"], &[]));
+    assert!(!is_recalled(1, false, &["h1", "h2"], &[]), "fails anyway");
+    assert!(!is_recalled(1, false, &["h1"], &["h1"]), "a pod works");
+    assert!(
+        !is_recalled(0, false, &["h1"], &[]),
+        "worked before the drain"
+    );
+    assert!(is_recalled(0, true, &["h1"], &[]), "worked before the boot");
+}
+
+#[test]
 fn a_rollback_does_not_remove_a_kernel_that_boots_again() {
     use updates_api::api::{Step, Version};
 
