@@ -27,9 +27,11 @@ use super::services::drain::predict_drains;
 use super::state_dir::StateDir;
 use super::task::shorten_text;
 
-/// The interval between two runs of the user's reboot sentinel command, as in kured. Also the retry
-/// interval after a failed listing.
+/// The interval between two runs of the user's reboot sentinel command, as in kured. Also the longest
+/// retry interval after a failed listing.
 const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
+/// The first retry interval after a failed listing. The sync of a mirror takes minutes.
+const MIN_RETRY_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 /// The minimum delay between checks that package database changes trigger, so that a series of
 /// manual installations does not cause one check each.
 const DEBOUNCE_DELAY: SignedDuration = SignedDuration::from_mins(2);
@@ -98,8 +100,8 @@ pub(super) struct CheckHistory {
     /// The start time of the last check that listed updates, and the time of the update agent's
     /// last installation before that check.
     pub listed: Option<(Timestamp, Option<Timestamp>)>,
-    /// True if the last check that listed updates failed.
-    pub failed: bool,
+    /// The time since which every listing has failed or has been incomplete.
+    pub failing_since: Option<Timestamp>,
     /// The last update at whose end the listing was expired.
     pub expired_for: Option<TransactionId>,
     /// The withheld kernels that a check has passed to the host since the last transaction.
@@ -220,13 +222,18 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
         || (last.fingerprint.packages != fingerprint.packages
             && since(listed) >= DEBOUNCE_DELAY
             && !is_installing);
+    // Each retry waits for as long as the checks have been failing, which doubles the interval.
+    let is_retry_due = history.failing_since.is_some_and(|start| {
+        let interval = listed.duration_since(start);
+        since(listed) >= interval.clamp(MIN_RETRY_INTERVAL, RECHECK_INTERVAL)
+    });
     if last.check != check
         || changed
         || last.rules.installer != rules.installer
         || last.rules.packages != rules.packages
         || last.rules.trial_boot != rules.trial_boot
         || since(listed) >= LISTING_INTERVAL
-        || (history.failed && since(listed) >= RECHECK_INTERVAL)
+        || is_retry_due
     {
         return Some(true);
     }
@@ -283,6 +290,20 @@ pub(super) fn failed_listing<T: Clone>(
         unreachable: Vec::new(),
         ..before.cloned().unwrap_or_default()
     }
+}
+
+/// Returns the listing of a check that has ended at `now`, with the start of its failures. `before` is the
+/// reported listing, so that a restart of the update agent does not postpone the alarm.
+pub(super) fn with_failure_start<T>(
+    mut listing: UpdateListing<T>,
+    before: Option<&UpdateListing<T>>,
+    now: Timestamp,
+) -> UpdateListing<T> {
+    let earlier = before.and_then(|before| before.failing_since.as_ref());
+    let start = earlier.map_or(now, |earlier| earlier.0.min(now));
+    let has_failed = listing.errors().next().is_some();
+    listing.failing_since = has_failed.then(|| start.into());
+    listing
 }
 
 /// Returns true if `error` only means that another process is using the package manager.

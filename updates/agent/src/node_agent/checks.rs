@@ -18,7 +18,9 @@ use crate::task::{
     CheckResult, FixTask, HostTask, TaskKind, TaskOutput, TaskResult, TaskUnit, host_uptime,
     shorten_text,
 };
-use crate::update_check::{CheckRequest, HostFingerprint, StartedCheck, failed_listing, with_k3s};
+use crate::update_check::{
+    CheckRequest, HostFingerprint, StartedCheck, failed_listing, with_failure_start, with_k3s,
+};
 use crate::{host, update_check};
 
 impl NodeAgent {
@@ -97,13 +99,16 @@ impl NodeAgent {
         now: Timestamp,
     ) -> Result<()> {
         let packages = result.refusal.map(Err).or(result.packages);
-        self.checks.failed = matches!(packages, Some(Err(_)))
+        let has_failed = matches!(packages, Some(Err(_)))
             || matches!(result.patches, Some(Err(_)))
             || !result.unreachable.is_empty();
+        self.checks.failing_since = has_failed.then_some(self.checks.failing_since.unwrap_or(now));
 
         // With whole seconds, the listing equals its copy in the API.
         let now = Timestamp::from_second(now.as_second()).context("invalid time")?;
         let before = object.status.as_ref();
+        let old_packages = before.and_then(|status| status.packages.as_ref());
+        let old_patches = before.and_then(|status| status.patches.as_ref());
         let mut seen = StateDir::of(host).first_seen()?;
         let seen_before = seen.clone();
         let packages = with_k3s(packages, result.certificates, object.spec.k3s.as_ref());
@@ -117,23 +122,23 @@ impl NodeAgent {
                 coverage: result.coverage,
                 ..seen.list_packages(found, now)
             },
-            Err(reason) => failed_listing(before.and_then(|b| b.packages.as_ref()), reason),
+            Err(reason) => failed_listing(old_packages, reason),
         });
 
         let patches = result.patches.map(|found| match found {
             Ok(found) => seen.list_patches(found, now),
-            Err(reason) => failed_listing(before.and_then(|b| b.patches.as_ref()), reason),
+            Err(reason) => failed_listing(old_patches, reason),
         });
 
-        if !self.checks.failed {
+        if !has_failed {
             seen.forget_old(now);
         }
         self.found = Some(FoundListings {
             check,
             fix: result.fix,
             recovery: result.recovery,
-            packages,
-            patches,
+            packages: packages.map(|listing| with_failure_start(listing, old_packages, now)),
+            patches: patches.map(|listing| with_failure_start(listing, old_patches, now)),
         });
 
         if seen == seen_before {

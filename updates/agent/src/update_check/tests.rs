@@ -90,7 +90,7 @@ fn checks_at_startup_daily_on_request_and_after_changes() {
     let history = CheckHistory {
         last: Some(last),
         listed: Some((at(0), Some(at(-100)))),
-        failed: false,
+        failing_since: None,
         expired_for: None,
         withheld: None,
         busy_since: None,
@@ -147,12 +147,14 @@ fn checks_at_startup_daily_on_request_and_after_changes() {
         None,
         "only one check is due, even if the clock was set back"
     );
-    let failed = CheckHistory {
-        failed: true,
-        ..history.clone()
-    };
-    assert_eq!(due(&failed, "a", fingerprint(1, false), 59), None);
-    assert_eq!(due(&failed, "a", fingerprint(1, false), 60), Some(true));
+    for (start, retry) in [(1, 5), (-5, 5), (-20, 20), (-600, 60)] {
+        let failed = CheckHistory {
+            failing_since: Some(at(start)),
+            ..history.clone()
+        };
+        assert_eq!(due(&failed, "a", fingerprint(1, false), retry - 1), None);
+        assert_eq!(due(&failed, "a", fingerprint(1, false), retry), Some(true));
+    }
 
     let mut busy = history.clone();
     assert!(busy.postpone_if_busy(true, at(0)));
@@ -207,7 +209,7 @@ fn the_listing_is_stale_until_the_check_after_an_installation_is_read() {
     let history = CheckHistory {
         last: Some(last.clone()),
         listed: Some((at(0), None)),
-        failed: false,
+        failing_since: None,
         expired_for: None,
         withheld: None,
         busy_since: None,
@@ -234,7 +236,7 @@ fn the_listing_is_stale_until_the_check_after_an_installation_is_read() {
     assert!(
         !CheckHistory {
             last: Some(last.clone()),
-            failed: true,
+            failing_since: Some(at(0)),
             ..started.clone()
         }
         .may_lag(Some(at(-5))),
@@ -311,7 +313,7 @@ fn runs_the_sentinel_command_hourly_but_not_during_an_update() {
     let history = CheckHistory {
         last: Some(last),
         listed: Some((at(0), None)),
-        failed: false,
+        failing_since: None,
         expired_for: None,
         withheld: None,
         busy_since: None,
@@ -378,6 +380,32 @@ fn a_failed_check_keeps_the_known_updates() {
     let mut failed = failed_listing(Some(&before), "no network".into());
     assert_eq!(failed.error.take().as_deref(), Some("no network"));
     assert_eq!(failed, before);
+}
+
+#[test]
+fn failures_count_from_the_first_until_a_complete_check() {
+    let complete = UpdateListing::<PackageId>::default();
+    let partial = UpdateListing {
+        unreachable: vec!["vendor: 404".into()],
+        ..complete.clone()
+    };
+    let failed = failed_listing(Some(&complete), "no network".into());
+
+    let mut before = None;
+    for (minute, listing, start) in [
+        (0, &complete, None),
+        (1, &partial, Some(1)),
+        (2, &failed, Some(1)),
+        (3, &complete, None),
+        (9, &failed, Some(9)),
+        // The clock was set back.
+        (5, &failed, Some(5)),
+    ] {
+        let listing = with_failure_start(listing.clone(), before.as_ref(), at(minute));
+        let found = listing.failing_since.as_ref().map(|time| time.0);
+        assert_eq!(found, start.map(at), "minute {minute}");
+        before = Some(listing);
+    }
 }
 
 #[test]

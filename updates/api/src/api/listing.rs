@@ -29,6 +29,10 @@ pub struct UpdateListing<T> {
     /// repository or the lack of a security repository.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<String>,
+    /// Time since which every check has failed or has been incomplete. Unset after a complete check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub failing_since: Option<Time>,
     /// Updates that the last successful check found, including new dependencies. A package can
     /// have several builds, which are listed from the oldest to the newest version.
     pub available: Vec<AvailableUpdate<T>>,
@@ -62,6 +66,7 @@ impl<T> Default for UpdateListing<T> {
             checked_at: None,
             error: None,
             unreachable: Vec::new(),
+            failing_since: None,
             available: Vec::new(),
             blocked: Vec::new(),
             replaced_updater: None,

@@ -176,6 +176,7 @@ mod tests {
             checked_at: checked_at.clone(),
             error: None,
             unreachable: Vec::new(),
+            failing_since: None,
             available: packages,
             blocked: Vec::new(),
             ..UpdateListing::default()
@@ -184,6 +185,7 @@ mod tests {
             checked_at,
             error: None,
             unreachable: Vec::new(),
+            failing_since: None,
             available: patches,
             blocked: Vec::new(),
             ..UpdateListing::default()

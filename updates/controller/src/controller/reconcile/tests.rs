@@ -461,6 +461,7 @@ fn reports_an_unreachable_repository_once() {
         checked_at: Some(Time(now())),
         error: None,
         unreachable: vec!["gone: no route to host".into()],
+        failing_since: Some(Time(now() - jiff::SignedDuration::from_hours(6))),
         available: Vec::new(),
         blocked: Vec::new(),
         ..UpdateListing::default()
@@ -528,6 +529,7 @@ fn large_status(nodes: usize) -> UpdateManagerStatus {
             checked_at: checked_at.clone(),
             error: None,
             unreachable: Vec::new(),
+            failing_since: None,
             available: available.clone(),
             blocked: Vec::new(),
             ..UpdateListing::default()
@@ -536,6 +538,7 @@ fn large_status(nodes: usize) -> UpdateManagerStatus {
             checked_at,
             error: None,
             unreachable: Vec::new(),
+            failing_since: None,
             available: vec![],
             blocked: Vec::new(),
             ..UpdateListing::default()

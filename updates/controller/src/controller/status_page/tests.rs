@@ -215,6 +215,9 @@ fn the_verdict_and_the_metrics_are_green_only_after_a_clean_check() {
     ] {
         let mut report = json!({ "packages": { "checkedAt": NOW, "available": [] } });
         report["packages"][field] = value;
+        if matches!(field, "error" | "unreachable") {
+            report["packages"]["failingSince"] = json!(old);
+        }
         let mut cluster = cluster_with(&json!({}), &json!({}));
         add_node(&mut cluster, "agent1", json!({}), report);
         let decided = NodeDecisions::for_test(&cluster, now);

@@ -126,6 +126,22 @@ fn text(spec: Value, nodes: &[SimulatedNode]) -> String {
 }
 
 #[test]
+fn a_failing_check_needs_action_after_six_hours() {
+    let in_future = "2026-12-01T00:00:00Z";
+    for start in [json!(NOW), json!(null), json!(in_future)] {
+        let listing = json!({ "error": "Hash Sum mismatch", "failingSince": start });
+        let nodes = [node("h1", &listing, None)];
+        let first = overview_with(json!({}), &nodes, &[], 0).findings;
+        assert_eq!(first[0].reason, Some(Reason::CheckFailed));
+
+        let needs_action = [0, 359, 360].map(|minutes| {
+            overview_with(json!({}), &nodes, &first, minutes).findings[0].needs_action
+        });
+        assert_eq!(needs_action, [false, false, true], "{start}");
+    }
+}
+
+#[test]
 fn the_verdict_names_the_time_of_the_installation() {
     let ssl = [
         fix("libssl3", "openssl", OLD),
@@ -193,7 +209,11 @@ fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
         text(
             json!({}),
             &[
-                node("h1", &json!({ "unreachable": ["vendor: 404"] }), None),
+                node(
+                    "h1",
+                    &json!({ "unreachable": ["vendor: 404"], "failingSince": OLD }),
+                    None,
+                ),
                 lacking("h2", &[]),
             ],
         ),

@@ -51,8 +51,8 @@ const GATES: [Gate; 23] = [
     (node::repair, Nodes::All, Everything),
     // The node is not ready. Calls after 10 minutes, unless the node is suspended or another tool reboots it.
     (node::readiness, Nodes::All, Everything),
-    // The update agent has not reported, or knows of no update because its check fails. Calls at once after an
-    // error or 25 hours of silence, and otherwise after 30 minutes.
+    // The update agent has not reported, or knows of no update because its check fails. Calls after 25 hours
+    // of silence, after six hours of errors, and otherwise after 30 minutes.
     (node::report, Nodes::Idle, Everything),
     // No pending version is permitted yet. A version first waits for its delay. Among several versions, the first
     // of these causes decides:

@@ -13,6 +13,9 @@ use crate::wait::{GRACE_PERIOD, OPERATION_GRACE_PERIOD, Wait};
 
 /// The time after which a node that is not ready needs an administrator. A manual reboot takes less.
 const UNREADY_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
+/// The time for which the checks for updates may fail. The update agent repeats them, and most faults of a mirror
+/// or of the uplink end by themselves.
+const CHECK_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(6);
 /// The maximum number of errors in one message.
 const MAX_LISTED: usize = 3;
 
@@ -291,7 +294,15 @@ pub(crate) fn unchecked(goal: &Goal<'_>) -> Option<Wait> {
         .chain(patches.into_iter().flat_map(UpdateListing::errors))
         .collect();
     let message = config::shorten_list(&errors, MAX_LISTED, "; ");
-    Some(Wait::outside(reason, &message, SignedDuration::ZERO))
+
+    // The clock of the host can be ahead. The grace period then starts with the first observation.
+    let starts = [
+        packages.and_then(|listing| listing.failing_since.as_ref()),
+        patches.and_then(|listing| listing.failing_since.as_ref()),
+    ];
+    let start = starts.into_iter().flatten().map(|time| time.0).min();
+    let wait = Wait::outside(reason, &message, CHECK_GRACE_PERIOD);
+    Some(wait.since(start.filter(|start| *start <= now)))
 }
 
 pub(super) fn other_tool(goal: &Goal<'_>) -> Option<Wait> {
