@@ -6,7 +6,7 @@ use kube::ResourceExt as _;
 use updates_api::api::{
     AgentProgress, BootStatus, DownloadProgress, EtcdReport, FixLookup, MAX_HISTORY_LEN,
     NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RecordState, RollbackRecord,
-    StoredSnapshots, TrialBoot, UpdateListing, UpdateRun, UpdateTransaction,
+    StoredSnapshots, TrialBoot, Tristate, UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates_api::{BootId, Distribution, PackageId, PatchName, ServiceName};
 
@@ -113,6 +113,13 @@ pub(super) fn status_due(
         Some(need) => need.clone(),
         None if same_boot => status.reboot,
         None => RebootNeed::default(),
+    };
+    status.reboot_required_since = match &input.observation.reboot {
+        Some(need) if need.needed == Tristate::Yes => {
+            status.reboot_required_since.or(Some(Time(now)))
+        }
+        Some(_) => None,
+        None => status.reboot_required_since,
     };
 
     status

@@ -225,6 +225,30 @@ fn a_new_boot_resets_the_reboot_status() {
 }
 
 #[test]
+fn only_a_check_clears_the_start_of_a_required_reboot() {
+    let mut object = object(None);
+    for (minute, boot, needed, start) in [
+        (1, 1, Some(Tristate::Yes), Some(1)),
+        (2, 2, None, Some(1)),
+        (3, 2, Some(Tristate::Yes), Some(1)),
+        (4, 3, Some(Tristate::No), None),
+        (5, 3, Some(Tristate::Yes), Some(5)),
+        (6, 4, Some(Tristate::Unknown), None),
+    ] {
+        let host = HostObservation {
+            reboot: needed.map(|needed| RebootNeed {
+                needed,
+                ..RebootNeed::default()
+            }),
+            ..observation("6.1", boot)
+        };
+        let status = status_due(&object, minimal_input(&host), at(minute)).unwrap();
+        assert_eq!(status.reboot_required_since, start.map(|m| Time(at(m))));
+        object.status = Some(status);
+    }
+}
+
+#[test]
 fn progress_is_reported_every_minute_and_keeps_the_download_result() {
     let mut object = object(Some(Phase::Downloading));
     let host = observation("6.1", 1);

@@ -415,6 +415,11 @@ pub struct NodeUpdateStatus {
     /// Whether the host requires a reboot, and why.
     #[serde(default)]
     pub reboot: RebootNeed,
+    /// Time since which the host has required a reboot. Only a check that finds no such requirement clears this
+    /// field, so the time can precede the current boot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub reboot_required_since: Option<Time>,
     /// Holders of the systemd inhibitor locks that block a reboot, or the reason why the locks are
     /// unknown. Unset if the host has no such lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -480,6 +485,7 @@ impl NodeUpdateStatus {
             boot_id: None,
             crashed_at: None,
             reboot: RebootNeed::default(),
+            reboot_required_since: None,
             reboot_inhibitor: None,
             has_vip: false,
             api_endpoint: None,

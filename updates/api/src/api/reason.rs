@@ -142,6 +142,8 @@ words! {
         BlockedOnHost,
         /// The host might not boot again, so it must not reboot.
         RebootBlocked,
+        /// The host still requires a reboot after two reboots.
+        RebootStillRequired,
         /// The node is not ready.
         NodeNotReady,
         /// The node has not recovered from its update.
@@ -238,6 +240,10 @@ impl Reason {
             Self::BlockedOnHost => {
                 format!("Remove the cause on {node}, then run `smartup updates check`.")
             }
+            Self::RebootStillRequired => format!(
+                "Remove the cause of the request on {node}, then run `smartup updates check`. To reboot once \
+                 more, run `smartup reboot {node}`."
+            ),
             Self::NodeNotReady => format!(
                 "Start or repair {node}. If the host is gone for good, remove it from the cluster with \
                  `smartup remove {node}`."

@@ -3,7 +3,9 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::WindowGate;
-use updates_api::api::{PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun};
+use updates_api::api::{
+    NodeUpdateStatus, PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun,
+};
 
 /// Minimum delay before a failed update is retried (Virtuozzo's manual, section 7.4).
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
@@ -16,6 +18,8 @@ const DOWNLOAD_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(5);
 /// Maximum delay before a failed or deferred update of a node is retried. With a full week, each attempt
 /// would start later in a weekly window than the last attempt, until the node misses a window.
 const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(6 * 24);
+/// Number of reboots that may leave a host's request for a reboot in place.
+const MAX_INEFFECTIVE_REBOOTS: usize = 2;
 
 /// Returns true if `reason` means that a drain or a reboot was prevented. A later harmful failure
 /// replaces such a reason, so the list must include every deferral that can follow an installation.
@@ -151,16 +155,51 @@ fn doubled_delay(first: SignedDuration, attempts: u32) -> SignedDuration {
         .min(MAX_RETRY_DELAY)
 }
 
+/// The reason why a host that requires a reboot gets no reboot-only update.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RebootBackoff {
+    Until(Timestamp),
+    /// The reboots have had no effect, and only an administrator requests another one.
+    Stopped,
+}
+
+pub(crate) fn reboot_backoff(
+    status: &NodeUpdateStatus,
+    timeouts: &PhaseTimeouts,
+    now: Timestamp,
+) -> Option<RebootBackoff> {
+    if ineffective_reboots(status) >= MAX_INEFFECTIVE_REBOOTS {
+        return Some(RebootBackoff::Stopped);
+    }
+    let end = next_reboot_time(&status.history, timeouts)?;
+    (now < end).then_some(RebootBackoff::Until(end))
+}
+
+/// Counts the successful reboots that the host's request has outlasted. If the start of the request is unknown,
+/// the consecutive reboot-only updates count.
+fn ineffective_reboots(status: &NodeUpdateStatus) -> usize {
+    status
+        .history
+        .iter()
+        .filter(|run| run.rebooted && run.failure.is_none())
+        .take_while(|run| match &status.reboot_required_since {
+            Some(start) => run.finished_at > *start,
+            None => installs_nothing(run),
+        })
+        .count()
+}
+
+fn installs_nothing(run: &UpdateRun) -> bool {
+    run.packages == 0 && run.patches == 0
+}
+
 /// Returns the earliest time for the next reboot-only update of a host. The delay grows with each
 /// consecutive reboot-only update, because a host can still require a reboot afterwards, for
 /// example if the boot loader is pinned to an old kernel.
 ///
 /// Returns `None` if the host has not been rebooted since the last update that installed something
 /// without a reboot.
-pub(crate) fn next_reboot_time(
-    history: &[UpdateRun],
-    timeouts: &PhaseTimeouts,
-) -> Option<Timestamp> {
+fn next_reboot_time(history: &[UpdateRun], timeouts: &PhaseTimeouts) -> Option<Timestamp> {
     // Runs that were aborted or failed before a reboot changed nothing, so they are ignored.
     let mut runs = history
         .iter()
@@ -168,7 +207,7 @@ pub(crate) fn next_reboot_time(
         .peekable();
     let last = runs.peek().filter(|run| run.rebooted)?.started_at.0;
     let reboot_only_runs = runs
-        .take_while(|run| run.rebooted && run.packages == 0 && run.patches == 0)
+        .take_while(|run| run.rebooted && installs_nothing(run))
         .count();
     let attempts = u32::try_from(reboot_only_runs).unwrap_or(u32::MAX).max(1);
     last.checked_add(doubled_delay(initial_retry_delay(timeouts), attempts))

@@ -48,9 +48,7 @@ fn may_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>, rules: &UpdateFil
             .boot_id
             .as_ref()
             .is_some_and(|boot| rules.reboot_refusal(boot, scope).is_none());
-    is_allowed
-        && backoff::next_reboot_time(&status.history, &rules.spec.timeouts)
-            .is_none_or(|at| at <= rules.now)
+    is_allowed && backoff::reboot_backoff(status, &rules.spec.timeouts, rules.now).is_none()
 }
 
 /// Returns the backoff that currently delays the due updates of a node, if any.

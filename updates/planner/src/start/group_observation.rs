@@ -335,8 +335,7 @@ impl<'a> GroupObservation<'a> {
         let is_awaited = |name: &PackageId| !is_blocked || !ctx.rules.is_proven(name);
 
         // A reboot requirement that persists after a reboot does not block later groups.
-        let reboot_delayed = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
-            .is_some_and(|next_reboot| next_reboot > ctx.now);
+        let reboot_delayed = backoff::reboot_backoff(status, &ctx.spec.timeouts, ctx.now).is_some();
         self.needs_reboot |=
             eligibility::needs_reboot(status, scope) && !reboot_delayed && !is_blocked;
 

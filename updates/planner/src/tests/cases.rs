@@ -429,6 +429,40 @@ fn an_ineffective_reboot_is_not_retried_immediately() {
 }
 
 #[test]
+fn reboots_stop_if_the_request_has_outlasted_two_of_them() {
+    let run = |day: u32, packages: u32| {
+        let at = format!("2026-11-{day:02}T01:00:00Z");
+        json!({ "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at, "packages": packages, "patches": 0, "rebooted": true })
+    };
+    let decide = |since: Option<u32>, history: &[Value], more: &[&str]| {
+        let mut status = lacks(more);
+        status["reboot"] = json!({ "needed": "yes" });
+        status["rebootRequiredSince"] =
+            json!(since.map(|day| format!("2026-11-{day:02}T00:00:00Z")));
+        status["history"] = json!(history);
+        decided(&json!({}), &[host("h1", &status)])
+    };
+    let reboots = [run(15, 0), run(8, 0)];
+    let all = [
+        decide(Some(7), &reboots, &[]),
+        decide(Some(7), &[run(15, 3), run(8, 0)], &[]),
+        decide(None, &reboots, &[]),
+        decide(Some(7), &reboots, &["a"]),
+        // The host's own updater has installed a new kernel each week.
+        decide(Some(20), &reboots, &[]),
+        decide(Some(14), &reboots, &[]),
+    ];
+    insta::assert_snapshot!(all.join("\n"), @r#"
+    h1 RebootStillRequired
+    h1 RebootStillRequired
+    h1 RebootStillRequired
+    h1 starts in 0: ["a-1-1.noarch"]
+    h1 starts in 0: []
+    h1 starts in 0: []
+    "#);
+}
+
+#[test]
 fn a_lost_slot_is_reacquired_only_if_a_slot_is_free() {
     let untouched = |name| {
         host(name, &lacks(&["a"]))

@@ -5,6 +5,7 @@ use updates_api::api::{
     Drain, NodeUpdateStatus, Outcome, Reason, Tristate, UpdateBackoff, UpdateFailure,
 };
 
+use crate::due::backoff::RebootBackoff;
 use crate::due::permission::Permission;
 use crate::due::{backoff, eligibility};
 use crate::start::goal::Goal;
@@ -31,8 +32,22 @@ pub(super) fn reboot_delay(goal: &Goal<'_>) -> Option<Wait> {
         return None;
     }
 
-    let end = backoff::next_reboot_time(&goal.node.status()?.history, &goal.ctx.spec.timeouts)?;
-    (goal.ctx.now < end).then(|| Wait::until(Reason::Deferred, end))
+    let status = goal.node.status()?;
+    match backoff::reboot_backoff(status, &goal.ctx.spec.timeouts, goal.ctx.now)? {
+        RebootBackoff::Until(end) => Some(Wait::until(Reason::Deferred, end)),
+        RebootBackoff::Stopped => {
+            let cause = status.reboot.message.as_deref();
+            let message = format!(
+                "smartup has stopped rebooting the host for this request: {}",
+                cause.unwrap_or("the host reports no cause")
+            );
+            Some(Wait::outside(
+                Reason::RebootStillRequired,
+                &message,
+                SignedDuration::ZERO,
+            ))
+        }
+    }
 }
 
 /// The failure still applies after its backoff has ended, for example while the window is closed.

@@ -82,7 +82,8 @@ const GATES: [Gate; 23] = [
     // `repeated_failure` makes the call.
     (attempts::backoff, Nodes::Idle, Everything),
     // The host has nothing to install, and still asks for a reboot after its last one. Until 4 hours after
-    // that reboot. The time doubles with each such reboot. A request passes.
+    // that reboot. The time doubles with each such reboot. Calls at once if the same request has outlasted two
+    // reboots. A request of a person passes.
     (attempts::reboot_delay, Nodes::Idle, Everything),
     // An earlier group or an upstream cluster is unhealthy or unreachable. Calls after a day.
     (cluster::earlier_group, Nodes::Idle, Everything),
