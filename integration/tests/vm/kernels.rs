@@ -24,9 +24,9 @@ pub fn bad_initramfs_is_banned(node: &Node<'_>) -> Result<()> {
 pub fn kernel_without_network_is_banned(node: &Node<'_>) -> Result<()> {
     let bad = node.publish("no-network")?;
 
-    // The trial lasts for the sum of both timeouts.
+    // The trial lasts for twice `verify`.
     node.admin
-        .spec(&json!({ "timeouts": { "reboot": "3m", "verify": "2m" } }))?;
+        .spec(&json!({ "timeouts": { "reboot": "3m", "verify": "150s" } }))?;
     expect_fallback(node, &bad)?;
 
     let trial_boot = node

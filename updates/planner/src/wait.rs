@@ -5,7 +5,7 @@ use updates_api::api::Reason;
 
 use crate::node_status::Cause;
 
-/// The time for which a cause that often ends by itself must last. A reboot may take 20 minutes.
+/// The time for which a cause that often ends by itself must last. Most reboots take far less.
 pub(crate) const GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(30);
 /// The time for which another cluster operation, such as an upgrade or the rollout of an
 /// application, may hold up updates.

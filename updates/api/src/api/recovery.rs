@@ -39,7 +39,7 @@ choice! {
 #[serde(rename_all = "camelCase")]
 pub struct HostLimits {
     /// Seconds from the start of a trial boot until an unconfirmed host returns to its previous
-    /// kernel. The sum of `timeouts.reboot` and `timeouts.verify`.
+    /// kernel. `timeouts.reboot` or twice `timeouts.verify`, whichever is longer.
     pub trial_boot_seconds: u32,
     /// Seconds without a heartbeat from the controller after which a host rolls back an
     /// installation that has not passed its node checks. Equal to `timeouts.verify`.

@@ -381,7 +381,9 @@ pub struct PhaseTimeouts {
     /// Maximum time that an installation may run without progress. An installation that exceeds
     /// this time counts as a crash. Defaults to `30m`.
     pub install: WindowDuration,
-    /// Timeout for the host to return from a reboot. Defaults to `20m`.
+    /// Timeout for the host to shut down and to return from a reboot. Defaults to `40m`, because systemd forces a
+    /// hanging reboot after 30 minutes. The exact text `0h20m`, which the API server has stored for earlier
+    /// releases, also selects the default.
     pub reboot: WindowDuration,
     /// Timeout for the checks of an updated node before the uncordon. Defaults to `20m`.
     pub verify: WindowDuration,
@@ -399,13 +401,14 @@ impl PhaseTimeouts {
     /// Timeout for the pre-update checks of pods, alerts and etcd quorum.
     pub const CHECK: SignedDuration = SignedDuration::from_mins(5);
 
-    /// Returns the limits that a host enforces without the controller. The controller has decided
-    /// on a trial boot before the timer on the host expires.
+    /// Returns the limits that a host enforces without the controller. The timer of a trial boot
+    /// starts after the shutdown, so the reboot has timed out before that timer expires. The timer also leaves
+    /// the boot as much time as the checks.
     pub fn host_limits(&self, only_server: bool) -> HostLimits {
         let seconds =
             |span: WindowDuration| u32::try_from(span.get().as_secs()).unwrap_or(u32::MAX);
         HostLimits {
-            trial_boot_seconds: seconds(self.reboot).saturating_add(seconds(self.verify)),
+            trial_boot_seconds: seconds(self.reboot).max(seconds(self.verify).saturating_mul(2)),
             guard_seconds: seconds(self.verify),
             only_server,
         }
@@ -419,7 +422,7 @@ impl Default for PhaseTimeouts {
             drain: WindowDuration::minutes::<30>(),
             pre_drain: WindowDuration::minutes::<5>(),
             install: WindowDuration::minutes::<30>(),
-            reboot: WindowDuration::minutes::<20>(),
+            reboot: WindowDuration::minutes::<40>(),
             verify: WindowDuration::minutes::<20>(),
             workloads: WindowDuration::minutes::<10>(),
             retry: WindowDuration::minutes::<240>(),

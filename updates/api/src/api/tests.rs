@@ -557,3 +557,16 @@ fn kured_guide_covers_every_flag() {
     let missing: Vec<_> = KURED_FLAGS.split_whitespace().filter(missing).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
+
+#[test]
+fn a_trial_boot_outlasts_the_reboot_timeout_but_not_a_shutdown_on_top() {
+    let minutes = |timeouts: serde_json::Value| {
+        let timeouts: super::PhaseTimeouts = serde_json::from_value(timeouts).unwrap();
+        timeouts.host_limits(false).trial_boot_seconds / 60
+    };
+
+    assert_eq!(minutes(serde_json::json!({})), 40);
+    assert_eq!(minutes(serde_json::json!({ "reboot": "20m" })), 40);
+    assert_eq!(minutes(serde_json::json!({ "reboot": "1h" })), 60);
+    assert_eq!(minutes(serde_json::json!({ "verify": "2m" })), 40);
+}

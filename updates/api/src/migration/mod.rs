@@ -11,11 +11,25 @@ mod tests;
 
 use serde_json::{Map, Value, json};
 
-use crate::api::{Change, FollowUp, PeriodResult, Phase, Reason, Symptom};
+use crate::api::{
+    Change, FollowUp, PeriodResult, Phase, PhaseTimeouts, Reason, Symptom, UpdateManagerSpec,
+};
 pub use crate::schema::fields::{is_legacy_field, missing_fields};
 
 /// The value of `retry.dueDigest` for an update without packages: the SHA-256 digest of no data.
 const DIGEST_OF_REBOOT: &str = "e3b0c44298fc1c14";
+/// The default of `timeouts.reboot` in the CRDs of formats 1 and 2. A person writes `20m`.
+const OLD_REBOOT_TIMEOUT: &str = "0h20m";
+
+/// Parses the `spec` of an `UpdateManager`, and replaces the outdated defaults that the API server has stored in
+/// it. No patch can do that, because the spec belongs to the tool that has installed it.
+pub fn read_manager_spec(stored: &Value) -> serde_json::Result<UpdateManagerSpec> {
+    let mut spec: UpdateManagerSpec = serde::Deserialize::deserialize(stored)?;
+    if stored["timeouts"]["reboot"] == OLD_REBOOT_TIMEOUT {
+        spec.timeouts.reboot = PhaseTimeouts::default().reboot;
+    }
+    Ok(spec)
+}
 
 /// Returns true if the API server has returned the `UpdateManager` with this `spec` under the CRD of format 1. The
 /// operator of that format ignores the annotations for bans and suspensions.

@@ -235,3 +235,17 @@ fn a_failed_watch_and_the_special_values_of_a_backoff_become_fields() {
     });
     assert_eq!(converted(&stored, node_update_spec_patch), expected);
 }
+
+#[test]
+fn only_the_stored_default_of_the_reboot_timeout_is_raised() {
+    let minutes = |spec: &Value| {
+        let timeouts = read_manager_spec(spec).unwrap().timeouts;
+        timeouts.reboot.get().as_mins()
+    };
+
+    for sample in samples("update-manager") {
+        assert_eq!(minutes(&sample.json()["spec"]), 40);
+    }
+    assert_eq!(minutes(&json!({})), 40);
+    assert_eq!(minutes(&json!({ "timeouts": { "reboot": "20m" } })), 20);
+}

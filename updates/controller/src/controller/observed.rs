@@ -336,7 +336,7 @@ impl ManagerView {
     pub(super) fn of(object: &DynamicObject) -> Self {
         let spec = object_field(object, "spec").map_or_else(
             || Ok(UpdateManagerSpec::default()),
-            UpdateManagerSpec::deserialize,
+            migration::read_manager_spec,
         );
         let spec = spec.map_err(|e| e.to_string()).and_then(|mut spec| {
             Restrictions::of(object.annotations()).add_to(&mut spec)?;

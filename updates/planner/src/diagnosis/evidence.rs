@@ -55,7 +55,23 @@ pub(super) fn collect(
 
         if let Some(t) = node.transaction() {
             let is_handed_over = matches!(t.step, Step::Finalizing { follow_up: Some(_) });
-            if ending.contains(node.name()) || is_handed_over || is_failure(&t.periods) {
+            // A late boot withdraws its failure.
+            let is_withdrawn = t.failure.is_none()
+                && input
+                    .rollout_statuses
+                    .diagnosis
+                    .evidence
+                    .iter()
+                    .any(|stored| {
+                        stored.transaction == t.id
+                            && stored.node == node.name()
+                            && stored.failure.is_some()
+                    });
+            if ending.contains(node.name())
+                || is_handed_over
+                || is_withdrawn
+                || is_failure(&t.periods)
+            {
                 put(&t.periods);
             }
         }

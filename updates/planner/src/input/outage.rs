@@ -10,7 +10,7 @@ use updates_api::time_format::in_utc;
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::{Hold, hold_reasons};
 
-/// Time for which a node that is not ready holds up other nodes. The time is three times the default
+/// Time for which a node that is not ready holds up other nodes. The time exceeds the default
 /// of `timeouts.reboot`, and lets the evicted workloads settle on the remaining nodes.
 const UNREADY_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(1);
 /// Time for which a `Broken` node holds up other nodes, so that an administrator can react first.

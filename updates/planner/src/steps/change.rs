@@ -152,6 +152,28 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
+    /// Withdraws the failure of a reboot that has timed out before its kernel started. A trial boot starts its
+    /// kernel only once, and has a timer, so a host on trial has lost the time before that boot. Any other late
+    /// host can have been repaired.
+    pub(super) fn accept_late_boot(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        let trial_boot = self.status?.boot.as_ref()?.trial_boot.as_ref()?;
+        let is_in_time = self.has_booted_since(t.periods.first())
+            && self.is_timer_running()
+            && trial_boot.fallback_postponed.is_none()
+            && t.kernel.as_ref() == Some(&trial_boot.kernel);
+        if !t.is_lost_in_reboot() || !is_in_time || t.failure.as_ref()?.check.is_some() {
+            return None;
+        }
+
+        let mut t = t.clone();
+        t.failure = None;
+        t.periods.truncate(1);
+        let period = t.periods.first_mut()?;
+        (period.result, period.failure) = (PeriodResult::Pending, None);
+        Some(self.follow(t, Route::default()))
+    }
+
     /// Returns `t` for a host that has refused its reboot, and has therefore activated nothing.
     pub(super) fn without_reboot(&self, mut t: UpdateTransaction) -> UpdateTransaction {
         t.periods.retain(|period| period.change != Change::Reboot);

@@ -30,6 +30,7 @@ impl ActiveUpdate<'_, '_> {
                 None | Some(RollbackOutcome::Impossible) => self
                     .follow_host_rollback()
                     .or_else(|| self.follow_fallback())
+                    .or_else(|| self.accept_late_boot())
                     .or_else(|| self.undo_damage()),
                 Some(_) => self.resume_rollback(),
             })

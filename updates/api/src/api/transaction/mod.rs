@@ -211,6 +211,15 @@ impl UpdateTransaction {
         self.step == Step::Verifying && self.periods.last().is_some_and(Period::awaits_repair)
     }
 
+    /// Returns true if the node is `Broken` only because its reboot has failed or timed out.
+    pub fn is_lost_in_reboot(&self) -> bool {
+        let has_failed_reboot = self
+            .failure
+            .as_ref()
+            .is_some_and(|failure| failure.reason == Reason::RebootFailed);
+        self.is_broken() && self.rebooted() && has_failed_reboot && self.periods.len() == 2
+    }
+
     /// Returns `Broken` for a node that needs a repair, and otherwise the phase.
     pub fn describe_state(&self) -> &'static str {
         if self.is_broken() {

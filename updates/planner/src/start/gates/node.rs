@@ -182,6 +182,12 @@ pub(crate) fn recovery_time(goal: &Goal<'_>) -> Option<Timestamp> {
         }
     }
 
+    // The limits of the host count from its boot. The second half of the timeout only covers a hanging shutdown,
+    // and must not delay the alarm for a host that stays down.
+    if t.is_lost_in_reboot() {
+        time -= ctx.spec.timeouts.reboot.get() / 2;
+    }
+
     let end = spec.broken_since.as_ref()?.0.checked_add(time).ok()?;
     (ctx.now < end).then_some(end)
 }

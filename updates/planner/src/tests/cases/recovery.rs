@@ -48,6 +48,66 @@ fn a_check_that_cannot_run_at_its_deadline_rolls_back_any_node_but_the_last() {
     }
 }
 
+/// Returns a node whose reboot has timed out, and that has returned with the kernel 6.2 in `trial_boot`.
+fn late_host(trial_boot: &Value, check: Option<&str>) -> Host {
+    let status = json!({ "kernel": "6.2", "boot": { "trialBoot": trial_boot } });
+    let status = with_record(status, &json!({ "state": "Available" }));
+    let failure =
+        json!({ "reason": "RebootFailed", "check": check, "message": "timed out", "at": now() });
+
+    let mut h1 = host("h1", &status)
+        .in_phase(
+            "Verifying",
+            &["a"],
+            &json!({ "kernel": "6.2", "failure": failure }),
+        )
+        .booted(true)
+        .with_result(PeriodResult::NodeFailed)
+        .with_period(Change::Repair)
+        .reports("Done", &json!({}));
+    h1.update.status.as_mut().unwrap().boot_id =
+        "00000000-0000-0000-0000-000000000002".parse().ok();
+    h1
+}
+
+#[test]
+fn a_kernel_that_has_started_late_is_checked_instead_of_rolled_back() {
+    let running = json!({ "kernel": "6.2", "state": "Running" });
+    let postponed = json!({ "kernel": "6.2", "state": "Running", "fallbackPostponed": "quorum" });
+
+    for (trial_boot, check, rolls_back) in [
+        (&running, None, false),
+        (&running, Some("pod-start"), true),
+        (&postponed, None, true),
+        (&Value::Null, None, true),
+    ] {
+        let t = next_transaction(late_host(trial_boot, check));
+        assert_eq!(
+            (t.has_rollback(), t.failure.is_some(), t.is_broken()),
+            (rolls_back, rolls_back, false),
+            "{trial_boot} {check:?}"
+        );
+    }
+}
+
+#[test]
+fn a_late_boot_releases_its_versions_at_once() {
+    let (state, spec) = (
+        (&AlertState::Quiet, &OperationState::Idle),
+        UpdateManagerSpec::default(),
+    );
+    let h1 = late_host(&json!({ "kernel": "6.2", "state": "Running" }), None);
+    let h2 = host("h2", &lacks(&["a"]));
+
+    let stored = with_canary_results(state, &spec, &[h1.clone(), h2.clone()]);
+    assert_eq!(stored.diagnosis.suspects.len(), 1);
+
+    let suspects = with_stored_plan(state, &stored, &spec, &[h1.advanced(), h2], |plan| {
+        plan.rollout_statuses.diagnosis.suspects
+    });
+    assert_eq!(suspects, []);
+}
+
 #[test]
 fn a_local_rollback_withholds_its_versions_until_a_release() {
     let restored = json!({ "state": "Restored", "trigger": "Local" });
