@@ -55,7 +55,7 @@ impl Commands for Process {
 
         // Later arguments contain times and tokens, which differ between runs.
         let operation = format!("{binary} {}", args[..args.len().min(3)].join(" "));
-        let is_query = binary == "stat" || binary.ends_with("-save");
+        let is_query = matches!(binary, "stat" | "test") || binary.ends_with("-save");
         if is_query || args.iter().any(|arg| QUERY_ARGUMENTS.contains(arg)) {
             world
                 .query(*host, Layer::Command, operation)
@@ -104,6 +104,8 @@ fn run(state: &mut State, host: HostId, binary: &str, args: &[&str]) -> Result<S
         .to_string()),
         ("ip", ["-j", .., "-6", "route", "show"]) => Ok("[]".into()),
         ("journalctl", ["--unit", unit, options @ ..]) => Ok(journal(state, host, unit, options)),
+        ("test", ["-e", path]) if state.hosts[host].disk.exists(path) => Ok(String::new()),
+        ("test", ["-e", _]) => Err(String::new()),
         ("modprobe", ["--showconfig"]) | ("stat" | "sync" | "umount", _) => Ok(String::new()),
         _ => super::grub::run_tool(&state.hosts[host].disk, binary, args)
             .map_or_else(|| state.run_program(host, binary, args), Ok),

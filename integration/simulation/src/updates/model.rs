@@ -79,6 +79,8 @@ pub(super) struct Model {
     pub upstream_status: SharedStatus,
     pub windows: Windows,
     pub forbids_rebuilds: bool,
+    /// The end of the last outage of the repository.
+    pub mirror_down_until: Timestamp,
     /// True after the command `recover`.
     pub is_repaired: bool,
     /// The last time at which a watch has created a probe pod.

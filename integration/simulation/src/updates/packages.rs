@@ -54,6 +54,10 @@ impl Packages {
         self.repository.drop_old_builds();
     }
 
+    pub fn set_reachable(&self, is_reachable: bool) {
+        self.repository.set_reachable(is_reachable);
+    }
+
     pub fn forbid_rebuilds(&self) {
         self.repository.forbid_rebuilds();
     }

@@ -179,7 +179,9 @@ impl Model {
         (self.is_repaired, self.lacks_controller) = (true, false);
         for host in self.hosts.values_mut() {
             (host.own_fault, host.is_partitioned) = (None, false);
+            host.shutdown_time = std::time::Duration::ZERO;
         }
+        self.mirror_down_until = self.mirror_down_until.min(state.now);
         for id in SERVERS.into_iter().chain([SPARE]) {
             state.start_member(id);
         }

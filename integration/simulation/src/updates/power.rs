@@ -28,7 +28,8 @@ impl Model {
                     .filter(|build| installed[&build.name] == build.version)
                     .filter_map(|build| build.boot_time)
                     .max();
-                self.set_power(id, Power::Booting(state.now + delay.unwrap_or(BOOT_DELAY)));
+                let delay = self.hosts[&id].shutdown_time + delay.unwrap_or(BOOT_DELAY);
+                self.set_power(id, Power::Booting(state.now + delay));
             } else if matches!(self.hosts[&id].power, Power::Booting(at) if at <= state.now) {
                 self.boot(state, id);
             } else if self.workloads.nodes[&id].effects.contains(&Effect::Uptime)

@@ -261,6 +261,8 @@ pub(super) struct Host {
     /// The time at which the host has joined the cluster. The Unix epoch for the first hosts.
     pub joined: Timestamp,
     pub power: Power,
+    /// The time for which each shutdown hangs after the services have stopped.
+    pub shutdown_time: Duration,
     pub is_partitioned: bool,
     /// The fault that no update has caused.
     pub own_fault: Option<Fault>,

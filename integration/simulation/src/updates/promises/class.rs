@@ -1,14 +1,21 @@
 //! Derives from the commands of a script which promises apply. "Safe", "Calm", "Honest" and "Recovers"
 //! always do. The other promises apply until a command takes the episode out of their class.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
 use super::Scene;
 use super::retry::disables_host;
-use crate::updates::calendar::{HOUR, Windows};
+use crate::updates::calendar::{HOUR, MINUTE, Windows};
 use crate::updates::cluster::{App, Behavior, Provider, Storage};
 use crate::updates::script::Command;
 use crate::updates::truth::Build;
+
+/// The longest shutdown that is no fault. systemd forces the reboot after this time.
+const MAX_SHUTDOWN_TIME: Duration = MINUTE.saturating_mul(30);
+/// The longest outage of the repository that is no fault. The next check still precedes the alarm.
+const MAX_MIRROR_OUTAGE: Duration = HOUR.saturating_mul(4);
 
 /// The settings with which an administrator delays or withholds fixes.
 const DELAYING_SETTINGS: [&str; 12] = [
@@ -56,6 +63,8 @@ impl Class {
             | Command::RestartController
             | Command::StopController
             | Command::Faults(_) => self.has_other_fault = true,
+            Command::SlowShutdown(_, time) => self.has_other_fault |= *time > MAX_SHUTDOWN_TIME,
+            Command::BreakMirror(time) => self.has_other_fault |= *time > MAX_MIRROR_OUTAGE,
             Command::Deploy(app) => {
                 self.has_other_fault |=
                     app.has(Behavior::NeedsPerson) || blocks_drains(app, scene.hosts.len());

@@ -416,6 +416,10 @@ impl Run {
             Command::Uncordon(host) => model.cordon(&mut state, *host, false),
             Command::PowerOff(host) => model.cut_power(&mut state, *host),
             Command::PowerOn(host) => model.restore_power(&state, *host),
+            Command::SlowShutdown(host, time) => {
+                model.hosts.get_mut(host).unwrap().shutdown_time = *time;
+            }
+            Command::BreakMirror(time) => model.mirror_down_until = now + *time,
             Command::Partition(host) | Command::Heal(host) => {
                 model.hosts.get_mut(host).unwrap().is_partitioned =
                     matches!(command, Command::Partition(_));
@@ -550,6 +554,9 @@ impl Run {
 
     /// Advances all models, and lets all tasks run. Stops early if `is_done` returns true.
     async fn tick(&mut self, is_done: &impl Fn(&Model) -> bool) {
+        let mirror_down_until = self.shared.lock().0.mirror_down_until;
+        self.packages.set_reachable(mirror_down_until <= self.now());
+
         let next_tick = Instant::now() + TICK_INTERVAL;
         for round in 0..MAX_SETTLE_ROUNDS {
             let has_changed = self.processes.sync();

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::State;
-use crate::updates::calendar::{self, CHECK_INTERVAL, HOUR};
+use crate::updates::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE};
 use crate::updates::cluster::Storage;
 use crate::updates::model::{Model, manager, node_update};
 
@@ -29,6 +29,8 @@ pub(super) fn next_stop(model: &Model, state: &State) -> Timestamp {
     let checks = model.hosts.keys().filter_map(|host| {
         Some(time(&node_update(state, *host)["status"]["packages"]["checkedAt"])? + CHECK_INTERVAL)
     });
+    // The hosts repeat a failed check, at least once an hour.
+    let retry = (now < model.mirror_down_until + 2 * HOUR).then_some(now + 10 * MINUTE);
     // Outside a window, the end of a wait only changes the status.
     let waits = manager(state)["status"]["nodes"]
         .as_array()
@@ -54,6 +56,7 @@ pub(super) fn next_stop(model: &Model, state: &State) -> Timestamp {
         .iter()
         .flat_map(Storage::rebuild_ends);
     checks
+        .chain(retry)
         .chain(waits)
         .chain(rebuilds)
         .chain(experiments)

@@ -51,6 +51,8 @@ enum Keyword {
     Uncordon,
     PowerOff,
     PowerOn,
+    SlowShutdown,
+    BreakMirror,
     Partition,
     Heal,
     BreakHost,
@@ -111,6 +113,10 @@ pub(super) enum Command {
     Uncordon(HostId),
     PowerOff(HostId),
     PowerOn(HostId),
+    /// Makes each shutdown of a host take this time.
+    SlowShutdown(HostId, Duration),
+    /// Makes all checks for updates and all downloads fail for this time.
+    BreakMirror(Duration),
     Partition(HostId),
     Heal(HostId),
     BreakHost(HostId, Fault),
@@ -289,6 +295,10 @@ impl Script {
             Keyword::Uncordon => Command::Uncordon(host(words.next()?, &self.hosts)?),
             Keyword::PowerOff => Command::PowerOff(host(words.next()?, &self.hosts)?),
             Keyword::PowerOn => Command::PowerOn(host(words.next()?, &self.hosts)?),
+            Keyword::SlowShutdown => {
+                Command::SlowShutdown(host(words.next()?, &self.hosts)?, duration(words.next()?)?)
+            }
+            Keyword::BreakMirror => Command::BreakMirror(duration(words.next()?)?),
             Keyword::Partition => Command::Partition(host(words.next()?, &self.hosts)?),
             Keyword::Heal => Command::Heal(host(words.next()?, &self.hosts)?),
             Keyword::BreakHost => self.break_host(words)?,

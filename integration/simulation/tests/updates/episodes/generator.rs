@@ -221,6 +221,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
         weighted(0.5),
         select(&CLUSTERS[..]),
         control_plane(0.7 * anything, 0.4 * custom),
+        passing_faults(),
     );
     parts.prop_map(
         move |(
@@ -234,6 +235,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
             is_nightly,
             cluster,
             control_plane,
+            passing_faults,
         )| {
             Episode {
                 kind,
@@ -247,6 +249,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
                 bad: bad.into_iter().flatten().collect(),
                 repository,
                 incidents: incidents.into_iter().flatten().collect(),
+                passing_faults,
             }
             .script()
         },
@@ -271,6 +274,18 @@ fn control_plane(outages: f64, requests: f64) -> impl Strategy<Value = ControlPl
             request,
         },
     )
+}
+
+/// Returns the slow shutdowns and the failed checks that any cluster has, each with its time.
+fn passing_faults() -> impl Strategy<Value = Vec<(u64, Placed)>> {
+    let shutdown = (select(&["2m", "5m", "8m"][..]), host())
+        .prop_map(|(time, host)| (0, (format!("slow-shutdown HOST {time}"), host)));
+    // Until its first update, a host checks at the time of day at which the run has started.
+    let outage = (select(&["20m", "1h", "4h"][..]), 1..=2_u64)
+        .prop_map(|(time, day)| (day * DAY - 10, (format!("break-mirror {time}"), 0)));
+
+    (sometimes(0.25, shutdown), sometimes(0.25, outage))
+        .prop_map(|(shutdown, outage)| shutdown.into_iter().chain(outage).collect())
 }
 
 /// A third of the episodes start without a reboot, so that a later boot activates several updates.

@@ -77,6 +77,8 @@ pub struct Episode {
     pub bad: Vec<BadBuild>,
     pub repository: Vec<&'static str>,
     pub incidents: Vec<Incident>,
+    /// The commands whose effect must call nobody, each with its time.
+    pub passing_faults: Vec<(u64, Placed)>,
 }
 
 impl Episode {
@@ -257,6 +259,7 @@ impl Episode {
             events.push((index * self.period(), (bad.lines.clone(), bad.host)));
         }
         events.push((0, (self.repository.join("\n"), 0)));
+        events.extend(self.passing_faults.iter().cloned());
 
         if self.settings.0.contains("approval=manual") {
             let windows = (0..=self.release_count()).map(|release| self.window(release));
