@@ -66,12 +66,13 @@ pub use settings::{
 };
 pub use transaction::disruption::{Disruption, Drain, PlannedReboot};
 pub use transaction::layer::{Layer, installed_updates, layers};
+pub use transaction::metadata::{MetadataKind, OverwrittenMetadata};
 pub use transaction::period::{Change, MAX_NODE_PERIODS, MIN_KEPT_UPDATES, Period, PeriodResult};
 pub use transaction::pod_move::{PodMove, TestedWorkload};
 pub use transaction::step::{DrainMode, FollowUp, Phase, Step};
 pub use transaction::{
-    AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, RebootNeed,
-    Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
+    AgentProgress, FailureCause, Outcome, Part, RebootNeed, Tristate, UpdateBackoff, UpdateFailure,
+    UpdateRun, UpdateTransaction, Work,
 };
 pub use version::{RequestKind, Version};
 

@@ -3,6 +3,7 @@
 
 pub(super) mod disruption;
 pub(super) mod layer;
+pub(super) mod metadata;
 pub(super) mod period;
 pub(super) mod pod_move;
 pub(super) mod step;
@@ -12,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use self::metadata::OverwrittenMetadata;
 use self::period::{Change, Period, PeriodResult};
 use self::step::{DrainMode, Phase, Step};
 use super::Reason;
@@ -22,7 +24,7 @@ use super::settings::Reboots;
 use crate::api::PlanRun;
 use crate::schema;
 use crate::values::string_enum::choice;
-use crate::{BootId, MetadataKey, NodeRequest, PackageId, PatchName, ServiceName, TransactionId};
+use crate::{BootId, NodeRequest, PackageId, PatchName, ServiceName, TransactionId};
 
 choice! {
     /// Kind of work that an update does.
@@ -385,32 +387,6 @@ impl UpdateTransaction {
             _ => None,
         }
     }
-}
-
-choice! {
-    /// Kind of node metadata: a label or an annotation.
-    MetadataKind, "metadata kind", "Kind of node metadata." {
-        /// A node label.
-        #[default]
-        Label = "label",
-        /// A node annotation.
-        Annotation = "annotation",
-    }
-}
-
-// Stored here instead of on the Node, because a kubelet can write all annotations of its Node but
-// only some labels.
-/// Previous value of a node label or annotation that `hooks.nodeMetadata.during` overwrote.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct OverwrittenMetadata {
-    /// Whether the entry is a label or an annotation.
-    pub kind: MetadataKind,
-    /// Key of the label or annotation.
-    pub name: MetadataKey,
-    /// Previous value. Unset if the node did not have the key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub value: Option<String>,
 }
 
 /// Failure of an update.
