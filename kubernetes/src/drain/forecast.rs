@@ -286,6 +286,7 @@ mod tests {
         });
         api.change(&path("backup"), |p| {
             p["metadata"]["ownerReferences"][0]["kind"] = json!("Job");
+            p["spec"]["restartPolicy"] = json!("Never");
             p["status"]["containerStatuses"] = json!([{ "state": { "running": {} } }]);
         });
         api.change(&path("db-1"), |p| {

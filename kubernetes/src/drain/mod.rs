@@ -7,6 +7,7 @@ mod cordon;
 mod eviction;
 mod forecast;
 mod gate;
+mod jobs;
 mod obstacles;
 mod order;
 mod placement;
@@ -41,6 +42,7 @@ pub use cordon::{
 pub use eviction::request_eviction;
 pub use forecast::{DrainForecast, Outage, OutageEnd, forecast_drains, forecast_outages};
 pub use gate::EvictionGate;
+pub use jobs::{RESTARTING_OWNERS, runs_to_completion};
 pub use obstacles::{DrainObstacles, Rejection, find_obstacles};
 pub use placement::{exclusive_claim, fits_node, may_move_to, may_run_on};
 pub use pod_filter::loses_data;
@@ -111,10 +113,7 @@ pub async fn drain_node(
     options: &DrainOptions,
     report: impl Fn(&str),
 ) -> Result<DrainResult> {
-    let rules = options
-        .rules
-        .clone()
-        .within(options.timeout, Duration::ZERO);
+    let rules = options.rules.clone().within(options.timeout);
     let mut session = DrainSession::new(client, node, &rules);
 
     let pods = session
@@ -227,6 +226,22 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
 
     changes.extend(obstacles.waits().map(|wait| format!("wait: {wait}")));
     Ok(changes)
+}
+
+/// Returns the Jobs on `node` that a drain would wait for, each as `KIND NAMESPACE/NAME`. Sends one request,
+/// which the API server answers from its cache.
+///
+/// # Errors
+/// Fails if the API is unavailable or rejects the request.
+pub async fn find_running_jobs(
+    client: &Client,
+    node: &str,
+    rules: &DrainRules,
+) -> kube::Result<BTreeSet<String>> {
+    let session = DrainSession::new(client, node, rules);
+    let pods = session.list_pods(PodSource::Cached).await?;
+    let plan = pod_filter::DrainPlan::decide(&pods, None, rules, rules.clock.now());
+    Ok(jobs::running_jobs(&plan.evict))
 }
 
 /// Returns the pods that a drain would skip because of [`DrainRules::keeps_protected_pods`].

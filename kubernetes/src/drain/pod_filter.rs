@@ -105,7 +105,7 @@ pub struct DrainRules {
     /// The cause of a recent failure of the drain. Defaults to `None`.
     pub recent_failure: Option<DrainFailure>,
     /// The maximum time to wait for running Jobs before the first eviction. Defaults to 5 minutes,
-    /// which lets short Jobs finish without using up a maintenance window.
+    /// because a person waits for the command that drains the node.
     pub job_timeout: Duration,
     /// The time to wait for a replacement that starts before the eviction. Defaults to 150 seconds, a
     /// quarter of the default drain timeout. With `None`, every pod is evicted first.
@@ -151,11 +151,10 @@ impl Default for DrainRules {
 
 impl DrainRules {
     /// Limits the wait for Jobs to half of the drain's `timeout`, and the wait for replacements to
-    /// a quarter, so that time remains for the evictions. `elapsed` is the time for which a resumed
-    /// drain has already run.
+    /// a quarter, so that time remains for the evictions.
     #[must_use]
-    pub fn within(mut self, timeout: Duration, elapsed: Duration) -> Self {
-        self.job_timeout = self.job_timeout.min(timeout / 2).saturating_sub(elapsed);
+    pub fn within(mut self, timeout: Duration) -> Self {
+        self.job_timeout = self.job_timeout.min(timeout / 2);
         self.surge_timeout = self.surge_timeout.and(Some(timeout / 4));
         self
     }
@@ -330,21 +329,6 @@ pub(super) fn is_operator_pod(pod: &Pod) -> bool {
 pub fn is_probe_pod(pod: &Pod) -> bool {
     has_label(pod, "app.kubernetes.io/component", "probe")
         && matches!(controller_kind(pod), None | Some("Node"))
-}
-
-/// Returns the Job whose work an eviction of `pod` would interrupt, as `namespace/name`. The
-/// operator's deployment Job is exempt, because that Job only waits.
-pub(super) fn running_job(pod: &Pod) -> Option<String> {
-    let job = pod.owner_references().iter().find(|o| o.kind == "Job")?;
-    let status = pod.status.as_ref()?;
-    let is_running = [&status.init_container_statuses, &status.container_statuses]
-        .into_iter()
-        .flatten()
-        .flatten()
-        .any(|c| c.state.as_ref().is_some_and(|s| s.running.is_some()));
-
-    (is_running && !is_operator_pod(pod))
-        .then(|| format!("{}/{}", PodName::of_pod(pod).namespace, job.name))
 }
 
 /// Returns true if an operator may protect `pod` until the other pods have left the node.

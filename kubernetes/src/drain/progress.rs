@@ -1,6 +1,5 @@
 //! The progress of a drain, and the messages that explain a wait or a refusal.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use config::shorten_list;
@@ -9,7 +8,7 @@ use system::{Error, Result};
 
 use super::budget::{DisruptionBudget, Relief};
 use super::pod_filter::{DrainBlocker, DrainPlan, PodName, SkipReason};
-use super::{budget, pod_filter};
+use super::{budget, jobs};
 
 /// The maximum number of pods that an error or progress message of a drain lists.
 pub(super) const MAX_LISTED_PODS: usize = 5;
@@ -26,6 +25,8 @@ pub struct DrainProgress {
     /// Messages for the conditions other than a `PodDisruptionBudget` that the drain waits for,
     /// such as terminating pods or an unavailable API.
     pub awaited: Vec<String>,
+    /// True if this round has evicted no pod because a Job is running.
+    pub awaits_jobs: bool,
     /// One message for each running Job that this round interrupted.
     pub evicted_jobs: Vec<String>,
     /// One message for each pod that is evicted without a ready replacement, although the replacement
@@ -72,13 +73,9 @@ impl DrainProgress {
 
 /// Returns one message for each Job that has a running pod among `pods`.
 pub(super) fn describe_jobs(pods: &[&Pod]) -> Vec<String> {
-    let jobs: BTreeSet<_> = pods
+    jobs::running_jobs(pods)
         .iter()
-        .copied()
-        .filter_map(pod_filter::running_job)
-        .collect();
-    jobs.iter()
-        .map(|job| format!("Job {job} is still running"))
+        .map(|job| format!("{job} is still running"))
         .collect()
 }
 

@@ -19,7 +19,7 @@ use super::pod_filter::{
 };
 use super::progress::{DrainProgress, describe_blocking_budgets, describe_jobs, refuse_blocked};
 use super::surge::{SurgeStep, Surges};
-use super::{budget, placement, pod_filter};
+use super::{budget, jobs, placement, pod_filter};
 use crate::api_error::{describe_api_error, is_transient};
 use crate::pods::list_pods;
 
@@ -166,23 +166,22 @@ impl DrainSession {
         Ok(rejected)
     }
 
-    /// Returns the reasons why the evictions cannot start yet. If there are none, determines the
-    /// order of the evictions.
-    async fn prepare_evictions(&mut self, pods: &[&Pod]) -> Vec<String> {
+    /// Adds the reasons why the evictions cannot start yet to `progress`. If there are none, determines
+    /// the order of the evictions.
+    async fn prepare_evictions(&mut self, pods: &[&Pod], progress: &mut DrainProgress) {
         let jobs = describe_jobs(pods);
         if !jobs.is_empty() && Instant::now() < self.job_deadline {
-            return jobs;
+            progress.awaited = jobs;
+            progress.awaits_jobs = true;
+            return;
         }
 
         match self.eviction_order(pods).await {
-            Ok(order) => {
-                self.order = Some(order);
-                Vec::new()
-            }
-            Err(e) => vec![format!(
+            Ok(order) => self.order = Some(order),
+            Err(e) => progress.awaited.push(format!(
                 "the API is unavailable: {}",
                 describe_api_error(&e)
-            )],
+            )),
         }
     }
 
@@ -432,7 +431,7 @@ impl DrainSession {
         };
 
         if self.order.is_none() {
-            progress.awaited = self.prepare_evictions(&plan.evict).await;
+            self.prepare_evictions(&plan.evict, &mut progress).await;
             if !progress.awaited.is_empty() {
                 return Ok(progress);
             }
@@ -461,8 +460,8 @@ impl DrainSession {
                 EvictionResponse::Evicted => {
                     progress
                         .evicted_jobs
-                        .extend(pod_filter::running_job(pod).map(|job| {
-                            format!("evicted a pod of Job {job}, which did not finish in time")
+                        .extend(jobs::running_job(pod).map(|job| {
+                            format!("evicted a pod of {job}, which did not finish in time")
                         }));
                     self.evicted.insert(PodName::of_pod(pod));
                     self.refused.remove(&uid);

@@ -684,12 +684,14 @@ async fn waits_a_limited_time_for_a_job_and_reports_its_eviction() {
         kubelet(&api, 0, 1);
         pod(&api, "web-1", "Job");
         api.change(&path("web-1"), |p| {
+            p["spec"]["restartPolicy"] = json!("Never");
             p["status"]["containerStatuses"] = json!([{ "state": { "running": {} } }]);
         });
         let rules = DrainRules::default();
         let mut session = DrainSession::new(&api.client(), "h1", &rules);
 
-        assert!(!session.advance().await.unwrap().is_done());
+        let progress = session.advance().await.unwrap();
+        assert!(progress.awaits_jobs && !progress.is_done());
         assert!(is_running(&api, "web-1") && is_running(&api, "web-2"));
 
         if finishes {
@@ -708,13 +710,10 @@ async fn waits_a_limited_time_for_a_job_and_reports_its_eviction() {
 }
 
 #[test]
-fn the_wait_for_jobs_fits_the_timeout_and_does_not_restart() {
-    for (timeout, elapsed, expected) in [(1800, 0, 300), (60, 0, 30), (1800, 400, 0)] {
-        let [timeout, elapsed, expected] = [timeout, elapsed, expected].map(Duration::from_secs);
-        assert_eq!(
-            DrainRules::default().within(timeout, elapsed).job_timeout,
-            expected
-        );
+fn the_wait_for_jobs_fits_the_timeout() {
+    for (timeout, expected) in [(1800, 300), (60, 30)] {
+        let [timeout, expected] = [timeout, expected].map(Duration::from_secs);
+        assert_eq!(DrainRules::default().within(timeout).job_timeout, expected);
     }
 }
 

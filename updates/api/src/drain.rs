@@ -57,8 +57,8 @@ impl OtherMaintenance {
 pub struct DrainObservation {
     /// Time when the controller observed the pods on the node.
     pub at: Timestamp,
-    /// Last time at which a pod waited for a starting replacement, or was allowed to leave after the
-    /// move of a sibling. The timeout of the drain counts from this time.
+    /// Last time at which the drain waited for a Job or for a starting replacement, or let a pod leave
+    /// after the move of a sibling. The timeout of the drain counts from this time.
     pub progressed_at: Option<Timestamp>,
     pub blockers: Vec<PodBlocker>,
     /// Number of pods on the node that still have to be evicted or to terminate before the drain is

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 use kubernetes::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName, Relief};
 use system::Clock;
 use tokio::time::Instant;
 use updates_api::Arrival;
-use updates_api::api::{DrainMode, PeriodResult};
+use updates_api::api::{DrainMode, PeriodResult, Work};
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
-use updates_api::{DrainObservation, PodBlocker, WindowDuration, names};
+use updates_api::{DrainObservation, PodBlocker, names};
 
 use crate::compare::is_pod_ready;
 use crate::moves::{Arrivals, as_deployment, starting_deployments};
@@ -87,22 +88,13 @@ pub async fn session_rules(
     clock: &Clock,
 ) -> kube::Result<DrainRules> {
     let since = transaction.since.0;
-    let delay = spec
-        .drain
-        .drain_delay
-        .map_or(SignedDuration::ZERO, WindowDuration::get);
     let of_plan = transaction.plan.as_ref().and_then(|run| run.drain_seconds);
     let timeout = of_plan.map_or(spec.timeouts.drain.get(), |s| {
         SignedDuration::from_secs(s.into())
     });
-    let elapsed = clock
-        .now()
-        .duration_since(since)
-        .saturating_sub(delay)
-        .max(SignedDuration::ZERO);
 
-    let mut rules =
-        drain_rules(drain, clock).within(timeout.unsigned_abs(), elapsed.unsigned_abs());
+    let mut rules = drain_rules(drain, clock).within(timeout.unsigned_abs());
+    rules.job_timeout = job_timeout(transaction, timeout, clock.now());
     rules.started_at = Some(since);
     // A forced reboot would kill the pods that wait behind a blocked eviction.
     rules.only_movable = transaction.step.drain_mode() == Some(DrainMode::Movable);
@@ -117,7 +109,6 @@ pub async fn session_rules(
             || transaction.step.drain_mode() == Some(DrainMode::Rollback);
         rules.surge_timeout = may_surge.then_some(timeout / 4);
         rules.is_ordered = false;
-        rules.job_timeout = std::time::Duration::ZERO;
     }
 
     let params = ListParams::default().labels(CONTROLLER_SELECTOR);
@@ -141,6 +132,23 @@ pub async fn session_rules(
     Ok(rules)
 }
 
+/// Returns the time for which a drain still waits for Jobs. All drains of a transaction share one `timeout`. A
+/// failing node waits for no Job.
+fn job_timeout(
+    transaction: &UpdateTransaction,
+    timeout: SignedDuration,
+    now: Timestamp,
+) -> std::time::Duration {
+    let is_automatic_rollback = transaction.work == Work::Rollback && transaction.request.is_none();
+    if is_urgent(transaction) || transaction.failure.is_some() || is_automatic_rollback {
+        return std::time::Duration::ZERO;
+    }
+
+    let since = transaction.awaited_jobs_at.as_ref().map_or(now, |at| at.0);
+    let left = timeout.saturating_sub(now.duration_since(since));
+    left.max(SignedDuration::ZERO).unsigned_abs()
+}
+
 /// A drain that also waits for the recovery from earlier drains and for moving siblings, unless
 /// `disableEviction` is set.
 pub struct NodeDrain {
@@ -156,6 +164,8 @@ pub struct NodeDrain {
     arrivals: Arrivals,
     /// The last time at which a pod waited for a starting replacement.
     surged_at: Option<Timestamp>,
+    /// The first and the last time at which the drain waited for a Job.
+    awaited_jobs: Option<(Timestamp, Timestamp)>,
     /// The time, the argument `have_left` and the result of the last call to [`Self::arrivals`].
     known_arrivals: Option<(Instant, bool, Vec<Arrival>)>,
 }
@@ -174,6 +184,7 @@ impl NodeDrain {
             is_only_movable: rules.only_movable,
             arrivals: Arrivals::default(),
             surged_at: None,
+            awaited_jobs: None,
         }
     }
 
@@ -243,6 +254,16 @@ impl NodeDrain {
             .max()
             .copied()
             .max(self.surged_at)
+            .max(self.awaited_jobs.map(|(_, last)| last))
+    }
+
+    /// Returns `transaction` with the facts of this drain that must outlast the controller.
+    pub fn record(&self, transaction: &UpdateTransaction) -> UpdateTransaction {
+        let mut after = transaction.clone();
+        if let Some((first, _)) = self.awaited_jobs {
+            after.awaited_jobs_at.get_or_insert(Time(first));
+        }
+        after
     }
 
     /// Evicts the pods that can be evicted now, and returns the remaining work.
@@ -250,6 +271,19 @@ impl NodeDrain {
     /// # Errors
     /// Fails as [`DrainSession::advance`] does.
     pub async fn advance(
+        &mut self,
+        check: RecoveryCheck<'_>,
+        earlier: &EarlierDrains<'_>,
+    ) -> system::Result<DrainProgress> {
+        let progress = self.evict(check, earlier).await?;
+        if progress.awaits_jobs {
+            let first = self.awaited_jobs.map_or(check.now, |(first, _)| first);
+            self.awaited_jobs = Some((first, check.now));
+        }
+        Ok(progress)
+    }
+
+    async fn evict(
         &mut self,
         check: RecoveryCheck<'_>,
         earlier: &EarlierDrains<'_>,
@@ -591,6 +625,24 @@ mod tests {
         assert!(needed().await.is_empty());
         put("replacement", "h1", "True");
         assert_eq!(needed().await, ["replacement"]);
+    }
+
+    #[test]
+    fn the_drains_of_a_working_node_share_one_wait_for_jobs() {
+        let (start, timeout) = (Timestamp::UNIX_EPOCH, SignedDuration::from_mins(30));
+        for (mut fields, minutes) in [
+            (json!({ "mode": "Movable" }), 30),
+            (json!({ "awaitedJobsAt": start }), 20),
+            (json!({ "mode": "Isolation" }), 0),
+            (json!({ "work": "Rollback" }), 0),
+        ] {
+            let base = json!({ "id": "0123456789abcdef", "reboot": "never", "startedAt": start, "since": start, "phase": "Draining" });
+            kubernetes_fake_api::apply_merge_patch(&mut fields, &base);
+            let transaction = serde_json::from_value(fields).unwrap();
+
+            let left = job_timeout(&transaction, timeout, start + SignedDuration::from_mins(10));
+            assert_eq!(left.as_secs(), minutes * 60);
+        }
     }
 
     #[test]

@@ -122,7 +122,12 @@ fn run_pass<'a, T>(
         .zip(names())
         .filter(|(at, _)| queue.awaiting_drain.contains(at));
     let awaiting_drain = awaiting_drain.map(|(_, name)| name).collect();
+    let job_checks = (names().zip(goals.iter().zip(&queue.steps)))
+        .filter(|(_, (goal, next))| start::gates::jobs::depends_on_jobs(goal, next))
+        .map(|(name, _)| name)
+        .collect();
     let plan = UpdatePlan {
+        job_checks,
         outages: ctx.outages.describe(),
         is_calm: report::is_calm(&ctx, &queue.steps),
         nodes: names().zip(queue.steps).collect(),

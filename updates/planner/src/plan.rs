@@ -34,6 +34,9 @@ pub struct UpdatePlan<'a> {
     /// Nodes that get the `PreferNoSchedule` taint. These are the nodes in `awaiting_drain`, unless pods must
     /// move to a specific node, or away from a version that harms them.
     pub avoided: BTreeSet<&'a str>,
+    /// Nodes whose running Jobs the controller must list. Each of them either waits for Jobs, or has the action
+    /// `Start`, which the controller replaces with `spec.jobWait` if a Job is running.
+    pub job_checks: BTreeSet<&'a str>,
     /// Next step of each watch that has something to do, by node name.
     pub watches: BTreeMap<&'a str, WatchStep>,
 }

@@ -45,6 +45,7 @@ pub use manager::{
     SuspensionSettings, UpdateManager, UpdateManagerSpec, UpdateManagerStatus,
 };
 pub use node_update::etcd::{EtcdMember, EtcdReport};
+pub use node_update::job_wait::JobWait;
 pub use node_update::{
     DrainBlocker, K3sRequest, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus,
     PlanBackoff, StoredSnapshots,

@@ -2,6 +2,7 @@
 //! communicate.
 
 pub(super) mod etcd;
+pub(super) mod job_wait;
 
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use self::etcd::EtcdReport;
+use self::job_wait::JobWait;
 use super::download::{DownloadProgress, DownloadRequest};
 use super::fix::{FixLookup, FixRequest};
 use super::listing::UpdateListing;
@@ -110,6 +112,10 @@ pub struct NodeUpdateSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "DrainBlocker")]
     pub drain_blocker: Option<DrainBlocker>,
+    /// Jobs for which the next update waits. Unset while an update is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "JobWait")]
+    pub job_wait: Option<Box<JobWait>>,
     /// Backoffs for upgrade Plans that failed on the node. These backoffs do not delay other
     /// updates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -184,6 +190,7 @@ impl NodeUpdateSpec {
             finished_at: None,
             retry: None,
             drain_blocker: None,
+            job_wait: None,
             plan_backoffs: Vec::new(),
             disrupted: Disrupted::default(),
         }
@@ -209,6 +216,7 @@ impl NodeUpdateSpec {
             (Some(t), Some(period)) if t.is_broken() => Some(period.since.clone()),
             _ => None,
         };
+        self.job_wait = None;
         self.transaction = transaction;
     }
 

@@ -373,6 +373,7 @@ pub struct PhaseTimeouts {
     /// again to the `Downloading` phase. Defaults to `1h`.
     pub download: WindowDuration,
     /// Timeout for draining the node, excluding `drain.drainDelay` and `drain.rebootDelay`.
+    /// Before its first eviction, a drain also waits this long for running Jobs.
     /// Defaults to `30m`.
     pub drain: WindowDuration,
     /// Timeout for moving a VIP that smartup manages to another server. The same timeout applies again to the

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::ResourceExt as _;
+use kubernetes::RESTARTING_OWNERS;
 use updates_api::api::WorkloadName;
 
 use super::snapshot::{NodeState, Placement, PodState, Stability};
@@ -27,12 +28,6 @@ const MAX_NAME_BYTES: usize = 253;
 /// Time that the kubelet needs to publish the result of a probe, in seconds.
 const STATUS_DELAY_SECONDS: i32 = 2;
 const SHARE_MANAGER: &str = "ShareManager.longhorn.io";
-/// The owners whose pods are meant to keep running, although they have `restartPolicy: Never`.
-const RESTARTING_OWNERS: [&str; 3] = [
-    "VirtualMachineInstance.kubevirt.io",
-    "InstanceManager.longhorn.io",
-    SHARE_MANAGER,
-];
 
 /// Returns the state of a node. `csi` is `None` if the node has no `CSINode`.
 pub fn node_state(node: &Node, csi: Option<&CSINode>) -> NodeState {
@@ -122,9 +117,7 @@ pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
         }
     };
 
-    let policy = pod.spec.as_ref()?.restart_policy.as_deref();
-    let keeps_running = policy.is_none_or(|policy| policy == "Always")
-        || RESTARTING_OWNERS.contains(&kind.as_str());
+    let keeps_running = pod.spec.is_some() && !kubernetes::runs_to_completion(pod);
     if !keeps_running || kind.len().max(name.len()) > MAX_NAME_BYTES {
         return None;
     }

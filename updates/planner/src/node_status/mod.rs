@@ -148,6 +148,7 @@ pub fn desired_specs<'a>(
                 retry,
                 plan_backoffs,
                 drain_blocker: before.and_then(|b| b.drain_blocker.clone()),
+                job_wait: before.and_then(|b| b.job_wait.clone()),
                 disrupted: before.map_or_default(|b| b.disrupted.clone()),
             },
         ))

@@ -237,6 +237,7 @@ impl TransactionBuilder<'_> {
             waiting_for: None,
             overwritten_metadata: Vec::new(),
             remaining_pods: None,
+            awaited_jobs_at: None,
             moves: None,
             failure: None,
         }

@@ -5,6 +5,7 @@ mod disruption;
 mod downloads;
 mod etcd_members;
 mod health_gate;
+mod jobs;
 mod left_to_others;
 mod outages;
 mod pauses;

@@ -180,6 +180,10 @@ pub struct UpdateTransaction {
     /// complete drain, and unset before a drain has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_pods: Option<Vec<String>>,
+    /// Time at which a drain of this update first waited for a running Job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub awaited_jobs_at: Option<Time>,
     /// Pods that the `Recovering` phase is moving. Unset until the pods are chosen, and empty afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves: Option<Vec<super::PodMove>>,

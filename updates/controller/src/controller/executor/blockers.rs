@@ -2,6 +2,8 @@
 //!
 //! An obstacle never prevents an attempt, because only a drain shows whether a tool reacts to the cordon.
 
+pub(super) mod jobs;
+
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};

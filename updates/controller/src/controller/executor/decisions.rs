@@ -1,6 +1,6 @@
 //! The planner's decisions for all nodes, with the taints and conditions that follow from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -27,6 +27,8 @@ pub(in crate::controller) struct NodeDecisions {
     /// The notices about k3s releases and the end of support. The reconcile pass adds the notices.
     pub(in crate::controller) notices: Vec<updates_api::Notice>,
     pub(super) is_calm: bool,
+    /// The nodes whose start or whose wait depends on their running Jobs.
+    pub(super) job_checks: BTreeSet<String>,
     pub(super) unlock: Vec<u32>,
     pub(super) watches: BTreeMap<String, WatchStep>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
@@ -54,6 +56,7 @@ impl NodeDecisions {
             is_calm,
             awaiting_drain,
             avoided,
+            job_checks,
             watches,
         } = decision;
         updates_planner::track_exposures(&mut rollout_statuses, input, now);
@@ -86,6 +89,7 @@ impl NodeDecisions {
             webhook,
             outages,
             notices: Vec::new(),
+            job_checks: job_checks.into_iter().map(str::to_owned).collect(),
             is_calm,
             watches: watches
                 .into_iter()

@@ -48,6 +48,7 @@ use self::transition::{NodeTransition, TransitionResult};
 use super::maintenance_conditions::write_conditions;
 use super::observed::ObservedCluster;
 
+pub(super) use self::blockers::jobs::JobChecks;
 pub(super) use self::decisions::NodeDecisions;
 pub(super) use self::etcd::etcd_state;
 pub(super) use self::events::{UpdateEvent, suspect_found, versions_banned};
@@ -86,6 +87,7 @@ pub(super) struct Executor {
     restored_at: Instant,
     pub(super) recoveries: Recoveries,
     pub(super) blockers: blockers::BlockerChecks,
+    pub(super) jobs: JobChecks,
     pub(super) notifier: Notifier,
 }
 
@@ -195,6 +197,7 @@ impl Executor {
             restored_at: Instant::now(),
             recoveries: Recoveries::default(),
             blockers: blockers::BlockerChecks::default(),
+            jobs: JobChecks::default(),
             notifier: Notifier::new(clients.request_client.clone(), sender),
         }
     }
@@ -432,6 +435,21 @@ impl Executor {
         }
     }
 
+    /// Finds out whether the Jobs for which `nodes` wait have ended.
+    pub(super) async fn check_jobs(
+        &self,
+        cluster: &ObservedCluster,
+        nodes: Vec<&str>,
+        executed: &mut ExecutionResult,
+    ) {
+        let checks = nodes
+            .into_iter()
+            .map(|node| blockers::jobs::follow(&self.clients, cluster, node));
+        for result in futures::future::join_all(checks).await {
+            executed.keep_failure(result);
+        }
+    }
+
     /// Acquires the required update slots in ascending order, provided that no slot has changed
     /// since the planner's decision. The order ensures that two controllers conflict on the first
     /// slot. Returns the nodes that acquired a slot.
@@ -460,6 +478,14 @@ impl Executor {
         }
 
         for (slot, name) in required.iter().take(MAX_STARTS_PER_PASS) {
+            // The next pass gives the slot of a node with a running Job to another node.
+            if decided.job_checks.contains(*name) {
+                let may_start = Box::pin(blockers::jobs::may_start(&self.clients, cluster, name));
+                if executed.keep_failure(may_start.await) != Some(true) {
+                    break;
+                }
+            }
+
             if executed.keep_failure(api_writes::take_slot(client, slot, now).await)
                 != Some(WriteResult::Written)
             {

@@ -1,3 +1,5 @@
+mod jobs;
+
 use std::cell::Cell;
 
 use jiff::SignedDuration;
@@ -127,6 +129,7 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
         .collect();
     NodeDecisions {
         is_calm: false,
+        job_checks: BTreeSet::new(),
         watches: BTreeMap::new(),
         assessments: BTreeMap::new(),
         webhook: WebhookStatus::default(),

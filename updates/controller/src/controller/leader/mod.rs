@@ -28,7 +28,7 @@ use self::stored_format::{CrdCheck, Migration};
 use self::unreadable::Unreadable;
 use super::alert_silences::SilenceKeeper;
 use super::channel_watch::ChannelWatch;
-use super::executor::{Executor, Recoveries};
+use super::executor::{Executor, JobChecks, Recoveries};
 use super::k3s_rollout::{KnownChannels, RolloutPlan, plan_rollout};
 use super::metrics::ControllerMetrics;
 use super::notices::cluster_notices;
@@ -383,7 +383,13 @@ impl LeadingController {
                 status_delay: is_throttled.then_some(delay),
             };
             let pace = Pace::after_pass(nodes, &pass);
-            let pause = Recoveries::max_pause(&cluster).map_or(pace.pause, |p| p.min(pace.pause));
+            let pause = [
+                Recoveries::max_pause(&cluster),
+                JobChecks::max_pause(&decided),
+            ]
+            .into_iter()
+            .flatten()
+            .fold(pace.pause, Ord::min);
             Pace { pause, ..pace }
         };
 
@@ -392,11 +398,13 @@ impl LeadingController {
 
         let recovering = executor.recoveries.take_due(&cluster, now);
         let draining = executor.blockers.take_due(&cluster, &decided, now);
+        let with_jobs = executor.jobs.take_due(&decided, now);
         let rebooting = executor::ready_rebooting_nodes(&cluster);
         if plan.is_empty()
             && decided.is_idle()
             && recovering.is_empty()
             && draining.is_empty()
+            && with_jobs.is_empty()
             && rebooting.is_empty()
         {
             return Ok(pace(false));
@@ -411,6 +419,9 @@ impl LeadingController {
             .await;
         executor
             .check_blockers(&cluster, draining, &mut executed)
+            .await;
+        executor
+            .check_jobs(&cluster, with_jobs, &mut executed)
             .await;
 
         let written = self

@@ -17,6 +17,7 @@
 
 mod attempts;
 mod cluster;
+pub(crate) mod jobs;
 mod node;
 mod pause;
 mod schedule;
@@ -42,7 +43,7 @@ enum Nodes {
 type Gate = (fn(&Goal<'_>) -> Option<Wait>, Nodes, Holds);
 
 /// Each comment has the cause, the end of the wait, and the time at which a person is called.
-const GATES: [Gate; 23] = [
+const GATES: [Gate; 24] = [
     // The cluster or the node is suspended, or a setting is invalid. Until the end of the suspension, if it
     // has one. Otherwise calls: at once for a due security fix or an invalid setting, and five weeks after any
     // other update has appeared.
@@ -116,6 +117,9 @@ const GATES: [Gate; 23] = [
     (schedule::own_watch, Nodes::Idle, Start),
     // `healthChecks.settleTime` has not passed since the last update of any node. Until that time.
     (schedule::settle_time, Nodes::Idle, Start),
+    // A Job that was running when the node's turn came has not ended. Until the last hour of the window, or for
+    // three hours without windows. A request, a rollback and a failing node pass.
+    (jobs::running_jobs, Nodes::Idle, Start),
     // The node has passed all gates above, but the scheduler has not started it:
     // - The node downloads its updates. Until `timeouts.download`.
     // - An earlier stage, the canary or another server goes first, or enough nodes update. After that node.

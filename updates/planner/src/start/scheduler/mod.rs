@@ -220,7 +220,13 @@ fn order_candidates<'c>(
         let missed_window =
             candidate.refusal.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
         let has_had_its_turn = gates::earlier_reboot(candidate.goal).is_some();
-        if !is_blocked && !missed_window && !has_had_its_turn && !candidate.comes_last() {
+        let awaits_jobs = gates::jobs::running_jobs(candidate.goal).is_some();
+        if !is_blocked
+            && !awaits_jobs
+            && !missed_window
+            && !has_had_its_turn
+            && !candidate.comes_last()
+        {
             able.insert(candidate.at);
             let is_closed = candidate.awaits_window();
             let due = candidate.versions();

@@ -239,14 +239,18 @@ impl NodeTransition<'_> {
         Ok(disrupted)
     }
 
-    /// Stores `disrupted`. Returns false if the `NodeUpdate` has changed since the planner's decision.
     async fn store_disrupted(&self, client: &kube::Client, disrupted: Disrupted) -> Result<bool> {
         let after = NodeUpdateSpec {
             disrupted,
             ..self.node.spec.clone()
         };
-        Ok(after == *self.node.spec
-            || api_writes::write_spec(client, self.node, &after).await? == WriteResult::Written)
+        self.store(client, &after).await
+    }
+
+    /// Returns false if the `NodeUpdate` has changed since the planner's decision.
+    async fn store(&self, client: &kube::Client, after: &NodeUpdateSpec) -> Result<bool> {
+        Ok(after == self.node.spec
+            || api_writes::write_spec(client, self.node, after).await? == WriteResult::Written)
     }
 
     /// The UID keeps a recreated node with the same name from being changed.
@@ -444,6 +448,30 @@ impl NodeTransition<'_> {
                 observation.left += 1;
             }
         }
+
+        // The drain must not end before its record is stored.
+        match Box::pin(self.store_record(client, session.record(transaction))).await {
+            Ok(true) => {}
+            Ok(false) => observation.left += 1,
+            Err(error) => {
+                observation
+                    .blockers
+                    .push(PodBlocker::Transient(error.chain()));
+                observation.left += 1;
+            }
+        }
         Ok(Some((observation, session, event)))
+    }
+
+    async fn store_record(
+        &self,
+        client: &kube::Client,
+        transaction: UpdateTransaction,
+    ) -> Result<bool> {
+        let after = NodeUpdateSpec {
+            transaction: Some(transaction),
+            ..self.node.spec.clone()
+        };
+        self.store(client, &after).await
     }
 }
