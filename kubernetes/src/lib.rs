@@ -34,7 +34,10 @@ pub use drain::{
     pod_ready_condition, pod_reports_ready, preview_drain, request_eviction,
     restore_abandoned_pods, restore_pods, uncordon_during_surge, uncordon_for,
 };
-pub use drain::{RESTARTING_OWNERS, find_running_jobs, runs_to_completion};
+pub use drain::{
+    Interrupted, Loss, LossCause, RESTARTING_OWNERS, find_interruptions, find_running_jobs,
+    forecast_losses, keeps_state_in_empty_dir, runs_to_completion,
+};
 pub use etcd::client::{
     CLIENT_PORT as ETCD_CLIENT_PORT, EtcdClient, HEALTH_TIMEOUT as ETCD_HEALTH_TIMEOUT,
     MemberRemoval,

@@ -11,11 +11,10 @@ use kube::{Client, ResourceExt as _};
 use serde::Serialize;
 
 use super::budget::{Relief, list_budgets};
+use super::interruptions::{empty_dir_owners, serving_workload};
+use super::jobs::running_jobs;
 use super::placement::{exclusive_claim, pinned_pods};
-use super::pod_filter::{
-    DrainPlan, DrainRules, PodName, SkipReason, controller_of, is_operator_pod, pod_reports_ready,
-    termination_reason,
-};
+use super::pod_filter::{DrainPlan, DrainRules, PodName, SkipReason, termination_reason};
 use super::session::{DrainSession, PodSource};
 use super::surge::{PodOwner, Surge};
 use crate::pods::list_pods;
@@ -32,6 +31,8 @@ pub struct DrainForecast {
     /// One message for each obstacle that may go away by itself.
     pub temporary_blockers: Vec<String>,
     pub outages: Vec<Outage>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<Loss>,
     /// True if the client may not check whether the API would admit the replacements.
     pub admission_unchecked: bool,
 }
@@ -67,6 +68,59 @@ impl fmt::Display for Outage {
         } = self;
         write!(f, "down until {until}: {workload} ({cause})")
     }
+}
+
+/// Work or data that the drain of a node destroys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Display)]
+#[display("{cause}: {workload}")]
+pub struct Loss {
+    pub node: String,
+    /// The controller of the pod as `KIND NAMESPACE/NAME`.
+    pub workload: String,
+    pub cause: LossCause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Display)]
+#[serde(rename_all = "camelCase")]
+pub enum LossCause {
+    #[display("evicted unless it ends in time")]
+    RunningJob,
+    #[display("loses its emptyDir data")]
+    EmptyDir,
+}
+
+/// Predicts the losses that the drains of `nodes` cause.
+///
+/// # Errors
+/// Fails if the pods cannot be read.
+pub async fn forecast_losses(
+    client: &Client,
+    rules: &DrainRules,
+    nodes: &[&str],
+) -> kube::Result<Vec<Loss>> {
+    let mut losses = Vec::new();
+    for node in nodes {
+        let session = DrainSession::new(client, node, rules);
+        let pods = session.list_pods(PodSource::Cached).await?;
+        let plan = DrainPlan::decide(&pods, None, rules, rules.clock.now());
+        losses.extend(find_losses(node, &plan));
+    }
+    Ok(losses)
+}
+
+fn find_losses(node: &str, plan: &DrainPlan<'_>) -> Vec<Loss> {
+    let mut losses = Vec::new();
+    for (cause, workloads) in [
+        (LossCause::RunningJob, running_jobs(&plan.evict)),
+        (LossCause::EmptyDir, empty_dir_owners(&plan.evict)),
+    ] {
+        losses.extend(workloads.into_iter().map(|workload| Loss {
+            node: node.to_owned(),
+            workload,
+            cause,
+        }));
+    }
+    losses
 }
 
 /// Predicts the outages that the drains of `nodes` cause.
@@ -119,20 +173,9 @@ pub async fn forecast_drains(
 fn serving_pods(pods: &[Pod]) -> BTreeMap<String, Vec<&Pod>> {
     let mut workloads: BTreeMap<String, Vec<&Pod>> = BTreeMap::new();
     for pod in pods {
-        if !pod_reports_ready(pod)
-            || pod.metadata.deletion_timestamp.is_some()
-            || is_operator_pod(pod)
-        {
-            continue;
+        if let Some(workload) = serving_workload(pod) {
+            workloads.entry(workload).or_default().push(pod);
         }
-
-        let (kind, name) = match (PodOwner::of(pod), controller_of(pod)) {
-            (Some(owner), _) => ("Deployment", owner.deployment.name),
-            (None, Some(owner)) if owner.kind != "Job" => (owner.kind.as_str(), owner.name.clone()),
-            (None, _) => continue,
-        };
-        let workload = format!("{kind} {}/{name}", PodName::of_pod(pod).namespace);
-        workloads.entry(workload).or_default().push(pod);
     }
     workloads
 }
@@ -162,6 +205,7 @@ async fn forecast_node(
         lasting_blockers: lasting,
         temporary_blockers: temporary,
         outages: find_outages(&session, &plan, workloads).await?,
+        losses: find_losses(&session.node, &plan),
         admission_unchecked: obstacles.is_admission_unchecked,
     })
 }
@@ -292,6 +336,9 @@ mod tests {
         api.change(&path("db-1"), |p| {
             p["spec"]["nodeSelector"] = json!({ "disk": "ssd" });
         });
+        api.change(&path("web-1"), |p| {
+            p["spec"]["volumes"] = json!([{ "name": "data", "emptyDir": {} }]);
+        });
         api.change(&path("web-2"), |p| p["spec"]["nodeName"] = json!("h2"));
 
         let found = first_node(&api).await.unwrap();
@@ -303,9 +350,17 @@ mod tests {
                 { "node": "h1", "workload": "StatefulSet default/db", "until": "nodeReturns", "cause": "no other node can run its pods" },
                 { "node": "h1", "workload": "StatefulSet default/dns", "until": "rescheduled", "cause": "only a Deployment can run an extra pod" },
             ],
+            "losses": [
+                { "node": "h1", "workload": "Job default/backup", "cause": "runningJob" },
+                { "node": "h1", "workload": "StatefulSet default/web", "cause": "emptyDir" },
+            ],
             "admissionUnchecked": true,
         });
         assert_eq!(json!(found), expected);
+
+        let (client, rules) = (api.client(), DrainRules::default());
+        let losses = forecast_losses(&client, &rules, &["h1"]).await;
+        assert_eq!(losses.unwrap(), found.losses);
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ mod cordon;
 mod eviction;
 mod forecast;
 mod gate;
+mod interruptions;
 mod jobs;
 mod obstacles;
 mod order;
@@ -40,8 +41,12 @@ pub use cordon::{
     uncordon_during_surge, uncordon_for,
 };
 pub use eviction::request_eviction;
-pub use forecast::{DrainForecast, Outage, OutageEnd, forecast_drains, forecast_outages};
+pub use forecast::{
+    DrainForecast, Loss, LossCause, Outage, OutageEnd, forecast_drains, forecast_losses,
+    forecast_outages,
+};
 pub use gate::EvictionGate;
+pub use interruptions::{Interrupted, find_interruptions, keeps_state_in_empty_dir};
 pub use jobs::{RESTARTING_OWNERS, runs_to_completion};
 pub use obstacles::{DrainObstacles, Rejection, find_obstacles};
 pub use placement::{exclusive_claim, fits_node, may_move_to, may_run_on};

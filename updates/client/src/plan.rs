@@ -58,6 +58,9 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
         shown.outages = Box::pin(kubernetes::forecast_outages(&client, &rules, &drained))
             .await
             .map_err(|e| api_error("cannot check which applications would be down", e))?;
+        shown.losses = Box::pin(kubernetes::forecast_losses(&client, &rules, &drained))
+            .await
+            .map_err(|e| api_error("cannot check which Jobs and data would be lost", e))?;
     }
 
     if !shown.updates.is_empty() {
@@ -238,6 +241,9 @@ pub struct ShownPlan {
     /// The applications that are down if their node is drained, according to the current place of their pods.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     outages: Vec<kubernetes::Outage>,
+    /// The running Jobs and the emptyDir data that a drain can destroy, according to the current pods.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    losses: Vec<kubernetes::Loss>,
     /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them, the causes
     /// that pause drains and reboots, and the API servers that the operator cannot patch.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -336,6 +342,7 @@ impl ShownPlan {
             waiting: waiting.collect(),
             blockers: Vec::new(),
             outages: Vec::new(),
+            losses: Vec::new(),
             warnings: Vec::new(),
             truncated: more,
         };
@@ -484,6 +491,11 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
         text.extend(lines);
     }
 
+    if !shown.losses.is_empty() {
+        text.push("\nWork and data that a drain can destroy:".into());
+        text.extend(shown.losses.iter().map(|l| format!("  {}: {l}", l.node)));
+    }
+
     text.extend(shown.warnings.iter().map(|w| format!("\nWarning: {w}.")));
     text.extend(format_recovery(&shown.recovery));
     if !shown.takeovers.is_empty() {
@@ -594,6 +606,7 @@ mod tests {
             waiting,
             blockers: Vec::new(),
             outages: Vec::new(),
+            losses: Vec::new(),
             warnings: Vec::new(),
             truncated: false,
         };

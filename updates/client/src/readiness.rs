@@ -78,6 +78,7 @@ fn format_node(drain: &DrainForecast) -> String {
         lines.extend(items.iter().map(|item| format!("  {label}: {item}")));
     }
     lines.extend(drain.outages.iter().map(|outage| format!("  {outage}")));
+    lines.extend(drain.losses.iter().map(|loss| format!("  {loss}")));
 
     if lines.is_empty() {
         return format!("{}: no blocker or outage found", drain.node);
@@ -87,7 +88,7 @@ fn format_node(drain: &DrainForecast) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kubernetes::{Outage, OutageEnd};
+    use kubernetes::{Loss, LossCause, Outage, OutageEnd};
 
     use super::*;
 
@@ -116,6 +117,11 @@ mod tests {
                         "no Service selects the pod",
                     ),
                 ],
+                losses: vec![Loss {
+                    node: "h1".into(),
+                    workload: "StatefulSet n/db".into(),
+                    cause: LossCause::EmptyDir,
+                }],
                 admission_unchecked: true,
             },
             DrainForecast {
@@ -133,6 +139,7 @@ mod tests {
           may resolve by itself: Job n/backup is still running
           down until the node returns: StatefulSet n/db (no other node can run its pods)
           down until rescheduled: Deployment n/web (no Service selects the pod)
+          loses its emptyDir data: StatefulSet n/db
 
         h2: no blocker or outage found
 
