@@ -91,7 +91,8 @@ pub struct DrainRules {
     /// If true (the default), the pods whose eviction is blocked at the start of the drain leave
     /// first, and the pods that no other node can run leave last. If false, all pods leave at once.
     pub is_ordered: bool,
-    /// If true, an ordered drain ends before the pods that leave last. Defaults to false.
+    /// If true, an ordered drain ends before the pods that leave last, and keeps the running Jobs and the
+    /// pods with state in an emptyDir volume. Defaults to false.
     pub only_movable: bool,
     /// If true, the only node of a cluster keeps the pods whose `PodDisruptionBudget` would block
     /// the drain, because no replacement can start. Defaults to false.

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use super::budget::DisruptionBudget;
 use super::eviction::{EvictionMode, EvictionResponse, evict_pods, retry_delay};
 use super::gate::{EvictionGate, OpenGate};
+use super::interruptions::keeps_state_in_empty_dir;
 use super::order::EvictionOrder;
 use super::pod_filter::{
     DrainFailure, DrainPlan, DrainRules, PodName, SkipReason, pod_reports_ready, workload_uid,
@@ -440,7 +441,12 @@ impl DrainSession {
         if self.rules.only_movable
             && let Some(order) = &self.order
         {
-            plan.evict.retain(|pod| order.leaves_early(pod));
+            // The update may turn out to need no complete drain, so this drain destroys nothing.
+            plan.evict.retain(|pod| {
+                order.leaves_early(pod)
+                    && !keeps_state_in_empty_dir(pod)
+                    && jobs::running_job(pod).is_none()
+            });
             plan.terminating.retain(|pod| order.leaves_early(pod));
             progress.ready = Some(plan.ready_pods());
         }

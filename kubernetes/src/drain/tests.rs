@@ -709,6 +709,31 @@ async fn waits_a_limited_time_for_a_job_and_reports_its_eviction() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_drain_of_the_movable_pods_keeps_the_state_in_an_empty_dir() {
+    let api = api();
+    kubelet(&api, 0, 1);
+    for node in [NODE, "/api/v1/nodes/h2"] {
+        let conditions = json!([{ "type": "Ready", "status": "True" }]);
+        api.put(
+            node,
+            json!({ "spec": {}, "status": { "conditions": conditions } }),
+        );
+    }
+    pod(&api, "web-1", "StatefulSet");
+    api.change(&path("web-1"), |p| {
+        p["spec"]["volumes"] = json!([{ "name": "data", "emptyDir": {} }]);
+    });
+    let rules = DrainRules {
+        only_movable: true,
+        ..DrainRules::default()
+    };
+
+    let mut session = DrainSession::new(&api.client(), "h1", &rules);
+    session.advance().await.unwrap();
+    assert!(is_running(&api, "web-1") && !is_running(&api, "web-2"));
+}
+
 #[test]
 fn the_wait_for_jobs_fits_the_timeout() {
     for (timeout, expected) in [(1800, 300), (60, 30)] {

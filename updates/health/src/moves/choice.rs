@@ -75,6 +75,7 @@ async fn spare_replicas(check: RecoveryCheck<'_>, from: &str) -> kube::Result<Ve
             && let Some(pod) = spare.first()
             && let Some((pod_move, object)) = prepare(check, &workload, pod).await?
             && !pod_move.has_exclusive_volume
+            && !kubernetes::keeps_state_in_empty_dir(&object)
             && has_room(&node, &pods, &object)
         {
             moves.push(pod_move);
@@ -146,7 +147,9 @@ async fn one_pod(
         {
             continue;
         }
-        if let Some((pod_move, _)) = prepare(check, workload, pod).await? {
+        if let Some((pod_move, object)) = prepare(check, workload, pod).await?
+            && !kubernetes::keeps_state_in_empty_dir(&object)
+        {
             return Ok(MoveObservation::Chosen(vec![pod_move]));
         }
     }

@@ -27,7 +27,8 @@ impl TestedWorkload {
             match workload.owner.kind.as_str() {
                 _ if workload.owner.namespace == "kube-system" => false,
                 "Deployment" => has_spare_pod || !workload.has_volume,
-                "StatefulSet" => has_spare_pod,
+                // Without a volume, the state can be in an emptyDir.
+                "StatefulSet" => has_spare_pod && workload.has_volume,
                 _ => false,
             }
         };
@@ -100,5 +101,12 @@ mod tests {
         let others = [workload("store", 3, true), workload("web", 1, false)];
         let best = TestedWorkload::best_load(&others).unwrap();
         assert_eq!(best.owner.name, "web");
+    }
+
+    #[test]
+    fn a_stateful_set_without_a_volume_is_no_load() {
+        let mut metrics = workload("metrics", 3, false);
+        metrics.owner.kind = "StatefulSet".into();
+        assert_eq!(TestedWorkload::best_load(&[metrics]), None);
     }
 }
