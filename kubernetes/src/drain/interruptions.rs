@@ -89,8 +89,12 @@ pub async fn find_interruptions(client: &Client, pods: &[Pod]) -> kube::Result<I
         }
     }
 
-    let still_serving =
-        |pod: &Pod| serving_workload(pod).filter(|_| !names.contains(&PodName::of_pod(pod)));
+    let still_serving = |pod: &Pod| {
+        if names.contains(&PodName::of_pod(pod)) {
+            return None;
+        }
+        serving_workload(pod)
+    };
     for namespace in namespaces {
         let api = Api::namespaced(client.clone(), &namespace);
         for workload in summarize_pods(api, ListParams::default(), still_serving).await? {

@@ -39,6 +39,8 @@ pub struct DrainSession {
     /// The retry state of each rejected eviction, by pod UID.
     refused: BTreeMap<String, EvictionRefusal>,
     pub(super) evicted: BTreeSet<PodName>,
+    /// The pods that were evicted since the last call to [`Self::take_evicted`], as they were before.
+    newly_evicted: Vec<Pod>,
     budgets: Vec<DisruptionBudget>,
     /// The end of the wait for running Jobs.
     job_deadline: Instant,
@@ -84,6 +86,7 @@ impl DrainSession {
             initial_uids: None,
             refused: BTreeMap::new(),
             evicted: BTreeSet::new(),
+            newly_evicted: Vec::new(),
             budgets: Vec::new(),
             job_deadline: Instant::now() + rules.job_timeout,
             order: None,
@@ -109,6 +112,11 @@ impl DrainSession {
     /// only this node can run.
     pub fn outage_cause(&self) -> Option<&DrainFailure> {
         self.outage.as_ref()
+    }
+
+    /// Returns the pods that were evicted since the last call, in their state before the eviction.
+    pub fn take_evicted(&mut self) -> Vec<Pod> {
+        std::mem::take(&mut self.newly_evicted)
     }
 
     /// Returns the surges of the drain, for a caller that follows the replacements.
@@ -470,6 +478,7 @@ impl DrainSession {
                             format!("evicted a pod of {job}, which did not finish in time")
                         }));
                     self.evicted.insert(PodName::of_pod(pod));
+                    self.newly_evicted.push(pod.clone());
                     self.refused.remove(&uid);
                     if self.order.iter().any(|order| order.starts_outage(pod)) {
                         self.outage.get_or_insert_default();

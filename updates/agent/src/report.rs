@@ -322,6 +322,8 @@ fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, no
     let mut run = UpdateRun::of_transaction(transaction, now);
     run.set_package_names(transaction.packages.iter().filter(|p| !skipped.contains(p)));
     run.without_rollback = without_rollback(transaction, skipped, &status.rollbacks);
+    run.activated =
+        status.reboot.needed == Tristate::No && status.reboot.outdated_services.is_empty();
     if run.failure.is_none() {
         status.last_update = Some(Time(now));
     }

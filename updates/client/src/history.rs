@@ -77,6 +77,12 @@ impl PastUpdate {
             run.operation.clone(),
             failure.map(|failure| failure.message.clone()),
             finished_rollback.map(Rollback::describe),
+            run.reboot_reason
+                .as_ref()
+                .map(|reason| format!("reboot: {reason}")),
+            run.interruptions
+                .as_ref()
+                .map(|harm| harm.describe().join("; ")),
             run.skipped_checks
                 .as_ref()
                 .map(|checks| format!("skipped checks: {checks}")),
@@ -262,6 +268,23 @@ mod tests {
             record: UpdateRecord::Finished(serde_json::from_value(run).unwrap()),
         };
         assert_eq!(past.table_row(&TimeZone::UTC).0[3], "-");
+    }
+
+    #[test]
+    fn an_update_names_the_reason_for_its_reboot_and_its_harm() {
+        let at = "2026-11-21T01:00:00Z";
+        let run = json!({
+            "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at, "packages": 0, "patches": 0,
+            "rebooted": true, "rebootReason": "a new kernel", "interruptions": { "jobs": ["Job n/backup"] },
+        });
+        let past = PastUpdate {
+            node: "h1".into(),
+            record: UpdateRecord::Finished(serde_json::from_value(run).unwrap()),
+        };
+        assert_eq!(
+            past.table_row(&TimeZone::UTC).1.unwrap(),
+            "reboot: a new kernel; evicted while running: Job n/backup"
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ use kubernetes::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName,
 use system::Clock;
 use tokio::time::Instant;
 use updates_api::Arrival;
-use updates_api::api::{DrainMode, PeriodResult, Work};
+use updates_api::api::{DrainMode, Interruptions, PeriodResult, Work};
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
 use updates_api::{DrainObservation, PodBlocker, names};
 
@@ -20,7 +20,7 @@ use crate::moves::{Arrivals, as_deployment, starting_deployments};
 use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
 use crate::shutdown::{check_remaining_pods, pods_on};
 use crate::siblings::{SiblingGate, SiblingWaits};
-use crate::{longhorn, queries};
+use crate::{interruptions, longhorn, queries};
 
 /// The maximum number of pods that [`describe_kept_pods`] names.
 const MAX_LISTED_PODS: usize = 5;
@@ -166,6 +166,9 @@ pub struct NodeDrain {
     surged_at: Option<Timestamp>,
     /// The first and the last time at which the drain waited for a Job.
     awaited_jobs: Option<(Timestamp, Timestamp)>,
+    /// The evicted pods that `interruptions` does not cover yet.
+    unrecorded: Vec<Pod>,
+    interruptions: Interruptions,
     /// The time, the argument `have_left` and the result of the last call to [`Self::arrivals`].
     known_arrivals: Option<(Instant, bool, Vec<Arrival>)>,
 }
@@ -185,6 +188,8 @@ impl NodeDrain {
             arrivals: Arrivals::default(),
             surged_at: None,
             awaited_jobs: None,
+            unrecorded: Vec::new(),
+            interruptions: Interruptions::default(),
         }
     }
 
@@ -258,12 +263,25 @@ impl NodeDrain {
     }
 
     /// Returns `transaction` with the facts of this drain that must outlast the controller.
-    pub fn record(&self, transaction: &UpdateTransaction) -> UpdateTransaction {
+    ///
+    /// # Errors
+    /// Fails if the API is unavailable or rejects a query.
+    pub async fn record(
+        &mut self,
+        client: &Client,
+        transaction: &UpdateTransaction,
+    ) -> kube::Result<UpdateTransaction> {
+        self.unrecorded.extend(self.session.take_evicted());
+        let found = interruptions::find(client, &self.unrecorded).await?;
+        self.unrecorded.clear();
+        self.interruptions.add(&found);
+
         let mut after = transaction.clone();
+        interruptions::add(&mut after, &self.interruptions);
         if let Some((first, _)) = self.awaited_jobs {
             after.awaited_jobs_at.get_or_insert(Time(first));
         }
-        after
+        Ok(after)
     }
 
     /// Evicts the pods that can be evicted now, and returns the remaining work.

@@ -6,6 +6,7 @@
 
 pub mod compare;
 pub mod drain_check;
+pub mod interruptions;
 mod longhorn;
 pub mod moves;
 mod name_servers;

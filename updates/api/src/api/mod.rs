@@ -66,6 +66,7 @@ pub use settings::{
     ServiceRestarts, StageDelays,
 };
 pub use transaction::disruption::{Disruption, Drain, PlannedReboot};
+pub use transaction::interruptions::Interruptions;
 pub use transaction::layer::{Layer, installed_updates, layers};
 pub use transaction::metadata::{MetadataKind, OverwrittenMetadata};
 pub use transaction::period::{Change, MAX_NODE_PERIODS, MIN_KEPT_UPDATES, Period, PeriodResult};

@@ -77,6 +77,9 @@ mod tests {
         let estimate = |took: &[i64]| {
             let run = |took: &i64| UpdateRun {
                 skipped_checks: None,
+                reboot_reason: None,
+                interruptions: None,
+                activated: false,
                 rollback: None,
                 transaction: "0123456789abcdef".parse().unwrap(),
                 started_at: Time(Timestamp::UNIX_EPOCH),

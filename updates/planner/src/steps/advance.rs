@@ -2,8 +2,8 @@
 
 use updates_api::NodeCordon;
 use updates_api::api::{
-    Change, DrainMode, FollowUp, Period, PeriodResult, Phase, Reason, Step, UpdateFailure,
-    UpdateTransaction, Work,
+    Change, DrainMode, FollowUp, Period, PeriodResult, Phase, Reason, Reboots, Step, Tristate,
+    UpdateFailure, UpdateTransaction, Work,
 };
 
 use super::route::Route;
@@ -167,12 +167,30 @@ impl ActiveUpdate<'_, '_> {
         }
 
         let reboots = t.phase() == Phase::Rebooting;
+        if reboots && t.reboot_reason.is_none() {
+            t.reboot_reason = Some(format!("{:.256}", self.reboot_reason(t)));
+        }
         if reboots && !t.has_rollback() {
             self.record_activation(t);
         }
         if let Some(period) = t.periods.last_mut() {
             period.booted |= reboots;
             period.boot_id = self.boot_id().cloned().or(period.boot_id.take());
+        }
+    }
+
+    /// Returns the reason for the reboot that `t` starts now. The host forgets its own reason with that reboot.
+    fn reboot_reason(&self, t: &UpdateTransaction) -> &str {
+        const OF_HOST: &str = "the host required a reboot";
+
+        let need = self.status.map(|status| &status.reboot);
+        match need.filter(|need| need.needed == Tristate::Yes) {
+            _ if t.has_rollback() => "a rollback required the reboot",
+            _ if t.request.is_some() => "an administrator requested the reboot",
+            Some(need) => need.message.as_deref().unwrap_or(OF_HOST),
+            None if t.work == Work::Trial => "a trial of suspect versions required the reboot",
+            None if t.reboot == Reboots::Always => "the setting `reboot` is `always`",
+            None => OF_HOST,
         }
     }
 

@@ -238,6 +238,8 @@ impl TransactionBuilder<'_> {
             overwritten_metadata: Vec::new(),
             remaining_pods: None,
             awaited_jobs_at: None,
+            reboot_reason: None,
+            interruptions: None,
             moves: None,
             failure: None,
         }

@@ -2,6 +2,7 @@
 //! update agent reports.
 
 pub(super) mod disruption;
+pub(super) mod interruptions;
 pub(super) mod layer;
 pub(super) mod metadata;
 pub(super) mod period;
@@ -13,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use self::interruptions::Interruptions;
 use self::metadata::OverwrittenMetadata;
 use self::period::{Change, Period, PeriodResult};
 use self::step::{DrainMode, Phase, Step};
@@ -184,6 +186,14 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub awaited_jobs_at: Option<Time>,
+    /// Reason for the first reboot of the update. Unset without a reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 256))]
+    pub reboot_reason: Option<String>,
+    /// Workloads, Jobs and data that the update has interrupted or deleted. Unset if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Interruptions")]
+    pub interruptions: Option<Box<Interruptions>>,
     /// Pods that the `Recovering` phase is moving. Unset until the pods are chosen, and empty afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves: Option<Vec<super::PodMove>>,
@@ -562,6 +572,17 @@ pub struct UpdateRun {
     pub requested_at: Option<Time>,
     /// True if the host was rebooted.
     pub rebooted: bool,
+    /// Reason for the first reboot of the update. Unset without a reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 256))]
+    pub reboot_reason: Option<String>,
+    /// Workloads, Jobs and data that the update has interrupted or deleted. Unset if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Interruptions")]
+    pub interruptions: Option<Box<Interruptions>>,
+    /// True if the host needed no reboot at the end of the update, and no service used a replaced file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub activated: bool,
     /// Health checks that did not verify the update, with their errors from before the update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
@@ -587,6 +608,10 @@ pub struct UpdateRun {
 
 impl UpdateRun {
     pub fn of_transaction(transaction: &UpdateTransaction, finished_at: Timestamp) -> Self {
+        let rebooted = transaction
+            .periods
+            .iter()
+            .any(|p| p.has_boot() && !matches!(p.change, Change::UnplannedBoot | Change::Check));
         Self {
             transaction: transaction.id.clone(),
             started_at: transaction.started_at.clone(),
@@ -601,9 +626,12 @@ impl UpdateRun {
             requested_at: transaction
                 .initial_request()
                 .map(|request| request.at.clone()),
-            rebooted: transaction.periods.iter().any(|p| {
-                p.has_boot() && !matches!(p.change, Change::UnplannedBoot | Change::Check)
-            }),
+            rebooted,
+            reboot_reason: rebooted
+                .then(|| transaction.reboot_reason.clone())
+                .flatten(),
+            interruptions: transaction.interruptions.clone(),
+            activated: false,
             skipped_checks: transaction.skipped_checks().map(str::to_owned),
             without_rollback: None,
             rollback: transaction.rollback(),

@@ -4,6 +4,8 @@
 //! one summary after each maintenance window, and after a rollback outside a window. A summary is sent
 //! at least weekly, so that silence means that the operator is down.
 
+mod impact;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use config::{pluralize, shorten_list, shorten_partial_list};
@@ -262,12 +264,12 @@ fn describe_runs(
         report
             .history
             .iter()
-            .filter(|run| {
-                from < run.finished_at.0 && run.finished_at.0 <= to && run.operation.is_none()
-            })
+            .filter(|run| from < run.finished_at.0 && run.finished_at.0 <= to)
             .map(move |run| (node, run))
     });
-    let runs: Vec<_> = runs.collect();
+    let mut runs: Vec<_> = runs.collect();
+    let interrupted = impact::describe_interruptions(&runs);
+    runs.retain(|(_, run)| run.operation.is_none());
     let nodes_with = |is_match: fn(&UpdateRun) -> bool| {
         let matching: BTreeSet<_> = runs
             .iter()
@@ -278,7 +280,7 @@ fn describe_runs(
         (!nodes.is_empty()).then(|| shorten_list(&nodes, MAX_LISTED, ", "))
     };
 
-    let rebooted = nodes_with(|run| run.rebooted).map(|nodes| format!("Rebooted {nodes}."));
+    let rebooted = impact::describe_reboots(&runs);
     let installed = describe_installations(cluster, &runs);
     let rebooted = rebooted.or(installed.as_ref().map(|_| "No node was rebooted.".into()));
 
@@ -333,6 +335,7 @@ fn describe_runs(
     ]
     .into_iter()
     .flatten()
+    .chain(interrupted)
     .map(|line| line.replace(char::is_control, " "))
     .collect()
 }

@@ -2,12 +2,18 @@
 
 use kube::Client;
 use updates_api::api::{Step, UpdateTransaction};
-use updates_health::shutdown;
+use updates_health::{interruptions, shutdown};
 
 /// Completes a transaction that enters a new phase, and cleans up after its reboot.
 pub(super) async fn enter(client: &Client, node: &str, transaction: &mut UpdateTransaction) {
     if let Step::Rebooting { keeps_pods } = &mut transaction.step {
         *keeps_pods = !admits_replacements(client, node).await;
+
+        if let Err(error) = Box::pin(interruptions::record_reboot(client, node, transaction)).await
+        {
+            let error = kubernetes::describe_api_error(&error);
+            tracing::warn!(node, "cannot record the pods that the reboot ends: {error}");
+        }
     }
 
     let may_have_rebooted = transaction.rebooted() || transaction.has_rollback();

@@ -160,6 +160,9 @@ fn ineffective_reboots_are_retried_with_a_growing_delay() {
     let delay_hours = |runs: &[(u32, bool, bool)]| {
         let run = |(age, (packages, rebooted, failed)): (usize, &(u32, bool, bool))| UpdateRun {
             skipped_checks: None,
+            reboot_reason: None,
+            interruptions: None,
+            activated: false,
             rollback: None,
             transaction: "0123456789abcdef".parse().unwrap(),
             started_at: Time(at(100 - i64::try_from(age).unwrap())),

@@ -81,3 +81,32 @@ async fn unknown_jobs_are_not_absent() {
     assert!(phase(&api, "h1").is_null());
     assert!(!follow(&api, &mut cluster).await);
 }
+
+#[tokio::test]
+async fn the_transaction_records_a_job_that_a_drain_or_a_reboot_ends() {
+    let mut isolating = transaction("Draining");
+    isolating.step = Step::Draining {
+        mode: updates_api::api::DrainMode::Isolation,
+    };
+    let reboot = PlanAction::SetTransaction(Box::new(transaction("Rebooting")));
+
+    for action in [PlanAction::Evict, reboot] {
+        let (api, cluster) = cluster(&[("h1", Some(isolating.clone()))], &json!({}));
+        put_job(&api, "backup");
+        api.on(|_, request| {
+            let success = json!({ "kind": "Status", "status": "Success" });
+            request
+                .path
+                .ends_with("/eviction")
+                .then_some((201, success))
+        });
+
+        let decided = decisions([("h1".to_owned(), action)]);
+        let mut executor = new_executor(&api);
+        Box::pin(executor.execute_decisions(&cluster, &[], &decided, now(), || {})).await;
+        assert_eq!(
+            stored_spec(&api)["transaction"]["interruptions"],
+            json!({ "jobs": ["Job n/backup"] })
+        );
+    }
+}

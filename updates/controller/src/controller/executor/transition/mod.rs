@@ -450,7 +450,7 @@ impl NodeTransition<'_> {
         }
 
         // The drain must not end before its record is stored.
-        match Box::pin(self.store_record(client, session.record(transaction))).await {
+        match Box::pin(self.store_record(client, &mut session, transaction)).await {
             Ok(true) => {}
             Ok(false) => observation.left += 1,
             Err(error) => {
@@ -466,10 +466,17 @@ impl NodeTransition<'_> {
     async fn store_record(
         &self,
         client: &kube::Client,
-        transaction: UpdateTransaction,
+        session: &mut NodeDrain,
+        transaction: &UpdateTransaction,
     ) -> Result<bool> {
+        let recorded = session.record(client, transaction).await.map_err(|e| {
+            let cause = kubernetes::describe_api_error(&e);
+            Error::failed(format!(
+                "cannot check which workloads are interrupted: {cause}"
+            ))
+        })?;
         let after = NodeUpdateSpec {
-            transaction: Some(transaction),
+            transaction: Some(recorded),
             ..self.node.spec.clone()
         };
         self.store(client, &after).await
