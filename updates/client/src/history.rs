@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use config::{format_table, shorten_partial_list, table_with_notes};
+use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::Serialize;
 use updates_agent::UpdateRecord;
@@ -118,8 +119,8 @@ impl PastUpdate {
     }
 }
 
-/// Returns the updates of all given nodes, newest first.
-pub fn past_updates(nodes: Vec<NodeRecords>) -> Vec<PastUpdate> {
+/// Returns the updates of all given nodes that did not finish before `since`, newest first.
+pub fn past_updates(nodes: Vec<NodeRecords>, since: Option<Timestamp>) -> Vec<PastUpdate> {
     let mut all = Vec::new();
     for NodeRecords { node, records, .. } in nodes {
         all.extend(records.into_iter().map(|record| PastUpdate {
@@ -127,18 +128,26 @@ pub fn past_updates(nodes: Vec<NodeRecords>) -> Vec<PastUpdate> {
             record,
         }));
     }
+    all.retain(|past| since.is_none_or(|since| since <= past.record.time()));
     all.sort_by_key(|past| Reverse(past.record.time()));
     all
 }
 
 /// Formats the history tables, and the newest output of the package manager on each node. `selected`
 /// contains the node names from the command line, and is empty for all nodes.
-pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) -> String {
+pub fn format_history(
+    all: &[PastUpdate],
+    selected: &[String],
+    since: Option<Timestamp>,
+    zone: &TimeZone,
+) -> String {
+    let period = since.map_or("yet".into(), |at| {
+        format!("since {}", time_format::in_zone(at, zone))
+    });
     match selected {
         _ if !all.is_empty() => {}
-        [] => return "No updates have finished yet.".into(),
-        [node] => return format!("No updates have finished on {node} yet."),
-        nodes => return format!("No updates have finished on {} yet.", nodes.join(", ")),
+        [] => return format!("No updates have finished {period}."),
+        nodes => return format!("No updates have finished on {} {period}.", nodes.join(", ")),
     }
 
     let mut sections = vec![table_with_notes(
@@ -227,7 +236,7 @@ mod tests {
             ),
             update("h3", json!([])),
         ];
-        insta::assert_snapshot!(format_history(&past_updates(all), &[], &TimeZone::UTC), @"
+        insta::assert_snapshot!(format_history(&past_updates(all, None), &[], None, &TimeZone::UTC), @"
         FINISHED                   NODE   DURATION    PACKAGES   REBOOTED   RESULT
         Sat 2026-11-21 03:12 UTC   h2     2 h 1 min   3          no         InstallFailed
           postinst: exit code 1
@@ -245,6 +254,7 @@ mod tests {
             format_history(
                 &[],
                 &only.iter().map(ToString::to_string).collect::<Vec<_>>(),
+                None,
                 &TimeZone::UTC,
             )
         };
@@ -253,6 +263,20 @@ mod tests {
         No updates have finished on h3 yet.
         No updates have finished on h3, h4 yet.
         ");
+    }
+
+    #[test]
+    fn since_omits_the_earlier_updates() {
+        let count = |since: &str| {
+            let record = json!({ "state": "Unfinished", "transaction": "0123456789abcdef", "startedAt": "2026-11-21T01:00:00Z", "changes": [] });
+            let history = serde_json::from_value(json!({ "records": [record], "errors": [] }));
+            let node = NodeRecords::from(("h1".to_owned(), history.unwrap()));
+            past_updates(vec![node], Some(since.parse().unwrap())).len()
+        };
+        assert_eq!(
+            ["2026-11-21T01:00:00Z", "2026-11-21T01:00:01Z"].map(count),
+            [1, 0]
+        );
     }
 
     #[test]
@@ -327,7 +351,7 @@ mod tests {
             past("h2", "three"),
         ];
 
-        let text = format_history(&all, &[], &TimeZone::UTC);
+        let text = format_history(&all, &[], None, &TimeZone::UTC);
         insta::assert_snapshot!(text.split_once("\n\n").unwrap().1, @"
         Last output of the package manager on h1, Sat 2026-11-21 01:00 UTC:
           one

@@ -1,10 +1,11 @@
 //! `smartup updates history`: lists the finished updates.
 
 use clap::Args;
-use jiff::Zoned;
+use jiff::{Timestamp, Zoned};
 use system::{Error, Result};
 use updates_client::history::{format_history, past_updates};
 
+use super::time_argument::parse_time;
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;
 
@@ -13,6 +14,10 @@ pub struct HistoryCommand {
     /// Names of the nodes to show [default: all nodes]
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
+    /// Show only the updates that finished since this date or time, or within this duration, e.g.
+    /// 2027-01-04 or 12h
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_start(text, &Zoned::now()))]
+    since: Option<Timestamp>,
     #[command(flatten)]
     format: output::FormatArgs,
 }
@@ -29,10 +34,10 @@ impl HistoryCommand {
             errors.extend(node.errors.iter().map(|e| format!("{}: {e}", node.node)));
         }
 
-        let history = past_updates(nodes);
+        let history = past_updates(nodes, self.since);
         if errors.is_empty() || !history.is_empty() {
             output::print_data(&history, self.format.output, |all| {
-                format_history(all, &self.nodes, Zoned::now().time_zone())
+                format_history(all, &self.nodes, self.since, Zoned::now().time_zone())
             })?;
         }
 
@@ -42,5 +47,27 @@ impl HistoryCommand {
         Err(Error::failed("the update history is incomplete")
             .because(errors.join("\n  "))
             .hint("resolve the reported errors, and run the command again"))
+    }
+}
+
+fn parse_start(text: &str, now: &Zoned) -> Result<Timestamp, &'static str> {
+    parse_time(text, now, |now, span| now.checked_sub(span.abs()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn since_accepts_dates_and_durations() {
+        let now = "2026-12-28T12:00:00[Europe/Berlin]".parse().unwrap();
+        for (text, start) in [
+            ("2026-12-24", "2026-12-23T23:00:00Z"),
+            ("12h", "2026-12-27T23:00:00Z"),
+            ("2 days ago", "2026-12-26T11:00:00Z"),
+        ] {
+            assert_eq!(parse_start(text, &now).unwrap().to_string(), start);
+        }
+        assert!(parse_start("monday", &now).is_err());
     }
 }

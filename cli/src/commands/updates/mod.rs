@@ -12,6 +12,7 @@ mod run;
 mod share;
 mod status;
 mod test_notification;
+mod time_argument;
 
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -155,6 +156,9 @@ Examples:
 Examples:
   # Show the history of all nodes
   smartup updates history
+
+  # Show what happened last night
+  smartup updates history --since 12h
 
   # Print the history of one node as JSON
   smartup updates history node1 -o json")]

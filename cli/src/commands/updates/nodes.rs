@@ -1,13 +1,13 @@
 //! `smartup updates suspend` and `resume`.
 
 use clap::Args;
-use jiff::civil::DateTime;
-use jiff::{Span, Timestamp, Unit, Zoned};
+use jiff::{Timestamp, Zoned};
 use system::Result;
 use updates_api::edit::{ManagerEdit, NodeEdit};
 use updates_client::edits::{patch_manager, patch_node_labels};
 use updates_client::status::stop::describe_remains;
 
+use super::time_argument::parse_time;
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;
 
@@ -44,15 +44,7 @@ impl SuspendCommand {
 
 /// Parses the value of `--until`. A time without an offset is in the time zone of `now`.
 fn parse_end(text: &str, now: &Zoned) -> Result<Timestamp, &'static str> {
-    let end = text
-        .parse::<Zoned>()
-        .map(Timestamp::from)
-        .or_else(|_| text.parse::<Timestamp>())
-        .or_else(|_| now.time_zone().to_timestamp(text.parse::<DateTime>()?))
-        .or_else(|_| now.checked_add(text.parse::<Span>()?).map(Timestamp::from))
-        .and_then(|end| end.round(Unit::Second))
-        .map_err(|_| "must be a date, a time or a duration, e.g. 2028-01-04T08:00 or 3d")?;
-
+    let end = parse_time(text, now, Zoned::checked_add)?;
     if end <= now.timestamp() {
         return Err("must be in the future");
     }
