@@ -13,7 +13,6 @@ const CSV_HEADER: &str = "node,kind,package,old_version,new_version,advisories,a
 /// for each notice. The row of a node distinguishes a node without missing fixes from a node that
 /// was not checked.
 pub fn format_csv(report: &Report) -> String {
-    let time = |at: Option<Timestamp>| at.map_or_default(|at| format!("{at:.0}"));
     let fix_cells = |fix: &Fix| {
         [
             fix.to.name().to_owned(),
@@ -80,13 +79,18 @@ pub fn format_csv(report: &Report) -> String {
 
 /// Formats one row for each vulnerability and node.
 pub fn format_cve_csv(answers: &[CveAnswer]) -> String {
-    let mut lines = vec!["cve,node,state,message".to_owned()];
+    let mut lines = vec!["cve,node,state,message,installed_at,running_since".to_owned()];
     for answer in answers {
         let (cve, state) = (answer.cve.to_string(), answer.state.to_string());
         let cells = [cve, answer.node.clone(), state, answer.message.clone()];
-        lines.push(csv_row(cells.into_iter()));
+        let times = [answer.installed_at, answer.running_since].map(time);
+        lines.push(csv_row(cells.into_iter().chain(times)));
     }
     lines.join("\n")
+}
+
+fn time(at: Option<Timestamp>) -> String {
+    at.map_or_default(|at| format!("{at:.0}"))
 }
 
 fn csv_row(cells: impl Iterator<Item = String>) -> String {

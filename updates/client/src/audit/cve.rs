@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use config::shorten_names;
 use derive_more::Display;
+use jiff::Timestamp;
 use serde::Serialize;
 use system::{BasicConsole, Error, Result};
 use updates_agent::PackageCheck;
-use updates_api::CveId;
 use updates_api::api::{BlockCause, FixBuilds};
+use updates_api::{CveId, time_format};
 
+use super::fix_times;
 use super::sources::{AuditSources, NodeRecords};
 use super::table::describe_manual_installation;
 use crate::fix::{describe_builds, find_not_running, request_lookup};
@@ -31,11 +33,18 @@ pub enum CveState {
 
 /// The state of one vulnerability on one node.
 #[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub struct CveAnswer {
     pub(super) cve: CveId,
     pub(super) node: String,
     pub state: CveState,
     pub(super) message: String,
+    /// `None` if the node lacks the fix, or if its history lacks the installation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) installed_at: Option<Timestamp>,
+    /// The end of the update that activated the fix. `None` if the fix does not run, or if the history lacks that update.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) running_since: Option<Timestamp>,
     /// The command that installs the fix on a host without the operator.
     #[serde(skip)]
     install_command: Option<String>,
@@ -45,23 +54,54 @@ pub struct CveAnswer {
 }
 
 impl CveAnswer {
-    pub(super) fn new(cve: &CveId, node: &str, check: &Result<PackageCheck>) -> Self {
+    pub(super) fn new(cve: &CveId, node: &NodeRecords, check: &Result<PackageCheck>) -> Self {
+        let mut lookups = check.iter().flat_map(|check| &check.cves);
+        let builds = lookups.find(|b| b.target == cve.as_str());
         let (state, message) = match check {
-            Ok(check) => match check.cves.iter().find(|b| b.target == cve.as_str()) {
+            Ok(check) => match builds {
                 Some(builds) => judge(builds, check),
                 None => (CveState::Unknown, "the lookup has no result".to_owned()),
             },
             Err(e) => (CveState::Unknown, e.chain_with_hint()),
         };
 
+        let fixed = builds.map_or_default(|builds| builds.installed.as_slice());
+        let installed_at = match state {
+            CveState::Fixed | CveState::NotRunning => {
+                fix_times::installed_at(cve, fixed, &node.records)
+            }
+            CveState::Affected | CveState::Unknown => None,
+        };
+        let running_since = match (state, installed_at) {
+            (CveState::Fixed, Some(at)) => fix_times::running_since(at, fixed, &node.records),
+            _ => None,
+        };
+
         Self {
             cve: cve.clone(),
-            node: node.to_owned(),
+            node: node.node.clone(),
             state,
             message,
+            installed_at,
+            running_since,
             install_command: (check.as_ref().ok()).and_then(|check| check.install_command.clone()),
             is_blocked: check.as_ref().is_ok_and(|check| is_fix_blocked(cve, check)),
         }
+    }
+
+    /// Returns `None` if the node has no fix.
+    fn describe_times(&self) -> Option<String> {
+        let installed = match (self.state, self.installed_at) {
+            (CveState::Affected | CveState::Unknown, _) => return None,
+            (_, None) => return Some("the history lacks the installation".into()),
+            (_, Some(at)) => time_format::in_utc(at),
+        };
+        let running = match self.running_since {
+            Some(at) => format!("running since {}", time_format::in_utc(at)),
+            None if self.state == CveState::Fixed => "running since an unknown time".into(),
+            None => "not running yet".into(),
+        };
+        Some(format!("installed {installed}, {running}"))
     }
 }
 
@@ -151,7 +191,7 @@ pub async fn look_up_cves(
             None => Err(Error::failed(node.errors.join("; ")).within("cannot query the host")),
         };
         cves.iter()
-            .map(|id| CveAnswer::new(id, &node.node, &check))
+            .map(|id| CveAnswer::new(id, node, &check))
             .collect::<Vec<_>>()
     };
     let answers = nodes.iter().map(|n| answer(n, requested.remove(&n.node)));
@@ -162,20 +202,27 @@ pub async fn look_up_cves(
         .collect())
 }
 
-/// Formats one line for each ID and result, starting with the worst result, and the next command.
+/// Formats one line for each ID and result, starting with the worst result, the times of each node with the fix,
+/// and the next command.
 pub fn format_cve_answers(answers: &[CveAnswer]) -> String {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for answer in answers {
         let key = (&answer.cve, answer.state, &answer.message);
-        groups.entry(key).or_default().push(answer.node.as_str());
+        groups.entry(key).or_default().push(answer);
     }
 
     let mut lines = Vec::new();
-    for ((cve, state, message), nodes) in groups {
+    for ((cve, state, message), group) in groups {
+        let nodes: Vec<_> = group.iter().map(|answer| answer.node.as_str()).collect();
         lines.push(format!(
             "{cve} on {}: {state}: {message}",
             shorten_names(&nodes)
         ));
+        lines.extend(
+            group.iter().filter_map(|answer| {
+                Some(format!("  {}: {}", answer.node, answer.describe_times()?))
+            }),
+        );
     }
 
     let affected = answers.iter().filter(|a| a.state == CveState::Affected);

@@ -2,6 +2,7 @@
 
 mod csv;
 mod cve;
+mod fix_times;
 mod report;
 mod sources;
 mod table;

@@ -231,7 +231,11 @@ fn a_cve_is_fixed_only_with_evidence() {
     const CVE: &str = "CVE-2026-1000";
 
     let answer = |node: &str, found: Result<PackageCheck>| {
-        CveAnswer::new(&CVE.parse().unwrap(), node, &found)
+        let mut run = update();
+        run["changes"][0]["to"] = json!("ssl=2");
+        run["rebooted"] = json!(true);
+        let records = Vec::from_iter((node == "h1").then_some(run));
+        CveAnswer::new(&CVE.parse().unwrap(), &host(node, &records), &found)
     };
     let looked_up = |mut builds: Value, listing: Value| {
         builds["target"] = CVE.into();
@@ -279,6 +283,8 @@ fn a_cve_is_fixed_only_with_evidence() {
     CVE-2026-1000 on h4: affected: the fix is in ssl=2
     CVE-2026-1000 on h3: unknown: the node is not ready
     CVE-2026-1000 on h1, h2: fixed: the host has ssl=2
+      h1: installed Tue 2026-11-03 01:00 UTC, running since Tue 2026-11-03 01:00 UTC
+      h2: the history lacks the installation
     To install the fixes now, run `smartup updates run --all --cve CVE-2026-1000`.
     ");
 }
