@@ -11,6 +11,11 @@ impl Model {
             self.timeline.change(now, host, text);
         }
 
+        for (host, pod) in self.workloads.finish_jobs(now) {
+            self.timeline
+                .change(now, host, format_args!("{pod} finishes"));
+        }
+
         if state.api_server(0).is_some() {
             self.workloads.rewrite_budgets();
             if let Some(index) = self.workloads.restart_marked_pod(now) {

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::calendar::{TICK_INTERVAL, Windows};
-use super::cluster::{Container, Workloads};
+use super::cluster::{Container, Owner, Workloads};
 use super::cost::Ledger;
 use super::promises::{Action, Judge, Scene, needs_action};
 
@@ -145,7 +145,7 @@ impl Model {
             .workloads
             .pods
             .iter()
-            .any(|pod| pod.app().is_none() && pod.created == self.last_sample);
+            .any(|pod| matches!(pod.owner, Owner::Probe(_)) && pod.created == self.last_sample);
         has_pod || now < self.last_sample + std::time::Duration::from_secs(30)
     }
 
@@ -255,7 +255,9 @@ impl Model {
     /// Records the eviction or the deletion of a pod, unless that is a probe pod.
     pub fn count_eviction(&mut self, now: Timestamp, pod: usize) {
         let evicted = &self.workloads.pods[pod];
-        if let (Some(host), Some(_)) = (evicted.host(), evicted.app()) {
+        if let Some(host) = evicted.host()
+            && !matches!(evicted.owner, Owner::Probe(_))
+        {
             self.ledger.cost.evictions += 1;
             self.judge_action(now, host, Action::Eviction(pod), now);
         }

@@ -80,6 +80,7 @@ impl Workloads {
 
     pub(super) fn run_controllers(&mut self, now: Timestamp) {
         self.evict_from_unreachable_nodes(now);
+        self.schedule_jobs(now);
 
         for app in 0..self.apps.len() {
             self.delete_surplus_pods(app, now);

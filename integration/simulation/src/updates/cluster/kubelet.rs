@@ -88,7 +88,7 @@ impl Workloads {
                         let results = self.run_probe(host, request);
                         Container::Finished(serde_json::to_string(&results).unwrap())
                     }
-                    (None, Owner::App(_)) => Container::Running {
+                    (None, Owner::App(_) | Owner::Job(_)) => Container::Running {
                         started: now,
                         is_ready: false,
                         changed: now,

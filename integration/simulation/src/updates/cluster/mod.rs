@@ -3,6 +3,7 @@
 mod app;
 mod controllers;
 mod eviction;
+mod jobs;
 mod kubelet;
 mod operators;
 mod pod;
@@ -16,7 +17,7 @@ use serde_json::Value;
 pub(crate) use self::app::{App, Behavior, Kind, Software};
 pub(crate) use self::eviction::Eviction;
 use self::operators::Budget;
-pub(crate) use self::pod::{Container, Owner, Pod};
+pub(crate) use self::pod::{Container, Job, Owner, Pod};
 pub(crate) use self::storage::{Provider, Storage};
 use super::truth::Effect;
 use crate::{HostId, State};

@@ -23,6 +23,16 @@ pub(crate) enum Owner {
     App(usize),
     /// The health gate.
     Probe(ProbeRequest),
+    Job(Job),
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Job {
+    pub name: String,
+    /// The host that the scheduler prefers.
+    pub host: HostId,
+    /// The time from the scheduling of the pod until its end.
+    pub duration: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -128,11 +138,11 @@ impl Pod {
         self.shown.host
     }
 
-    /// Returns the index of the workload, or `None` for a probe pod.
+    /// Returns the index of the workload, or `None` for a probe pod and for the pod of a Job.
     pub fn app(&self) -> Option<usize> {
         match self.owner {
             Owner::App(app) => Some(app),
-            Owner::Probe(_) => None,
+            Owner::Probe(_) | Owner::Job(_) => None,
         }
     }
 

@@ -69,6 +69,10 @@ impl Class {
                 self.has_other_fault |=
                     app.has(Behavior::NeedsPerson) || blocks_drains(app, scene.hosts.len());
             }
+            // No wait lets a Job finish that lasts into the last hour of a window, or for three hours.
+            Command::StartJob(job) => {
+                self.has_other_fault |= job.duration + HOUR >= scene.windows.duration.min(4 * HOUR);
+            }
             Command::AddStorage(storage, _) => self.has_other_fault |= blocks_nodes(storage),
             Command::Set(patch) => {
                 let is_usual = scene.windows.duration == Windows::default().duration;

@@ -40,6 +40,7 @@ pub enum Condition {
     Rollback,
     SecondReboot,
     Outage,
+    KilledJob,
 }
 
 impl Condition {
@@ -78,6 +79,7 @@ impl Condition {
             Self::Rollback => (Promise::Punctual, "rollback"),
             Self::SecondReboot => (Promise::Punctual, "second reboot"),
             Self::Outage => (Promise::Punctual, "outage"),
+            Self::KilledJob => (Promise::Punctual, "killed Job"),
         }
     }
 }

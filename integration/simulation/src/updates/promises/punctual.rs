@@ -82,6 +82,15 @@ impl Judge {
             return;
         }
 
+        for (index, pod) in scene.workloads.pods.iter().enumerate() {
+            let is_ended = action == Action::Eviction(index)
+                || action == Action::Reboot && pod.host() == Some(id);
+            if is_ended && let Some(job) = pod.active_job() {
+                let text = format!("{} kills the Job {}", NAMES[id], job.name);
+                self.violate(Condition::KilledJob, text);
+            }
+        }
+
         let is_requested = self.jobs.get(&id).is_some_and(|job| job.is_requested);
         let opening = scene.windows.last_opening(scene.now);
         match action {

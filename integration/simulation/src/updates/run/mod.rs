@@ -390,6 +390,7 @@ impl Run {
             Command::Attend => model.revive_hosts(&mut state),
             Command::Recover(_) => model.end_faults(&mut state),
             Command::Deploy(app) => model.workloads.deploy(app.clone(), &mut state),
+            Command::StartJob(job) => model.workloads.start_job(job, now),
             Command::AddStorage(storage, apps) => {
                 model.workloads.storage.push(storage.clone());
                 for app in apps {
@@ -523,6 +524,7 @@ impl Run {
                 || !host.harmed_by.is_empty()
                 || (host.is_out() || host.own_fault.is_some()) && !watch(*id).is_null()
                 || waits(*id).next().is_some()
+                || !node_update(&state, *id)["spec"]["jobWait"].is_null()
         });
         // smartup needs time to notice the end of a rebuild.
         let has_storage = !model.workloads.storage.is_empty();

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::State;
 use crate::updates::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE};
-use crate::updates::cluster::Storage;
+use crate::updates::cluster::{Pod, Storage};
 use crate::updates::model::{Model, manager, node_update};
 
 /// Returns true if the cluster publishes its rollout status.
@@ -59,6 +59,7 @@ pub(super) fn next_stop(model: &Model, state: &State) -> Timestamp {
         .chain(retry)
         .chain(waits)
         .chain(rebuilds)
+        .chain(model.workloads.pods.iter().filter_map(Pod::job_end))
         .chain(experiments)
         .chain(onsets)
         .chain(model.judge.deadlines())

@@ -12,7 +12,7 @@ pub use self::words::Vocabulary;
 pub(super) use self::words::duration;
 use self::words::{Words, host};
 use super::calendar::{DAY, Windows};
-use super::cluster::{App, Behavior, Provider, Storage};
+use super::cluster::{App, Behavior, Job, Provider, Storage};
 use super::cost::Cost;
 use super::truth::{Build, Effect, Fault, KERNEL, KUBELET, NEXT_MINOR, Versions};
 use crate::{A1, A2, HostId, S3, SPARE};
@@ -26,6 +26,7 @@ enum Keyword {
     NightlyWindows,
     Set,
     App,
+    Job,
     Longhorn,
     Rook,
     Publish,
@@ -79,6 +80,7 @@ pub(super) enum Command {
     /// A merge patch for the spec of the `UpdateManager`.
     Set(Value),
     Deploy(App),
+    StartJob(Job),
     /// Adds storage, and the workloads that serve its replicas.
     AddStorage(Storage, Vec<App>),
     Publish(Build),
@@ -254,6 +256,7 @@ impl Script {
             }
             Keyword::Set => Command::Set(setting(words.next()?)?),
             Keyword::App => Command::Deploy(self.new_app(words)?),
+            Keyword::Job => Command::StartJob(self.new_job(words)?),
             Keyword::Longhorn => self.new_volume(words)?,
             Keyword::Rook => self.new_ceph_cluster(words)?,
             Keyword::Publish => Command::Publish(self.new_build(words)?),
@@ -467,6 +470,14 @@ impl Script {
             app.behaviors.extend(words.flag(flag).then_some(behavior));
         }
         Ok(app)
+    }
+
+    fn new_job(&self, words: &mut Words<'_>) -> Result<Job, String> {
+        Ok(Job {
+            name: words.next()?.to_owned(),
+            host: host(words.value("on").ok_or("expected on=HOST")?, &self.hosts)?,
+            duration: words.duration("takes")?.ok_or("expected takes=DURATION")?,
+        })
     }
 
     fn new_volume(&mut self, words: &mut Words<'_>) -> Result<Command, String> {

@@ -167,6 +167,12 @@ const SUSPENSIONS: [(&str, &str); 3] = [
     ("emergency-stop", "resume"),
     ("suspend HOST", "resume HOST"),
 ];
+const JOBS: [(&str, &str); 4] = [
+    ("job cleanup on=HOST takes=1m", ""),
+    ("job report on=HOST takes=6m", ""),
+    ("job export on=HOST takes=13m", ""),
+    ("job backup on=HOST takes=20m", ""),
+];
 /// `MEMBER` stands for a member of etcd that can stop without its node.
 const MEMBER_OUTAGES: [(&str, &str); 1] = [("stop-member MEMBER", "start-member MEMBER")];
 const KUBELET_BUILDS: [&str; 5] = [
@@ -222,6 +228,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
         select(&CLUSTERS[..]),
         control_plane(0.7 * anything, 0.4 * custom),
         passing_faults(),
+        [0.35, 0.15].map(|chance| sometimes(chance, incident(one_of(&JOBS), 0.95))),
     );
     parts.prop_map(
         move |(
@@ -236,6 +243,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
             cluster,
             control_plane,
             passing_faults,
+            jobs,
         )| {
             Episode {
                 kind,
@@ -248,7 +256,7 @@ pub fn scripts(kind: Kind) -> impl Strategy<Value = String> {
                 releases,
                 bad: bad.into_iter().flatten().collect(),
                 repository,
-                incidents: incidents.into_iter().flatten().collect(),
+                incidents: incidents.into_iter().chain(jobs).flatten().collect(),
                 passing_faults,
             }
             .script()

@@ -163,4 +163,8 @@ scenes! {
         punctual::stateless_service_has_no_pod,
         punctual::outage_counts_only_with_a_second_node,
     ],
+    KilledJob: [
+        punctual::eviction_kills_a_job,
+        punctual::reboot_kills_a_job,
+    ],
 }

@@ -95,3 +95,18 @@ pub fn outage_counts_only_with_a_second_node(violates: bool) -> Stage {
         "cluster servers=1 agents={agents}\napp web service"
     ))
 }
+
+/// Only a Job that outlasts the waits may be killed.
+pub fn eviction_kills_a_job(violates: bool) -> Stage {
+    let time = if violates { "2h59m" } else { "3h" };
+    let mut stage = Stage::new(&format!("cluster servers=1\njob backup on=s1 takes={time}"));
+    stage.act(S1, Action::Eviction(0));
+    stage
+}
+
+pub fn reboot_kills_a_job(violates: bool) -> Stage {
+    let mut stage = Stage::new("cluster servers=1\njob backup on=s1 takes=20m");
+    stage.pass(if violates { "19m" } else { "20m" });
+    stage.act(S1, Action::Reboot);
+    stage
+}

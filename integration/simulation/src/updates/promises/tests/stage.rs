@@ -67,6 +67,10 @@ impl Stage {
             Command::Run(time) => self.now += *time,
             Command::Publish(build) => self.publish(build),
             Command::Deploy(app) => self.deploy(app),
+            Command::StartJob(job) => {
+                self.workloads.start_job(job, self.now);
+                self.workloads.pods.last_mut().unwrap().shown.host = Some(job.host);
+            }
             Command::Set(patch) => {
                 if let Some(setting) = patch.get("maintenanceWindows") {
                     self.windows = Windows::of_setting(setting).unwrap();
@@ -138,7 +142,13 @@ impl Stage {
         }
 
         for pod in &mut self.workloads.pods {
-            let app = &self.workloads.apps[pod.app().unwrap()];
+            let Some(app) = pod.app() else {
+                if pod.job_end().is_some_and(|end| end <= self.now) {
+                    pod.container = Container::Finished(String::new());
+                }
+                continue;
+            };
+            let app = &self.workloads.apps[app];
             let node = &self.workloads.nodes[&pod.host().unwrap()];
             pod.container = Container::Running {
                 started: pod.created,
