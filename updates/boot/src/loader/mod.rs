@@ -6,7 +6,6 @@ mod entry;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod grub;
-mod grub_menu;
 mod systemd_boot;
 
 use std::fmt;
@@ -202,7 +201,7 @@ impl Menu {
             return systemd_boot::select_trial_boot(machine).await;
         };
         if !grub.uses_bls() {
-            let trial_boot = grub_menu::trial_boot_commands(entry, parameter);
+            let trial_boot = grub::menu::trial_boot_commands(entry, parameter);
             grub.write_override(machine, Some(self.entry(default)?), &trial_boot)
                 .await?;
         }

@@ -1,14 +1,16 @@
 //! GRUB. The override is a block in `custom.cfg`, which `grub.cfg` reads last. Neither
 //! grub-mkconfig(8) nor a kernel package that sets `saved_entry` affects that file.
 
+pub(super) mod menu;
+
 use std::path::{Path, PathBuf};
 
 use system::{Context as _, Machine, Result, if_found};
 use templates::boot::GrubOverride;
 
+use super::bls;
 use super::command::{flush, quote, run};
 use super::entry::{Entry, TRIAL_BOOT_ID, split_key, values};
-use super::{bls, grub_menu};
 
 const BEGIN: &str = "### BEGIN smartup ###";
 const END: &str = "### END smartup ###";
@@ -72,14 +74,14 @@ impl Grub {
 
     /// Returns the entries, and the kernel that boots without the override.
     pub fn menu(&self, machine: &Machine) -> Result<(Vec<Entry>, Option<String>)> {
-        let mut default = grub_menu::default_setting(&self.script).unwrap_or_default();
+        let mut default = menu::default_setting(&self.script).unwrap_or_default();
         if default == "${saved_entry}" {
             default = self.variable(machine, "saved_entry")?;
         }
         if !self.uses_bls() {
             return Ok((
-                grub_menu::entries(&self.script),
-                grub_menu::selected_kernel(&self.script, &default),
+                menu::entries(&self.script),
+                menu::selected_kernel(&self.script, &default),
             ));
         }
 

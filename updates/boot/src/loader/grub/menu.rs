@@ -1,7 +1,7 @@
 //! Reads the menu that grub-mkconfig(8) generates. GRUB has no command that lists its entries.
 
-use super::entry::{Entry, split_key, with_trial_boot_parameters};
 use crate::kernel::image_release;
+use crate::loader::entry::{Entry, split_key, with_trial_boot_parameters};
 
 struct Item {
     title: String,
@@ -62,7 +62,7 @@ fn items(script: &str) -> Vec<Item> {
 
 /// Returns the entries whose ID is tied to a kernel of this system. That excludes the first entry,
 /// recovery entries and the entries of os-prober.
-pub(super) fn entries(script: &str) -> Vec<Entry> {
+pub(crate) fn entries(script: &str) -> Vec<Entry> {
     let entry = |item: Item, parent: &str| {
         let kernel = item.kernel()?;
         item.id
@@ -92,7 +92,7 @@ pub(super) fn entries(script: &str) -> Vec<Entry> {
 }
 
 /// Returns the value of the variable `default` in a boot without a one-time entry.
-pub(super) fn default_setting(script: &str) -> Option<String> {
+pub(crate) fn default_setting(script: &str) -> Option<String> {
     let mut values = script
         .lines()
         .filter_map(|line| line.trim().strip_prefix("set default="));
@@ -103,7 +103,7 @@ pub(super) fn default_setting(script: &str) -> Option<String> {
 
 /// Returns the kernel that `default` selects. The value consists of numbers, titles or IDs that are
 /// separated by `>`. Like GRUB, uses the first entry if the value matches no entry.
-pub(super) fn selected_kernel(script: &str, default: &str) -> Option<String> {
+pub(crate) fn selected_kernel(script: &str, default: &str) -> Option<String> {
     let (name, rest) = default.split_once('>').unwrap_or((default, ""));
     let items = items(script);
     let named = match name.parse::<usize>() {
@@ -123,7 +123,7 @@ pub(super) fn selected_kernel(script: &str, default: &str) -> Option<String> {
 
 /// Returns the commands of the trial boot entry. GRUB would wait at its menu if a file cannot be loaded,
 /// so the entry reboots instead.
-pub(super) fn trial_boot_commands(entry: &Entry, parameter: &str) -> String {
+pub(crate) fn trial_boot_commands(entry: &Entry, parameter: &str) -> String {
     let or_reboot = |line: &str| format!("  if ! {line}; then reboot; fi");
     let lines = entry.text.lines().map(|line| match split_key(line).0 {
         command if loads_kernel(command) => or_reboot(&with_trial_boot_parameters(line, parameter)),
