@@ -268,6 +268,8 @@ fn grub_survives_faults_and_detects_unsafe_setups() -> Result<()> {
     // GRUB does not clear the one-time entry.
     let unwritable = "sed -i 's/save_env next_entry/true &/' /boot/grub/grub.cfg";
     test.cycle(&format!("{unwritable}; {arm}"), old, "Unconfirmed")?;
+    test.vm
+        .sh("sed -i 's/true save_env/save_env/' /boot/grub/grub.cfg")?;
 
     // Without smartup, only a later kernel ends the override.
     test.expect("boot-tool restore", "stays the default")?;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use system::{Machine, Result};
 
-use crate::loader::{Loader, Menu};
+use crate::loader::{DefaultEntry, Loader, Menu};
 use crate::record::Record;
 
 /// The ability of a host to boot a kernel on trial.
@@ -42,9 +42,11 @@ pub async fn inspect(machine: &Machine) -> Result<Setup> {
         });
     };
 
-    let obstacle = if let Err(missing) = menu.entry(&machine.kernel_release()) {
+    let obstacle = if menu.default == DefaultEntry::Unknown {
+        Some("cannot determine the default entry from grub.cfg".into())
+    } else if let Err(missing) = menu.entry(&machine.kernel_release()) {
         Some(missing.to_string())
-    } else if menu.default.is_none() {
+    } else if menu.default == DefaultEntry::Other {
         Some("the default boot entry does not name a kernel release".into())
     } else if let Some(kernel) = menu.pinned() {
         Some(format!("the boot configuration pins kernel {kernel}"))
@@ -105,7 +107,7 @@ pub fn kept_kernels(machine: &Machine) -> Result<Vec<String>> {
 /// Fails if the boot configuration cannot be read.
 pub fn default_kernel(machine: &Machine) -> Result<Option<String>> {
     let menu = read_menu(machine, Record::load(machine)?.as_ref())?;
-    Ok(menu.and_then(|menu| menu.default))
+    Ok(menu.and_then(|menu| menu.default.kernel().map(str::to_owned)))
 }
 
 pub(crate) fn read_menu(machine: &Machine, record: Option<&Record>) -> Result<Option<Menu>> {

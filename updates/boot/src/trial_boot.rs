@@ -8,7 +8,7 @@ use system::{Context as _, Error, Machine, Result};
 use templates::boot::KernelHook;
 
 use crate::kernel::{flavor, supersedes};
-use crate::loader::{Menu, OwnDefault, quote};
+use crate::loader::{DefaultEntry, Menu, OwnDefault, quote};
 use crate::record::{DISARMED, RECORD, Record, STARTED, Stage, TrialBoot, boot_id};
 use crate::setup::read_menu;
 use crate::units;
@@ -343,8 +343,14 @@ impl<'a> Override<'a> {
     /// choice of an older kernel or of another flavor takes precedence over the override.
     fn unconfirmed_kernels(&self) -> Result<Vec<String>> {
         let confirmed = &self.record.confirmed;
-        let follows_updates = self.menu.pinned().is_none()
-            && self.menu.default.as_deref().map(flavor) == Some(flavor(confirmed));
+        let follows_updates = match &self.menu.default {
+            DefaultEntry::Kernel(default) => {
+                self.menu.pinned().is_none() && flavor(default) == flavor(confirmed)
+            }
+            DefaultEntry::Other => false,
+            // The default can be a withheld kernel.
+            DefaultEntry::Unknown => true,
+        };
         if !follows_updates || self.menu.entry(confirmed).is_err() {
             return Ok(Vec::new());
         }

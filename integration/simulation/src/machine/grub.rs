@@ -37,7 +37,9 @@ pub(crate) fn update_grub(disk: &Disk) {
     };
 
     let mut menu =
-        "set default=\"${next_entry}\"\nsave_env next_entry\nset default=\"0\"\n".to_owned();
+        "if [ \"${next_entry}\" ]; then\nset default=\"${next_entry}\"\nsave_env next_entry\n\
+                    else\nset default=\"0\"\nfi\n"
+            .to_owned();
     menu.extend(kernels.first().map(|newest| entry(newest, "simple")));
     let advanced: String = kernels
         .iter()

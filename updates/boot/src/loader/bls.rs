@@ -28,11 +28,13 @@ pub(super) fn read(machine: &Machine, partition: &Path, suffix: &str) -> Result<
         let kernel = values(&text, "linux")
             .find_map(|image| image_release(image).or_else(|| values(&text, "version").next()));
         if let Some(kernel) = kernel.map(str::to_owned) {
+            let loads_initramfs = values(&text, "initrd").next().is_some();
             entries.push(Entry {
                 id,
                 kernel,
                 text,
                 file: Some(file),
+                loads_initramfs,
             });
         }
     }

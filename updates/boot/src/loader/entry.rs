@@ -17,13 +17,25 @@ pub(crate) struct Entry {
     /// The commands of a GRUB entry, or the content of `file`.
     pub text: String,
     pub file: Option<PathBuf>,
+    pub loads_initramfs: bool,
 }
 
-impl Entry {
-    pub fn has_initramfs(&self) -> bool {
-        self.text
-            .lines()
-            .any(|line| split_key(line).0.starts_with("initrd"))
+/// The entry that boots without smartup's override.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum DefaultEntry {
+    Kernel(String),
+    /// The entry names no kernel release.
+    Other,
+    /// The choice depends on something that only the boot loader can evaluate.
+    Unknown,
+}
+
+impl DefaultEntry {
+    pub fn kernel(&self) -> Option<&str> {
+        match self {
+            Self::Kernel(release) => Some(release),
+            Self::Other | Self::Unknown => None,
+        }
     }
 }
 

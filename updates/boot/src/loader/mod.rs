@@ -15,6 +15,7 @@ use uapi_version::strverscmp;
 
 use crate::kernel::{image_release, supersedes};
 pub(crate) use command::quote;
+pub(crate) use entry::DefaultEntry;
 use entry::Entry;
 use grub::Grub;
 pub(crate) use systemd_boot::OwnDefault;
@@ -47,8 +48,7 @@ enum Backend {
 pub(crate) struct Menu {
     backend: Backend,
     entries: Vec<Entry>,
-    /// The release of the default kernel, or `None` if the default entry names no release.
-    pub default: Option<String>,
+    pub default: DefaultEntry,
 }
 
 impl Menu {
@@ -93,7 +93,7 @@ impl Menu {
     /// Returns the default kernel if the menu has a newer one. A default that names the newest
     /// kernel is not a pin yet, because RHEL moves such a default with each installation.
     pub fn pinned(&self) -> Option<&str> {
-        let default = self.default.as_deref()?;
+        let default = self.default.kernel()?;
         self.entries
             .iter()
             .any(|entry| supersedes(&entry.kernel, default))
@@ -118,7 +118,7 @@ impl Menu {
     /// initramfs.
     pub fn check_complete(&self, machine: &Machine, kernel: &str, good: &str) -> Result<()> {
         let entry = self.entry(kernel)?;
-        let lacks_initramfs = self.entry(good)?.has_initramfs() && !entry.has_initramfs();
+        let lacks_initramfs = self.entry(good)?.loads_initramfs && !entry.loads_initramfs;
 
         match bls::missing_file(machine, entry)?.or(lacks_initramfs.then_some("an initramfs")) {
             Some(file) => Err(Error::failed(format!(
@@ -201,8 +201,7 @@ impl Menu {
             return systemd_boot::select_trial_boot(machine).await;
         };
         if !grub.uses_bls() {
-            let trial_boot = grub::menu::trial_boot_commands(entry, parameter);
-            grub.write_override(machine, Some(self.entry(default)?), &trial_boot)
+            grub.write_trial_boot(machine, self.entry(default)?, entry, parameter)
                 .await?;
         }
         grub.select_trial_boot(machine).await

@@ -8,7 +8,7 @@ use system::{Machine, Result};
 
 use super::bls;
 use super::command::{quote, run};
-use super::entry::{Entry, TRIAL_BOOT_ID, values};
+use super::entry::{DefaultEntry, Entry, TRIAL_BOOT_ID, values};
 
 const VARIABLES: &str = "/sys/firmware/efi/efivars";
 /// The vendor of the variables of systemd's Boot Loader Interface.
@@ -44,8 +44,8 @@ impl SystemdBoot {
         Ok(Some(Self { own }))
     }
 
-    /// Returns the entries, and the kernel that boots without the override.
-    pub fn menu(&self, machine: &Machine) -> Result<(Vec<Entry>, Option<String>)> {
+    /// Returns the entries, and the entry that boots without the override.
+    pub fn menu(&self, machine: &Machine) -> Result<(Vec<Entry>, DefaultEntry)> {
         let mut entries = Vec::new();
         let mut patterns = vec![self.own.value.clone()];
         for partition in PARTITIONS.map(Path::new) {
@@ -63,8 +63,12 @@ impl SystemdBoot {
                 _ => matches_pattern(&pattern.to_lowercase(), &entry.id.to_lowercase()),
             })
         });
-        let kernel = named.or(entries.first()).map(|entry| entry.kernel.clone());
-        Ok((entries, kernel))
+        let default = named
+            .or(entries.first())
+            .map_or(DefaultEntry::Other, |entry| {
+                DefaultEntry::Kernel(entry.kernel.clone())
+            });
+        Ok((entries, default))
     }
 
     pub fn own_default(&self, next: &Entry) -> OwnDefault {

@@ -112,7 +112,8 @@ impl TestHost {
             "blscfg".into()
         };
         let header =
-            "set default=\"${next_entry}\"\nsave_env next_entry\nset default=\"${saved_entry}\"";
+            "if [ \"${next_entry}\" ]; then set default=\"${next_entry}\"; save_env next_entry
+            else set default=\"${saved_entry}\"; fi";
         self.write(
             CONFIG,
             &format!("{header}\n{menu}\nsource $prefix/custom.cfg\n"),

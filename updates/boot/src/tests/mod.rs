@@ -207,6 +207,21 @@ async fn a_reverted_kernel_is_not_confirmed() {
 }
 
 #[tokio::test]
+async fn a_rollback_lasts_if_the_default_entry_is_unknown() {
+    for loader in [Loader::Grub, Loader::GrubBls] {
+        let (host, machine) = TestHost::start(loader);
+        host.install(&[NEW, OLD]);
+        host.boot(NEW, "");
+        host.write(CUSTOM, "if cpuid -l; then set default=1; fi\n");
+        assert_eq!(default_kernel(&machine).unwrap(), None);
+
+        revert(&machine, OLD).await.unwrap();
+        release(&machine).await.unwrap();
+        assert_eq!(host.reboot(), OLD);
+    }
+}
+
+#[tokio::test]
 async fn a_restored_host_boots_an_untried_kernel_only_if_it_is_complete() {
     for loader in LOADERS {
         let (host, machine) = updated(loader).await;
@@ -315,6 +330,8 @@ async fn unsafe_and_untested_setups_have_no_fallback() {
         (CONFIG, "source", "#", "custom.cfg"),
         (CONFIG, "source", "set superusers=root\nsource", "password"),
         (CONFIG, "source", "set partuuid=1\nsource", "not tested"),
+        (CONFIG, "else", "fi; if [ 1 ]; then", "one-time boot"),
+        (CONFIG, "source", "eval a; source", "cannot determine"),
         (CONFIG, OLD, "linux", "no separate entry"),
     ] {
         let (host, machine) = TestHost::start(Loader::Grub);

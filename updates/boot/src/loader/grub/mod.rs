@@ -1,16 +1,22 @@
 //! GRUB. The override is a block in `custom.cfg`, which `grub.cfg` reads last. Neither
 //! grub-mkconfig(8) nor a kernel package that sets `saved_entry` affects that file.
 
-pub(super) mod menu;
+mod interpreter;
+mod menu;
+mod syntax;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use system::{Context as _, Machine, Result, if_found};
+use system::{Context as _, Error, Machine, Result, if_found};
 use templates::boot::GrubOverride;
 
 use super::bls;
 use super::command::{flush, quote, run};
-use super::entry::{Entry, TRIAL_BOOT_ID, split_key, values};
+use super::entry::{DefaultEntry, Entry, TRIAL_BOOT_ID};
+use interpreter::{CUSTOM, Content, Files, Outcome};
 
 const BEGIN: &str = "### BEGIN smartup ###";
 const END: &str = "### END smartup ###";
@@ -18,12 +24,17 @@ const END: &str = "### END smartup ###";
 /// The file systems on which `save_env` works, as grub-probe(8) names them. `ext2` includes ext4.
 const WRITABLE_FILE_SYSTEMS: [&str; 3] = ["ext2", "xfs", "fat"];
 
+/// The variables of the environment block that affect only the next boot. Ubuntu adds the last two.
+const ONE_TIME_VARIABLES: [&str; 3] = ["next_entry", "prev_entry", "initrdfail"];
+
 pub(super) struct Grub {
     /// `grub` or `grub2`: the prefix of the commands.
     name: &'static str,
     directory: PathBuf,
-    /// `grub.cfg`, followed by the administrator's part of `custom.cfg`.
-    script: String,
+    /// The result of `grub.cfg` without smartup's changes.
+    ordinary: Outcome,
+    /// The result of `grub.cfg` if the trial boot entry is selected for one boot.
+    one_time: Outcome,
     is_signed: bool,
 }
 
@@ -32,15 +43,10 @@ impl Grub {
         let fs = &machine.fs;
         for name in ["grub2", "grub"] {
             // On RHEL 8 with UEFI, the environment is a link to the directory that GRUB uses.
-            let link = Path::new("/boot").join(name).join("grubenv");
-            let target = if_found(fs.canonicalize(&link))
-                .context(format!("cannot resolve {}", link.display()))?;
-            let mut directory = target.unwrap_or(link);
-            directory.pop();
-
-            let Some(config) = fs.read_optional(directory.join("grub.cfg"))? else {
+            let directory = environment_directory(machine, name)?;
+            if !fs.exists(directory.join("grub.cfg"))? {
                 continue;
-            };
+            }
             // GRUB adds this parameter. A hypervisor that loads the kernel directly does not.
             if !fs
                 .read_text("/proc/cmdline")?
@@ -49,51 +55,59 @@ impl Grub {
                 break;
             }
 
-            let custom = fs
-                .read_text(directory.join("custom.cfg"))?
-                .unwrap_or_default();
+            let files = read_files(machine, &directory)?;
             return Ok(Some(Self {
-                name,
-                script: format!(
-                    "{}\n{}",
-                    String::from_utf8_lossy(&config.content),
-                    without_block(&custom)
-                ),
                 is_signed: fs.exists(directory.join("grub.cfg.sig"))?,
-                directory,
+                ..Self::new(name, &files, read_environment(machine, &directory)?)
             }));
         }
         Ok(None)
     }
 
-    pub fn uses_bls(&self) -> bool {
-        self.script
-            .lines()
-            .any(|line| split_key(line).0 == "blscfg")
+    fn new(name: &'static str, files: &Files, mut environment: BTreeMap<String, String>) -> Self {
+        for variable in ONE_TIME_VARIABLES {
+            environment.remove(variable);
+        }
+        let ordinary = interpreter::run(files, &environment);
+        environment.insert("next_entry".into(), TRIAL_BOOT_ID.into());
+
+        Self {
+            name,
+            directory: PathBuf::from(&files.directory),
+            ordinary,
+            one_time: interpreter::run(files, &environment),
+            is_signed: false,
+        }
     }
 
-    /// Returns the entries, and the kernel that boots without the override.
-    pub fn menu(&self, machine: &Machine) -> Result<(Vec<Entry>, Option<String>)> {
-        let mut default = menu::default_setting(&self.script).unwrap_or_default();
-        if default == "${saved_entry}" {
-            default = self.variable(machine, "saved_entry")?;
-        }
+    pub fn uses_bls(&self) -> bool {
+        self.ordinary
+            .items
+            .iter()
+            .any(|item| matches!(item.content, Content::BlsEntries))
+    }
+
+    /// Returns the entries, and the entry that boots without the override.
+    pub fn menu(&self, machine: &Machine) -> Result<(Vec<Entry>, DefaultEntry)> {
         if !self.uses_bls() {
-            return Ok((
-                menu::entries(&self.script),
-                menu::selected_kernel(&self.script, &default),
-            ));
+            return Ok((menu::entries(&self.ordinary.items), self.default_entry(&[])));
         }
 
         let entries = bls::read(machine, Path::new("/boot"), "")?;
-        let named = match default.parse::<usize>() {
-            Ok(number) => entries.get(number),
-            Err(_) => entries.iter().find(|e| {
-                e.id == default || values(&e.text, "title").any(|title| title == default)
-            }),
-        };
-        let kernel = named.or(entries.first()).map(|entry| entry.kernel.clone());
-        Ok((entries, kernel))
+        let default = self.default_entry(&entries);
+        Ok((entries, default))
+    }
+
+    fn default_entry(&self, bls: &[Entry]) -> DefaultEntry {
+        self.ordinary
+            .variable("default")
+            .map_or(DefaultEntry::Unknown, |default| {
+                menu::select(&self.ordinary.items, bls, default)
+            })
+    }
+
+    fn has_one_time_boot(&self) -> bool {
+        self.one_time.saves_next_entry && self.one_time.variable("default") == Some(TRIAL_BOOT_ID)
     }
 
     /// Returns the reason why the override would be ignored, or would stop the boot.
@@ -102,13 +116,11 @@ impl Grub {
         // misreads it. See integration/findings/grub-default-id-starts-with-digit.sh.
         let is_misread = |entry: &Entry| entry.id.starts_with(|c: char| c.is_ascii_digit());
 
-        if !values(&self.script, "source").any(|file| file.contains("/custom.cfg")) {
-            Some("grub.cfg does not read custom.cfg")
+        if !self.ordinary.obeys_custom {
+            Some("grub.cfg does not let custom.cfg select the default entry")
         } else if self.is_signed {
             Some("GRUB accepts only signed configuration files")
-        } else if !self.uses_bls()
-            && values(&self.script, "set").any(|v| v.starts_with("superusers="))
-        {
+        } else if !self.uses_bls() && self.ordinary.variable("superusers") != Some("") {
             Some("GRUB's menu is protected by a password")
         } else if self.name == "grub" && self.uses_bls() && entries.iter().any(is_misread) {
             Some("GRUB cannot select a file in /boot/loader/entries whose name starts with a digit")
@@ -122,7 +134,7 @@ impl Grub {
         if let Some(reason) = self.override_obstacle(entries) {
             return Some(reason.into());
         }
-        if !self.script.contains("save_env next_entry") {
+        if !self.has_one_time_boot() {
             return Some("grub.cfg does not support a one-time boot".into());
         }
 
@@ -165,7 +177,7 @@ impl Grub {
             Some("this distribution's GRUB and its Boot Loader Specification entries")
         } else if self.name == "grub2" {
             Some("this distribution's GRUB")
-        } else if self.script.contains("set partuuid=") {
+        } else if self.ordinary.variable("partuuid") != Some("") {
             Some("GRUB_FORCE_PARTUUID")
         } else {
             None
@@ -180,7 +192,7 @@ impl Grub {
         default: Option<&Entry>,
         trial_boot: &str,
     ) -> Result<()> {
-        let path = self.directory.join("custom.cfg");
+        let path = self.directory.join(CUSTOM);
         let old = machine.fs.read_text(&path)?.unwrap_or_default();
 
         let mut new = without_block(&old);
@@ -212,11 +224,28 @@ impl Grub {
     }
 
     pub fn undo_command(&self) -> String {
-        let path = self.directory.join("custom.cfg");
+        let path = self.directory.join(CUSTOM);
         format!(
             "sed -i '/^{BEGIN}/,/^{END}/d' {}",
             quote(&path.to_string_lossy())
         )
+    }
+
+    /// Like [`Self::write_override`], and adds a copy of `entry` with the kernel parameter `parameter`.
+    pub async fn write_trial_boot(
+        &self,
+        machine: &Machine,
+        default: &Entry,
+        entry: &Entry,
+        parameter: &str,
+    ) -> Result<()> {
+        let commands = menu::trial_boot_commands(&entry.text, parameter).ok_or_else(|| {
+            Error::failed(format!(
+                "cannot parse GRUB's entry of kernel {}",
+                entry.kernel
+            ))
+        })?;
+        self.write_override(machine, Some(default), &commands).await
     }
 
     pub async fn select_trial_boot(&self, machine: &Machine) -> Result<()> {
@@ -241,18 +270,72 @@ impl Grub {
 
     /// Returns a variable of the environment block. An unset variable is empty.
     fn variable(&self, machine: &Machine, name: &str) -> Result<String> {
-        let block = machine
-            .fs
-            .read_text(self.directory.join("grubenv"))?
-            .unwrap_or_default();
-        let value = block
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-        Ok(value.unwrap_or_default().to_owned())
+        let mut environment = read_environment(machine, &self.directory)?;
+        Ok(environment.remove(name).unwrap_or_default())
     }
 
     fn tool(&self, name: &str) -> String {
         format!("{}-{name}", self.name)
+    }
+}
+
+/// Returns the directory of the environment block that GRUB's commands edit.
+fn environment_directory(machine: &Machine, name: &str) -> Result<PathBuf> {
+    let link = Path::new("/boot").join(name).join("grubenv");
+    let target = if_found(machine.fs.canonicalize(&link))
+        .context(format!("cannot resolve {}", link.display()))?;
+    let mut directory = target.unwrap_or(link);
+    directory.pop();
+    Ok(directory)
+}
+
+fn read_files(machine: &Machine, directory: &Path) -> Result<Files> {
+    let mut scripts = BTreeMap::new();
+    for path in machine.fs.entries(directory)? {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if !interpreter::is_script(&name) || !machine.fs.is_file(&path)? {
+            continue;
+        }
+
+        let content = machine
+            .fs
+            .read(&path)
+            .context(format!("cannot read {}", path.display()))?;
+        let text = without_block(&String::from_utf8_lossy(&content));
+        scripts.insert(name.into_owned(), text);
+    }
+
+    Ok(Files {
+        directory: directory.to_string_lossy().into_owned(),
+        scripts,
+    })
+}
+
+fn read_environment(machine: &Machine, directory: &Path) -> Result<BTreeMap<String, String>> {
+    let block = machine.fs.read_text(directory.join("grubenv"))?;
+    Ok(parse_environment(&block.unwrap_or_default()))
+}
+
+fn parse_environment(block: &str) -> BTreeMap<String, String> {
+    block
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
+/// Reads `text` as `grub.cfg`, and generates the trial boot entries.
+#[cfg(fuzzing)]
+pub(super) fn read_config(text: &str, parameter: &str) {
+    let files = Files {
+        directory: "/boot/grub".into(),
+        scripts: [("grub.cfg".to_owned(), text.to_owned())].into(),
+    };
+    let grub = Grub::new("grub", &files, BTreeMap::new());
+
+    grub.default_entry(&[]);
+    for entry in menu::entries(&grub.ordinary.items) {
+        assert!(menu::trial_boot_commands(&entry.text, parameter).is_some());
     }
 }
 
