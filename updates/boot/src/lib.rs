@@ -14,6 +14,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod check;
+mod initramfs;
 mod kernel;
 mod loader;
 mod record;
@@ -23,6 +24,7 @@ mod tests;
 mod trial_boot;
 mod units;
 
+pub use initramfs::lacks_initramfs;
 pub use kernel::{flavor, supersedes};
 pub use loader::Loader;
 #[cfg(fuzzing)]

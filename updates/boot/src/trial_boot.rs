@@ -11,7 +11,7 @@ use crate::kernel::{flavor, supersedes};
 use crate::loader::{DefaultEntry, Menu, OwnDefault, quote};
 use crate::record::{DISARMED, RECORD, Record, STARTED, Stage, TrialBoot, boot_id};
 use crate::setup::read_menu;
-use crate::units;
+use crate::{initramfs, units};
 
 /// The hooks for Debian's kernel packages and for kernel-install(8).
 const KERNEL_HOOKS: [&str; 2] = [
@@ -45,8 +45,7 @@ pub async fn arm(machine: &Machine, kernel: &str, timeout: Duration, extend: &st
     let mut boot = Override::begin(machine)?.ok_or_else(no_loader)?;
     boot.forget_trial_boot().await?;
     boot.apply().await?;
-    boot.menu
-        .check_complete(machine, kernel, &boot.record.confirmed)?;
+    boot.check_complete(kernel)?;
 
     let mut trial_boot = TrialBoot {
         kernel: kernel.to_owned(),
@@ -257,13 +256,10 @@ pub async fn restore(machine: &Machine) -> Result<Option<String>> {
         withheld,
         ..
     } = &boot.record;
-    let failed = boot.unconfirmed_kernels()?.pop().filter(|newest| {
-        withheld.contains(newest)
-            || boot
-                .menu
-                .check_complete(machine, newest, confirmed)
-                .is_err()
-    });
+    let failed = boot
+        .unconfirmed_kernels()?
+        .pop()
+        .filter(|newest| withheld.contains(newest) || boot.check_complete(newest).is_err());
     let Some(failed) = failed else {
         return boot.remove().await.map(|()| None);
     };
@@ -337,6 +333,22 @@ impl<'a> Override<'a> {
 
     fn is_in_trial_boot(&self) -> bool {
         matches!(self.stage, Some(Stage::Running | Stage::Disarmed))
+    }
+
+    /// Fails if the entry of `kernel` lacks a file.
+    fn check_complete(&self, kernel: &str) -> Result<()> {
+        let (machine, confirmed) = (self.machine, &self.record.confirmed);
+        let file = match self.menu.missing_file(machine, kernel)? {
+            Some(file) => file,
+            None if initramfs::is_missing(machine, Some(&self.menu), kernel, confirmed)? => {
+                "an initramfs"
+            }
+            None => return Ok(()),
+        };
+        Err(
+            Error::failed(format!("the boot entry of kernel {kernel} lacks {file}"))
+                .hint("reinstall the kernel package"),
+        )
     }
 
     /// Returns the kernels that the override keeps from booting, oldest first. The administrator's

@@ -114,19 +114,9 @@ impl Menu {
         Ok(kernels)
     }
 
-    /// Fails if the entry of `kernel` lacks a file. The kernel `good` shows whether the host uses an
-    /// initramfs.
-    pub fn check_complete(&self, machine: &Machine, kernel: &str, good: &str) -> Result<()> {
-        let entry = self.entry(kernel)?;
-        let lacks_initramfs = self.entry(good)?.loads_initramfs && !entry.loads_initramfs;
-
-        match bls::missing_file(machine, entry)?.or(lacks_initramfs.then_some("an initramfs")) {
-            Some(file) => Err(Error::failed(format!(
-                "the boot entry of kernel {kernel} lacks {file}"
-            ))
-            .hint("reinstall the kernel package")),
-            None => Ok(()),
-        }
+    /// Returns a file that the entry of `kernel` names, and that does not exist.
+    pub fn missing_file(&self, machine: &Machine, kernel: &str) -> Result<Option<&str>> {
+        bls::missing_file(machine, self.entry(kernel)?)
     }
 
     pub fn can_override(&self) -> bool {

@@ -207,6 +207,18 @@ async fn a_reverted_kernel_is_not_confirmed() {
 }
 
 #[tokio::test]
+async fn an_entry_without_an_initramfs_blocks_the_reboot_and_the_trial_boot() {
+    let (host, machine) = updated(Loader::Grub).await;
+    assert!(!lacks_initramfs(&machine, NEW).unwrap());
+
+    let complete = format!("{NEW}\ninitrd /initrd");
+    host.write(CONFIG, &host.read(CONFIG).replace(&complete, NEW));
+    assert!(lacks_initramfs(&machine, NEW).unwrap());
+    let error = arm(&machine, NEW, LIMIT, EXTEND).await.unwrap_err();
+    assert!(error.chain().contains("an initramfs"), "{error}");
+}
+
+#[tokio::test]
 async fn a_rollback_lasts_if_the_default_entry_is_unknown() {
     for loader in [Loader::Grub, Loader::GrubBls] {
         let (host, machine) = TestHost::start(loader);

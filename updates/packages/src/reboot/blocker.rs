@@ -1,24 +1,13 @@
 //! Detects conditions under which a host might not boot again.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use system::{ImageTool, Machine, Result};
 use updates_api::api::BootCheck;
 
 use crate::PackageManager;
 use crate::reboot::boot_checks;
-use crate::reboot::kernel::{
-    MODULES, RunningKernel, changed_at, intended_kernel, newest_since_boot,
-};
-
-const BOOT: &str = "/boot";
-/// The deepest layout in `/boot` is `ID/RELEASE/initrd` (kernel-install(8)).
-const DEPTH: u8 = 3;
-
-/// The resolution of modification times on a FAT file system, in seconds. FAT rounds the times
-/// down.
-const FAT_TIME_RESOLUTION_SECONDS: i64 = 2;
+use crate::reboot::kernel::{RunningKernel, intended_kernel, newest_since_boot};
 
 /// Returns why the host must not reboot: an unclean package database, a new kernel without an
 /// initrd, or the finding of a boot check other than `skipped_checks`. Returns `None` if nothing
@@ -48,10 +37,10 @@ pub async fn reboot_blocker(
     }
 
     if let Some(release) = newest_since_boot(host, &RunningKernel::detect(host)?)?
-        && lacks_initrd(host, &release)?
+        && updates_boot::lacks_initramfs(host, &release)?
     {
         return Ok(Some(format!(
-            "the new kernel {release} has no initrd in {BOOT}"
+            "the new kernel {release} has no initrd in /boot"
         )));
     }
 
@@ -59,77 +48,10 @@ pub async fn reboot_blocker(
     Ok(boot_checks::before_reboot(host, kernel.as_deref(), data_directories, skipped_checks).await)
 }
 
-/// Returns true if the host uses initrds, but has no usable initrd for this kernel release. A host
-/// without any initrd either needs no initrd or uses unified kernel images.
-fn lacks_initrd(host: &Machine, release: &str) -> Result<bool> {
-    let initrds = find_initrds(host, Path::new(BOOT), DEPTH)?;
-    Ok(!initrds.is_empty()
-        && !initrds
-            .iter()
-            .any(|path| is_named_after(path, release) && has_content(host, path))
-        && !has_current_arch_initrd(host, release))
-}
-
-/// Lists the files whose names start with `initrd` or `initramfs`, up to `depth` directories deep.
-fn find_initrds(host: &Machine, directory: &Path, depth: u8) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for entry in host.fs.entries(directory)? {
-        let name = entry.file_name().unwrap_or_default().to_string_lossy();
-        if host
-            .fs
-            .symlink_metadata(&entry)
-            .is_ok_and(|file| file.is_dir())
-        {
-            if let Some(depth) = depth.checked_sub(1) {
-                found.extend(find_initrds(host, &entry, depth)?);
-            }
-        } else if name.starts_with("initrd") || name.starts_with("initramfs") {
-            found.push(entry);
-        }
-    }
-    Ok(found)
-}
-
-/// Returns true if the initrd is named after the kernel release: `initrd.img-RELEASE` (Debian),
-/// `initramfs-RELEASE.img` (RHEL), `initrd-RELEASE` (SUSE) or `RELEASE/initrd` (kernel-install(8)).
-/// Kdump images and temporary files do not match.
-fn is_named_after(initrd: &Path, release: &str) -> bool {
-    let name = initrd.file_name().unwrap_or_default().to_string_lossy();
-    let stem = name.strip_suffix(".img").unwrap_or(&name);
-    stem.ends_with(&format!("-{release}"))
-        || initrd.parent().is_some_and(|path| path.ends_with(release))
-}
-
-fn has_content(host: &Machine, path: &Path) -> bool {
-    host.fs
-        .metadata(path)
-        .is_ok_and(|metadata| metadata.len() > 0)
-}
-
-/// Returns true if an Arch Linux host has a non-empty initrd that is not older than the kernel
-/// `release`. Arch Linux names the initrd after the kernel package, and records that name in the
-/// file `pkgbase`. The name is the same for every release, so only the time shows that the initrd
-/// is current.
-fn has_current_arch_initrd(host: &Machine, release: &str) -> bool {
-    MODULES.iter().any(|modules| {
-        let pkgbase = format!("{modules}/{release}/pkgbase");
-        let (Ok(package), Some(installed)) =
-            (host.fs.read_to_string(&pkgbase), changed_at(host, &pkgbase))
-        else {
-            return false;
-        };
-        let initrd = format!("{BOOT}/initramfs-{}.img", package.trim());
-        host.fs.metadata(initrd).is_ok_and(|metadata| {
-            metadata.len() > 0
-                && metadata.mtime() >= installed.as_second() - FAT_TIME_RESOLUTION_SECONDS
-        })
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::time::{Duration, SystemTime};
+    use std::path::Path;
 
     use super::*;
     use crate::apt::Apt;
@@ -141,56 +63,6 @@ mod tests {
         let path = root.join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, content).unwrap();
-    }
-
-    #[test]
-    fn each_layout_needs_an_initrd_of_the_new_release() {
-        type Files = &'static [(&'static str, &'static str)];
-        let cases: [(Files, bool); 12] = [
-            (&[], false),
-            (&[("vmlinuz-6.2", "x")], false),
-            (&[("initrd.img-6.1", "x")], true),
-            (&[("initrd.img-6.1", "x"), ("initrd.img-6.2", "x")], false),
-            (&[("initrd.img-6.2", "")], true),
-            (&[("initrd.img-6.2.new", "x")], true),
-            (&[("initrd.img-16.2", "x")], true),
-            (&[("initramfs-6.2.img", "x")], false),
-            (&[("initramfs-6.2kdump.img", "x")], true),
-            (&[("initrd-6.2", "x")], false),
-            (&[("0123/6.2/initrd", "x")], false),
-            (&[("0123/6.1/initrd", "x"), ("0123/6.2/linux", "x")], true),
-        ];
-        for (files, lacks) in cases {
-            let root = tempfile::tempdir().unwrap();
-            for (path, content) in files {
-                write(&root.path().join("boot"), path, content);
-            }
-            let host = Machine::at(root.path());
-            assert_eq!(lacks_initrd(&host, "6.2").unwrap(), lacks, "{files:?}");
-        }
-    }
-
-    #[test]
-    fn the_initrd_of_arch_linux_must_not_be_older_than_the_kernel() {
-        let root = tempfile::tempdir().unwrap();
-        let host = Machine::at(root.path());
-        write(root.path(), "usr/lib/modules/6.2/pkgbase", "linux-lts\n");
-        write(root.path(), "boot/initramfs-linux.img", "x");
-        assert!(lacks_initrd(&host, "6.2").unwrap());
-        write(root.path(), "boot/initramfs-linux-lts.img", "x");
-        assert!(!lacks_initrd(&host, "6.2").unwrap());
-        fs::File::open(root.path().join("boot/initramfs-linux-lts.img"))
-            .unwrap()
-            .set_modified(SystemTime::now() - Duration::from_secs(3600))
-            .unwrap();
-        assert!(lacks_initrd(&host, "6.2").unwrap());
-    }
-
-    #[test]
-    fn a_directory_that_cannot_be_listed_is_not_a_host_without_initrds() {
-        let root = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("boot", root.path().join("boot")).unwrap();
-        assert!(lacks_initrd(&Machine::at(root.path()), "6.2").is_err());
     }
 
     #[tokio::test]
