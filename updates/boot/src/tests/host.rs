@@ -69,8 +69,8 @@ impl TestHost {
         let wide: String = value.chars().flat_map(|c| [c, '\0']).collect();
         self.write(&path, &format!("\x07\0\0\0{wide}\0\0"));
 
-        let block =
-            ["next_entry", "saved_entry"].map(|name| format!("{name}={}\n", self.get(name)));
+        let block = ["next_entry", "saved_entry", "initrdfail"]
+            .map(|name| format!("{name}={}\n", self.get(name)));
         self.write("/boot/grub/grubenv", &block.concat());
     }
 

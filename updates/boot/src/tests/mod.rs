@@ -219,6 +219,14 @@ async fn an_entry_without_an_initramfs_blocks_the_reboot_and_the_trial_boot() {
 }
 
 #[tokio::test]
+async fn a_remaining_mark_of_ubuntu_does_not_hide_the_trial_boot() {
+    let (host, machine) = updated(Loader::Grub).await;
+    host.set("initrdfail", "1");
+    arm(&machine, NEW, LIMIT, EXTEND).await.unwrap();
+    assert_eq!(host.get("initrdfail"), "");
+}
+
+#[tokio::test]
 async fn a_rollback_lasts_if_the_default_entry_is_unknown() {
     for loader in [Loader::Grub, Loader::GrubBls] {
         let (host, machine) = TestHost::start(loader);

@@ -249,6 +249,15 @@ impl Grub {
     }
 
     pub async fn select_trial_boot(&self, machine: &Machine) -> Result<()> {
+        // After a boot without an initramfs, Ubuntu ignores `next_entry` until a service removes this mark.
+        if !self.variable(machine, "initrdfail")?.is_empty() {
+            run(
+                machine,
+                &self.tool("editenv"),
+                &["-", "unset", "initrdfail"],
+            )
+            .await?;
+        }
         run(machine, &self.tool("reboot"), &[TRIAL_BOOT_ID]).await?;
         flush(machine, &self.directory).await
     }
