@@ -84,9 +84,10 @@ pub(super) fn write_trial_boot(
 ) -> Result<()> {
     let text = without_trial_boot_parameters(text);
     let options = values(&text, "options").collect::<Vec<_>>().join(" ");
+    // RHEL's GRUB ignores the text after an empty line.
     let kept: Vec<_> = text
         .lines()
-        .filter(|line| !matches!(split_key(line).0, "title" | "options" | "id"))
+        .filter(|line| !matches!(split_key(line).0, "" | "title" | "options" | "id"))
         .collect();
     let trial_boot = format!(
         "title Trial boot (smartup)\n{}\noptions {}\n",

@@ -368,6 +368,43 @@ async fn unsafe_and_untested_setups_have_no_fallback() {
 }
 
 #[tokio::test]
+async fn the_efi_partition_of_rhel_can_replace_the_configuration() {
+    const VENDOR: &str = "/boot/efi/EFI/os";
+    let (host, machine) = TestHost::start(Loader::GrubBls);
+    let reason = async || inspect(&machine).await.unwrap().no_fallback(true);
+
+    let config = format!("{VENDOR}/grub.cfg");
+    host.write(&config, "configfile $prefix/grub.cfg");
+    assert_eq!(reason().await, None);
+    host.write(&config, &host.read(CONFIG));
+    assert!(reason().await.unwrap().contains(&config));
+
+    // RHEL 8 has a link to the environment block.
+    host.write(&format!("{VENDOR}/grubenv"), "");
+    host.fs.remove_file("/boot/grub/grubenv").unwrap();
+    host.fs
+        .symlink("../efi/EFI/os/grubenv", "/boot/grub/grubenv")
+        .unwrap();
+    assert_eq!(reason().await, None);
+    protect(&machine).await.unwrap();
+    assert!(host.read(&format!("{VENDOR}/custom.cfg")).contains(OLD));
+
+    host.fs.remove_dir_all("/sys/firmware/efi").unwrap();
+    assert!(reason().await.unwrap().contains("cannot follow"));
+}
+
+#[tokio::test]
+async fn a_trial_entry_has_no_empty_line() {
+    let (host, machine) = updated(Loader::GrubBls).await;
+    let file = format!("/boot/loader/entries/os-{NEW}.conf");
+    host.write(&file, &(host.read(&file) + "options ro\n\n"));
+
+    arm(&machine, NEW, LIMIT, EXTEND).await.unwrap();
+    let trial = host.read("/boot/loader/entries/smartup-trial-boot.conf");
+    assert!(trial.contains("initrd /initrd\noptions ro "), "{trial}");
+}
+
+#[tokio::test]
 async fn an_entry_that_grub_cannot_select_is_no_fallback() {
     let (host, machine) = TestHost::start(Loader::GrubBls);
     assert_eq!(inspect(&machine).await.unwrap().no_fallback(true), None);

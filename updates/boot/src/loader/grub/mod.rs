@@ -21,6 +21,8 @@ use interpreter::{CUSTOM, Content, Files, Outcome};
 const BEGIN: &str = "### BEGIN smartup ###";
 const END: &str = "### END smartup ###";
 
+const EFI_VENDORS: &str = "/boot/efi/EFI";
+
 /// The file systems on which `save_env` works, as grub-probe(8) names them. `ext2` includes ext4.
 const WRITABLE_FILE_SYSTEMS: [&str; 3] = ["ext2", "xfs", "fat"];
 
@@ -43,7 +45,11 @@ impl Grub {
         let fs = &machine.fs;
         for name in ["grub2", "grub"] {
             // On RHEL 8 with UEFI, the environment is a link to the directory that GRUB uses.
-            let directory = environment_directory(machine, name)?;
+            let directory = if is_uefi(machine)? {
+                environment_directory(machine, name)?
+            } else {
+                Path::new("/boot").join(name)
+            };
             if !fs.exists(directory.join("grub.cfg"))? {
                 continue;
             }
@@ -138,18 +144,59 @@ impl Grub {
             return Some("grub.cfg does not support a one-time boot".into());
         }
 
-        match self.unwritable_storage(machine).await {
-            Ok(storage) => storage.map(|storage| {
-                format!(
-                    "GRUB cannot clear a one-time boot, because {} is on {storage}",
-                    self.directory.display()
-                )
-            }),
-            Err(e) => Some(format!(
+        self.storage_obstacle(machine).await.unwrap_or_else(|e| {
+            Some(format!(
                 "cannot determine whether GRUB can clear a one-time boot: {}",
                 e.chain()
-            )),
+            ))
+        })
+    }
+
+    async fn storage_obstacle(&self, machine: &Machine) -> Result<Option<String>> {
+        let directory = self.directory.display();
+        let resolved = machine
+            .fs
+            .canonicalize(&self.directory)
+            .context(format!("cannot resolve {directory}"))?;
+        let environment = environment_directory(machine, self.name)?;
+        if environment != resolved && environment != self.directory {
+            return Ok(Some(format!(
+                "GRUB cannot follow the link {directory}/grubenv to another partition"
+            )));
         }
+        if let Some(other) = self.other_menu(machine)? {
+            return Ok(Some(format!(
+                "GRUB may read {} instead of {directory}/grub.cfg",
+                other.display()
+            )));
+        }
+
+        let storage = self.unwritable_storage(machine).await?;
+        Ok(storage.map(|storage| {
+            format!("GRUB cannot clear a one-time boot, because {directory} is on {storage}")
+        }))
+    }
+
+    /// Returns a `grub.cfg` on the EFI system partition that has a menu of its own. Since RHEL 9, that
+    /// file should only load the file in `/boot/grub2`, but `grub2-mkconfig` can overwrite it.
+    fn other_menu(&self, machine: &Machine) -> Result<Option<PathBuf>> {
+        if !self.uses_bls() || !is_uefi(machine)? || self.directory.starts_with(EFI_VENDORS) {
+            return Ok(None);
+        }
+
+        for directory in machine.fs.entries(EFI_VENDORS)? {
+            if machine.fs.is_dir(&directory)?
+                && Self::new(
+                    self.name,
+                    &read_files(machine, &directory)?,
+                    BTreeMap::new(),
+                )
+                .uses_bls()
+            {
+                return Ok(Some(directory.join("grub.cfg")));
+            }
+        }
+        Ok(None)
     }
 
     /// See "The GRUB environment block" in GRUB's manual.
@@ -286,6 +333,10 @@ impl Grub {
     fn tool(&self, name: &str) -> String {
         format!("{}-{name}", self.name)
     }
+}
+
+pub(super) fn is_uefi(machine: &Machine) -> Result<bool> {
+    machine.fs.exists("/sys/firmware/efi")
 }
 
 /// Returns the directory of the environment block that GRUB's commands edit.
