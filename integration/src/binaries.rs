@@ -114,6 +114,11 @@ pub(crate) fn smartup() -> Result<Vec<(String, PathBuf)>> {
     Ok(vec![("smartup".to_owned(), binary)])
 }
 
+/// Returns the path of `boot-tool`, which runs the operations of trial boots in a VM.
+pub fn boot_tool() -> Result<PathBuf> {
+    built("boot-tool", "integration-boot-tool")
+}
+
 /// Returns the path of a binary that Cargo built. Fails if the binary is missing or older than its
 /// sources.
 fn built(name: &str, package: &str) -> Result<PathBuf> {

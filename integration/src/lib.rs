@@ -36,6 +36,7 @@ pub mod watch;
 pub mod writes;
 
 use anyhow::Context as _;
+pub use binaries::boot_tool;
 pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
 pub use layout::NETWORK;

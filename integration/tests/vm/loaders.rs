@@ -31,7 +31,7 @@ impl TestVm {
         let vm = Vm::create(&lab)?;
         let [old, new] = Vm::kernels()?;
 
-        let tool = std::fs::read(env!("CARGO_BIN_EXE_boot-tool"))?;
+        let tool = std::fs::read(integration::boot_tool()?)?;
         vm.in_disk_with("install /dev/stdin /usr/local/bin/boot-tool", &tool)?;
         vm.in_disk(&format!(
             "publish-kernel good; apt-get -qq update; old={old}\n{setup}"
@@ -148,15 +148,15 @@ impl TestVm {
 
 /// Installs `boot-tool` with the libraries of this machine, because an image can have an older libc.
 fn copy_boot_tool(vm: &Vm) -> Result<()> {
-    let tool = env!("CARGO_BIN_EXE_boot-tool");
-    let ldd = Command::new("ldd").arg(tool).output()?;
+    let tool = integration::boot_tool()?;
+    let ldd = Command::new("ldd").arg(&tool).output()?;
     ensure!(ldd.status.success(), "{ldd:?}");
 
     let listing = String::from_utf8(ldd.stdout)?;
     let libraries = listing
         .split_whitespace()
         .filter(|word| word.starts_with('/'));
-    for file in libraries.chain([tool]) {
+    for file in libraries.chain(tool.to_str()) {
         let script = format!("mkdir -p /opt/lab; cat > /opt/lab/$(basename '{file}')");
         vm.sh_with(&script, &std::fs::read(file)?)?;
     }
