@@ -136,7 +136,7 @@ vm: root lab
 	$(MAKE) --silent $(TOOLS)/nfpm
 	integration/scripts/prepare-lab $(if $(SMARTUP_VM_IMAGE),,debian13 images coredns fastest) vm
 	cargo build --workspace --bin boot-tool
-	cargo test --test vm -- --nocapture --test-threads 1 $(if $(SMARTUP_VM_IMAGE),--ignored) $(FILTER)
+	cargo test --test vm -- --nocapture --test-threads 1 $(if $(SMARTUP_VM_IMAGE),--ignored $(or $(FILTER),cloud_image),$(FILTER))
 
 ## Test: Build for arm64, and run the unit tests and a few commands under emulation
 arm64: lab-binaries

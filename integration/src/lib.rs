@@ -46,7 +46,7 @@ pub use recipe::{
 };
 pub use util::run::{Violation, until};
 pub use util::seeded_rng::SeededRng;
-pub use vm::{Firmware, Vm};
+pub use vm::{DiskBus, Firmware, Vm};
 
 /// Returns the flags that k3s needs on this machine. Since Kubernetes 1.35, the kubelet rejects
 /// cgroup v1 by default. Tests pass the flags to smartup or to k3s.

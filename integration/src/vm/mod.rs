@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 
-pub use self::qemu::Firmware;
 use self::qemu::Guest;
+pub use self::qemu::{DiskBus, Firmware};
 use crate::host::{Host, Outcome, Probe};
 use crate::lab::Lab;
 use crate::layout::LabLayout;
@@ -181,6 +181,11 @@ impl Vm {
 
     /// Powers on the VM with an empty console log. Does not wait for the boot.
     pub fn start(&self, firmware: Firmware) -> Result<()> {
+        self.start_with(firmware, DiskBus::Virtio)
+    }
+
+    /// Like [`Vm::start`], but attaches the disk to `bus`.
+    pub fn start_with(&self, firmware: Firmware, bus: DiskBus) -> Result<()> {
         self.ensure_stopped()?;
 
         let mut command = self.command_in_cgroup();
@@ -194,6 +199,7 @@ impl Vm {
             Self::NAME,
             Self::ADDRESS,
             firmware,
+            bus,
         )?);
         run(&mut command).map(drop)
     }

@@ -33,6 +33,15 @@ pub enum Firmware {
     Uefi,
 }
 
+/// The controller of a VM's disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskBus {
+    /// Debian's cloud kernel loads this driver from its initramfs.
+    Virtio,
+    /// Debian's cloud kernel has this driver built in.
+    Nvme,
+}
+
 /// The operating system of a VM, which determines the network of the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Guest {
@@ -51,6 +60,7 @@ pub(super) fn command_line(
     tap: &str,
     address: &str,
     firmware: Firmware,
+    bus: DiskBus,
 ) -> Result<Vec<String>> {
     static HAS_KVM: LazyLock<bool> = LazyLock::new(|| boots_with_kvm().unwrap_or(false));
     let (emulation, devices) = match guest {
@@ -76,7 +86,14 @@ pub(super) fn command_line(
 
     // The machine's page cache survives a power cut of the VM, so QEMU does not have to sync.
     let file = |name| directory.join(name).display().to_string();
-    let mut drives = vec![format!("if=virtio,cache=unsafe,file={}", file(DISK))];
+    let interface = match bus {
+        DiskBus::Virtio => "if=virtio",
+        DiskBus::Nvme => {
+            line.extend(["-device", "nvme,drive=disk,serial=lab"].map(str::to_owned));
+            "if=none,id=disk"
+        }
+    };
+    let mut drives = vec![format!("{interface},cache=unsafe,file={}", file(DISK))];
     if guest != Guest::Lab {
         drives.push(format!("if=virtio,readonly=on,file={}", file(SEED)));
     }

@@ -3,22 +3,24 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use integration::{Firmware, Lab, LabSpec, Vm};
+use integration::{DiskBus, Firmware, Lab, LabSpec, Vm};
 
 use crate::cloud_image;
 
-const INSTALL: &str = "apt-get -qq -y --no-install-recommends install";
+pub const INSTALL: &str = "apt-get -qq -y --no-install-recommends install";
 
 /// Configures kernel-install(8) with the kernel parameters of GRUB's menu.
 const KERNEL_INSTALL: &str = r"
     sed -n '/^\slinux\s/{s/.* root=/root=/p;q}' /boot/grub/grub.cfg > /etc/kernel/cmdline
     echo layout=bls > /etc/kernel/install.conf";
 
-struct TestVm {
-    vm: Vm,
+pub struct TestVm {
+    pub vm: Vm,
     firmware: Firmware,
-    old: String,
-    new: String,
+    /// The bus of the disk in the next boot.
+    pub bus: DiskBus,
+    pub old: String,
+    pub new: String,
     /// The command that installs the kernel `new`.
     install: String,
     _lab: Lab,
@@ -27,22 +29,29 @@ struct TestVm {
 impl TestVm {
     /// Boots a VM whose disk `setup` has prepared.
     fn start(setup: &str) -> Result<Self> {
+        Self::start_with(setup, b"", DiskBus::Virtio)
+    }
+
+    /// Like [`Self::start`]. The script reads `input`, and has the releases in `$old` and `$new`.
+    pub fn start_with(setup: &str, input: &[u8], bus: DiskBus) -> Result<Self> {
         let lab = Lab::up(&LabSpec::hosts(0).without_k3s().without_smartup())?;
         let vm = Vm::create(&lab)?;
         let [old, new] = Vm::kernels()?;
 
         let tool = std::fs::read(integration::boot_tool()?)?;
         vm.in_disk_with("install /dev/stdin /usr/local/bin/boot-tool", &tool)?;
-        vm.in_disk(&format!(
-            "publish-kernel good; apt-get -qq update; old={old}\n{setup}"
-        ))?;
+        let script = format!(
+            "{{ publish-kernel good; apt-get -qq update; }} < /dev/null; old={old} new={new}\n{setup}"
+        );
+        vm.in_disk_with(&script, input)?;
 
         let firmware = Firmware::Bios;
-        vm.start(firmware)?;
+        vm.start_with(firmware, bus)?;
         vm.wait_ready()?;
         Ok(Self {
             vm,
             firmware,
+            bus,
             old,
             new,
             install: format!("{INSTALL} linux-image-cloud-amd64"),
@@ -69,6 +78,7 @@ impl TestVm {
         Ok(Self {
             vm,
             firmware: Firmware::Bios,
+            bus: DiskBus::Virtio,
             old,
             new: new.to_owned(),
             install: install.to_owned(),
@@ -89,7 +99,7 @@ impl TestVm {
         self.cycle(&script, &self.old, "Unprotected")
     }
 
-    fn expect(&self, script: &str, text: &str) -> Result<()> {
+    pub fn expect(&self, script: &str, text: &str) -> Result<()> {
         let output = self.vm.sh(script)?;
         ensure!(
             output.contains(text),
@@ -99,12 +109,15 @@ impl TestVm {
     }
 
     /// Runs `script`, and cuts the power at once. Checks the kernel and the state after the boot.
-    fn cycle(&self, script: &str, kernel: &str, state: &str) -> Result<()> {
+    pub fn cycle(&self, script: &str, kernel: &str, state: &str) -> Result<()> {
         self.vm.sh(script)?;
         self.vm.power_cut()?;
 
-        self.vm.start(self.firmware)?;
+        self.vm.start_with(self.firmware, self.bus)?;
         self.vm.wait_ready()?;
+        // Ubuntu repeats a boot until a service has recorded its success.
+        self.vm
+            .sh("systemctl is-system-running --wait || true; sync")?;
         self.expect("uname -r", kernel)?;
         self.expect("boot-tool state", state)
     }
@@ -118,7 +131,7 @@ impl TestVm {
         self.cycle(&script, &self.old, "Protected")
     }
 
-    fn arm(&self, seconds: u32) -> String {
+    pub fn arm(&self, seconds: u32) -> String {
         format!("boot-tool arm {} {seconds}", self.new)
     }
 
@@ -141,7 +154,7 @@ impl TestVm {
             .map(drop)
     }
 
-    fn expect_fallback(&self) -> Result<()> {
+    pub fn expect_fallback(&self) -> Result<()> {
         self.expect(r#"echo "[$(boot-tool no-fallback)]""#, "[]")
     }
 }

@@ -4,6 +4,7 @@
 mod common;
 
 mod cloud_image;
+mod foreign_grub;
 mod kernels;
 mod loaders;
 mod node;
