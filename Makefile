@@ -8,7 +8,7 @@ export RUST_LIB_BACKTRACE = 0
 # Unit tests connect to their own servers on this machine.
 TEST_NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 
-.PHONY: all help test planner simulation long lint lint-fuzz faults episodes replay core smoke e2e e2e-list e2e-setup kubeadm vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all help test planner simulation long lint lint-fuzz faults episodes replay core smoke e2e e2e-list e2e-setup kubeadm vm vm-arm64 arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -137,6 +137,14 @@ vm: root lab
 	integration/scripts/prepare-lab $(if $(SMARTUP_VM_IMAGE),,debian13 images coredns fastest) vm
 	cargo build --workspace --bin boot-tool
 	cargo test --test vm -- --nocapture --test-threads 1 $(if $(SMARTUP_VM_IMAGE),--ignored $(or $(FILTER),cloud_image),$(FILTER))
+
+## Test: Boot kernels on trial in an emulated arm64 machine with UEFI (as root)
+vm-arm64: root
+	integration/scripts/setup vm-arm64
+	rustup target add aarch64-unknown-linux-gnu
+	RUSTFLAGS='-C target-feature=+crt-static' CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+		cargo build --locked --target aarch64-unknown-linux-gnu --target-dir target/arm64 -p integration-boot-tool
+	integration/tests/vm/arm64/run target/arm64/vm target/arm64/aarch64-unknown-linux-gnu/debug/boot-tool
 
 ## Test: Build for arm64, and run the unit tests and a few commands under emulation
 arm64: lab-binaries

@@ -23,6 +23,7 @@ jobs:
           - faults FILTER=apply
           - faults FILTER=--skip=apply
           - vm
+          - vm-arm64
           - kubeadm SUITES=all
           - kubeadm SUITES=quorum
           - e2e SHARD=1/4
