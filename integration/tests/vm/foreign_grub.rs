@@ -49,7 +49,7 @@ fn grub_of_rhel() -> Result<()> {
     let (old, new, arm) = (&test.old, &test.new, test.arm(3600));
     test.expect("uname -r", old)?;
     test.expect("grub2-editenv - list | grep ^saved_entry=", new)?;
-    test.expect("boot-tool no-fallback", "not tested with this distribution")?;
+    test.expect_fallback()?;
 
     // The kernel panics.
     let initramfs = format!("/boot/initramfs-{new}.img");

@@ -220,9 +220,9 @@ impl Grub {
     }
 
     pub fn untested(&self) -> Option<&'static str> {
-        if self.uses_bls() {
+        if self.name == "grub" && self.uses_bls() {
             Some("this distribution's GRUB and its Boot Loader Specification entries")
-        } else if self.name == "grub2" {
+        } else if self.name == "grub2" && !self.uses_bls() {
             Some("this distribution's GRUB")
         } else if self.ordinary.variable("partuuid") != Some("") {
             Some("GRUB_FORCE_PARTUUID")

@@ -143,6 +143,7 @@ fn the_boot_counter_of_rhel_applies_only_after_it_has_run_out() {
             "{environment}"
         );
         assert_eq!(grub.override_obstacle(&entries), None);
+        assert_eq!(grub.untested(), None);
     }
 }
 
