@@ -77,10 +77,7 @@ fn grub_of_ubuntu_without_an_initramfs() -> Result<()> {
     let (old, new) = (test.old.clone(), test.new.clone());
     let arm = test.arm(3600);
     test.expect("uname -r", &old)?;
-    test.expect(
-        "boot-tool no-fallback",
-        "not tested with GRUB_FORCE_PARTUUID",
-    )?;
+    test.expect_fallback()?;
 
     // A kernel that boots without an initramfs gets no second attempt.
     test.cycle(&arm, &new, "Running")?;

@@ -349,7 +349,7 @@ async fn unsafe_and_untested_setups_have_no_fallback() {
         ("/proc/cmdline", "BOOT_IMAGE", "", "not started by GRUB"),
         (CONFIG, "source", "#", "custom.cfg"),
         (CONFIG, "source", "set superusers=root\nsource", "password"),
-        (CONFIG, "source", "set partuuid=1\nsource", "not tested"),
+        (CONFIG, "source", "blscfg; source", "not tested"),
         (CONFIG, "else", "fi; if [ 1 ]; then", "one-time boot"),
         (CONFIG, "source", "eval a; source", "cannot determine"),
         (CONFIG, OLD, "linux", "no separate entry"),

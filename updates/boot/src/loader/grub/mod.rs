@@ -224,8 +224,6 @@ impl Grub {
             Some("this distribution's GRUB and its Boot Loader Specification entries")
         } else if self.name == "grub2" && !self.uses_bls() {
             Some("this distribution's GRUB")
-        } else if self.ordinary.variable("partuuid") != Some("") {
-            Some("GRUB_FORCE_PARTUUID")
         } else {
             None
         }
