@@ -13,7 +13,7 @@ pub struct Setup {
     /// The boot loader, or `None` if no supported boot loader has started the host.
     pub loader: Option<Loader>,
     obstacle: Option<String>,
-    untested: Option<String>,
+    untested: Option<&'static str>,
 }
 
 impl Setup {
@@ -23,7 +23,7 @@ impl Setup {
         if self.obstacle.is_some() || allow_untested {
             return self.obstacle.clone();
         }
-        self.untested.as_ref().map(|setup| {
+        self.untested.map(|setup| {
             format!("trial boots are not tested with {setup}, and require `trialBoot: always`")
         })
     }
@@ -56,7 +56,7 @@ pub async fn inspect(machine: &Machine) -> Result<Setup> {
     Ok(Setup {
         loader: Some(menu.loader()),
         obstacle,
-        untested: menu.untested(),
+        untested: menu.untested(machine)?,
     })
 }
 

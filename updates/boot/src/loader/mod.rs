@@ -135,13 +135,16 @@ impl Menu {
         }
     }
 
-    /// Names the part of the setup that `integration/tests/vm/loaders.rs` does not cover.
-    pub fn untested(&self) -> Option<String> {
-        match &self.backend {
-            _ if !cfg!(target_arch = "x86_64") => Some("this CPU architecture".into()),
-            Backend::Grub(grub) => grub.untested().map(str::to_owned),
-            Backend::SystemdBoot(_) => None,
-        }
+    /// Names the part of the setup that `integration/tests/vm/` does not cover.
+    pub fn untested(&self, machine: &Machine) -> Result<Option<&'static str>> {
+        let is_x86 = cfg!(target_arch = "x86_64");
+        let is_arm_with_uefi = cfg!(target_arch = "aarch64") && grub::is_uefi(machine)?;
+
+        Ok(match &self.backend {
+            Backend::Grub(grub) if is_x86 || is_arm_with_uefi => grub.untested(),
+            Backend::SystemdBoot(_) if is_x86 => None,
+            _ => Some("this boot loader on this CPU architecture"),
+        })
     }
 
     /// Returns the value to record before `next` becomes the default.
