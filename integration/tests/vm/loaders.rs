@@ -186,12 +186,7 @@ fn copy_boot_tool(vm: &Vm) -> Result<()> {
 fn the_boot_loader_of_a_cloud_image() -> Result<()> {
     let test = TestVm::start_cloud_image()?;
 
-    // The setup can be untested, but must not be unsafe.
-    let reason = test.vm.sh("boot-tool no-fallback")?;
-    ensure!(
-        reason.is_empty() || reason.contains("trialBoot: always"),
-        "{reason}"
-    );
+    test.expect_fallback()?;
     test.fall_back_and_confirm()
 }
 

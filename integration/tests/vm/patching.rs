@@ -63,7 +63,20 @@ fn a_cloud_image_gets_its_fixes() -> Result<()> {
         vm.sh(&format!("smartup init --k3s-version {K3S_VERSION}"))?;
         K3S
     };
-    patch(&vm, &|script| vm.sh(script), commands)
+    patch(&vm, &|script| vm.sh(script), commands)?;
+
+    // The documentation promises a trial boot by default on each of the images.
+    let update: Value = serde_json::from_str(&vm.sh(&format!(
+        "{} -n {NAMESPACE} get nodeupdate {} -o json",
+        commands.kubectl,
+        Vm::NAME
+    ))?)?;
+    let boot = &update["status"]["boot"];
+    ensure!(
+        boot.is_object() && boot["noFallback"].is_null(),
+        "the host has no kernel fallback: {boot:#}"
+    );
+    Ok(())
 }
 
 #[test]
