@@ -52,18 +52,18 @@ fn is_working(pod: &Pod) -> bool {
     let Some(status) = &pod.status else {
         return false;
     };
-    let states = [&status.init_container_statuses, &status.container_statuses]
+    let containers = [&status.init_container_statuses, &status.container_statuses]
         .into_iter()
         .flatten()
         .flatten()
         .filter_map(|container| container.state.as_ref());
 
-    let mut reasons = states
+    let mut reasons = containers
         .clone()
         .filter_map(|state| state.waiting.as_ref()?.reason.as_deref());
     let is_starting = status.phase.as_deref() == Some("Pending")
         && reasons.all(|reason| matches!(reason, "ContainerCreating" | "PodInitializing"));
-    is_starting || states.clone().any(|state| state.running.is_some())
+    is_starting || containers.clone().any(|state| state.running.is_some())
 }
 
 #[cfg(test)]

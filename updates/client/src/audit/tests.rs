@@ -296,7 +296,7 @@ fn a_blocked_cve_gets_its_remedy_instead_of_a_command() {
         let found = Ok(check(listing, &cves));
         format_cve_answers(&[CveAnswer::new(
             &"CVE-2026-1000".parse().unwrap(),
-            "h1",
+            &host("h1", &[]),
             &found,
         )])
     };

@@ -59,7 +59,7 @@ pub(super) fn entries(items: &[Item]) -> Vec<Entry> {
                 found.extend(entries(inner).into_iter().map(|entry| Entry {
                     id: format!("{}>{}", item.id, entry.id),
                     ..entry
-                }))
+                }));
             }
             Content::BlsEntries | Content::Unknown => {}
         }

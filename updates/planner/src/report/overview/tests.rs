@@ -522,7 +522,7 @@ fn long_listings_do_not_displace_the_age_of_another_nodes_fix() {
 
     assert_eq!(sources_on(0, &[flood("a1")]).len(), 512);
     let honest = lacking("h1", &[fix("sudo", "sudo", NOW)]);
-    let nodes = [flood("a1"), flood("a2"), flood("a3"), honest];
+    let nodes = vec![flood("a1"), flood("a2"), flood("a3"), honest];
     let sources = sources_on(1, &nodes);
     assert_eq!(sources.len(), 1024);
     assert!(sources.contains(&"sudo".to_owned()));
