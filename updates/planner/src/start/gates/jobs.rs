@@ -5,6 +5,7 @@ use updates_api::api::{JobWait, Reason};
 use updates_api::{WindowGate, window_gate};
 
 use crate::plan::{NextStep, PlanAction};
+use crate::start::estimate;
 use crate::start::goal::{Goal, NodeTask};
 use crate::wait::Wait;
 use crate::watch;
@@ -74,11 +75,18 @@ fn stored_wait<'g>(goal: &Goal<'g>) -> Option<(&'g JobWait, Timestamp)> {
 /// Returns the latest end of a wait that starts at `since`, and the time from which the node may wait again.
 fn limits(goal: &Goal<'_>, since: Timestamp) -> Option<(Timestamp, Timestamp)> {
     match window_gate(goal.scope.group.windows, &goal.ctx.spec.blackouts, since) {
-        WindowGate::Open(closes) => Some((closes.checked_sub(RESERVED_TIME).ok()?, closes)),
+        WindowGate::Open(closes) => Some((closes.checked_sub(reserved_time(goal)).ok()?, closes)),
         WindowGate::Always => Some((
             since.checked_add(TIMEOUT_WITHOUT_WINDOWS).ok()?,
             since.checked_add(TTL_WITHOUT_WINDOWS).ok()?,
         )),
         WindowGate::Closed(_) => None,
     }
+}
+
+/// With `rollout.fitWindow`, the update must still fit after the wait. Otherwise, a long Job would make the node
+/// miss every window.
+fn reserved_time(goal: &Goal<'_>) -> SignedDuration {
+    let usual = goal.survey.usual_duration;
+    RESERVED_TIME.saturating_add(usual.map_or_default(|usual| estimate::of_node(goal.node, usual)))
 }

@@ -51,6 +51,15 @@ fn a_node_waits_for_its_jobs_once_and_for_a_limited_time() {
 }
 
 #[test]
+fn an_update_that_must_fit_its_window_still_fits_after_the_wait() {
+    let mut spec = daily_window(11);
+    spec["rollout"] = json!({ "fitWindow": true });
+
+    let found = decision(&spec, waiting("h1", 10, &["Job n/backup"]));
+    assert_eq!(found, (Some(60), true));
+}
+
+#[test]
 fn only_the_start_of_an_update_that_nobody_has_requested_needs_the_jobs() {
     let due = || needing_reboot(host("h1", &json!({})));
     let requested = |host: Host| Host {
