@@ -9,6 +9,8 @@ use crate::builds::matching::{Exclusion, lowercase};
 
 /// Shorter names often differ in one letter, such as `libxi6` and `libxt6`.
 const MIN_MISSPELLED_LENGTH: usize = 7;
+/// In a shorter name, a replaced letter often gives another package, such as `openssl` and `openssh`.
+const MIN_LENGTH_FOR_REPLACED_LETTER: usize = 10;
 
 /// A ban or an exclusion that matches no pending update.
 #[derive(Debug, PartialEq, Eq)]
@@ -93,10 +95,11 @@ fn resembles(name: &str, update: &AvailableUpdate<PackageId>) -> bool {
     }
 
     let other = lowercase(update.name.name());
-    if name.len() < MIN_MISSPELLED_LENGTH
-        || name.len().abs_diff(other.len()) > 1
-        || name.contains('*')
-    {
+    let min_length = match strsim::hamming(name, &other) {
+        Ok(1) => MIN_LENGTH_FOR_REPLACED_LETTER,
+        _ => MIN_MISSPELLED_LENGTH,
+    };
+    if name.len() < min_length || name.len().abs_diff(other.len()) > 1 || name.contains('*') {
         return false;
     }
     let letters = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
@@ -118,6 +121,7 @@ mod tests {
             ("openssl=3.5.4-1", "openssl"),
             ("libssl3t64=3.5.4-1", "openssl"),
             ("libc6=2.41-12", "glibc"),
+            ("libxcrypt=4.4.18-3", "libxcrypt"),
             ("linux-firmware=2026-1", "linux-firmware"),
             ("postgresql-17=17.6-1", "postgresql-17"),
         ];
@@ -136,6 +140,8 @@ mod tests {
             ("bannedPackages", "libsl3t64=3.5.4-1", "libssl3t64"),
             ("excludedPackages", "openssh", "openssh-server"),
             ("excludedPackages", "openssh-sevrer", "openssh-server"),
+            ("excludedPackages", "openssh-servar", "openssh-server"),
+            ("excludedPackages", "opnessl", "openssl"),
             ("excludedPackages", "libc6.*", "libc6"),
         ] {
             assert_eq!(find(field, entry), [meant], "{entry}");
@@ -149,6 +155,7 @@ mod tests {
             ("bannedPackages", "openssl=3.5.3-1"),
             ("bannedPackages", "openssh=1:10.0p1-6"),
             ("excludedPackages", "openssl"),
+            ("excludedPackages", "libgcrypt"),
             ("excludedPackages", "linux"),
             ("excludedPackages", "postgresql-16"),
             ("excludedPackages", "nvidia-*"),
