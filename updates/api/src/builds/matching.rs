@@ -159,8 +159,8 @@ impl Exclusion {
         let has_arch = match (self.arch.as_deref(), arch) {
             (None, _) => true,
             (Some(own), Some(arch)) => matches_wildcard(own, arch),
-            // apt omits the native architecture, which is never 32-bit x86 on a Kubernetes node.
-            (Some(own), None) => !matches!(own, "i386" | "i686"),
+            // apt omits the native architecture, which is never a 32-bit one on a supported host.
+            (Some(own), None) => !matches!(own, "i386" | "i686" | "armhf" | "armel"),
         };
         has_arch && matches_wildcard(&self.name, &lowercase(name)) && !package.is_k3s_update()
     }
@@ -222,6 +222,7 @@ mod tests {
             ("*:i386", "libc6:i386=1", true),
             ("python3.*", "python3-yaml=1", false),
             ("*:i386", "libc6=1", false),
+            ("*:armhf", "libc6=1", false),
             ("*.i686", "glibc-2-1.x86_64", false),
             ("linux", "linux-firmware=1", false),
         ] {
