@@ -8,7 +8,7 @@ use kube::api::{Api, ListParams};
 
 use super::jobs::{running_jobs, runs_to_completion};
 use super::pod_filter::{
-    PodName, controller_of, is_operator_pod, is_pod_finished, pod_reports_ready,
+    PodName, controller_of, describe_owner, is_operator_pod, is_pod_finished, pod_reports_ready,
 };
 use super::surge::PodOwner;
 use crate::pods::summarize_pods;
@@ -62,8 +62,7 @@ fn workload_name(pod: &Pod) -> Option<String> {
         (owner.kind.as_str(), owner.name.clone())
     };
 
-    let namespace = PodName::of_pod(pod).namespace;
-    Some(format!("{kind:.63} {namespace}/{name:.253}"))
+    Some(describe_owner(pod, kind, &name))
 }
 
 /// Returns what the end of `pods` interrupts now. The pods of `DaemonSets` and static pods belong to their node,

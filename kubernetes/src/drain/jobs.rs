@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use super::pod_filter::{PodName, controller_of, is_operator_pod};
+use super::pod_filter::{controller_of, describe_owner, is_operator_pod};
 
 /// The owners, as `KIND.GROUP`, whose pods are meant to keep running although they have `restartPolicy: Never`.
 pub const RESTARTING_OWNERS: [&str; 3] = [
@@ -34,12 +34,7 @@ pub(super) fn running_job(pod: &Pod) -> Option<String> {
         return None;
     }
 
-    // The API does not limit the fields of an owner reference.
-    let namespace = PodName::of_pod(pod).namespace;
-    Some(format!(
-        "{:.63} {namespace}/{:.253}",
-        owner.kind, owner.name
-    ))
+    Some(describe_owner(pod, &owner.kind, &owner.name))
 }
 
 pub(super) fn running_jobs(pods: &[&Pod]) -> BTreeSet<String> {
@@ -96,6 +91,7 @@ mod tests {
                 "Never",
                 Some("Workflow n/o"),
             ),
+            (("a/v1", "A\u{1b}[2J"), "Never", Some("A [2J n/o")),
             (("apps/v1", "StatefulSet"), "Always", None),
             (("longhorn.io/v1beta2", "InstanceManager"), "Never", None),
             (("kubevirt.io/v1", "VirtualMachineInstance"), "Never", None),

@@ -298,6 +298,12 @@ pub fn controller_of(pod: &Pod) -> Option<&OwnerReference> {
         .find(|owner| owner.controller == Some(true))
 }
 
+/// Returns an owner of `pod` as `KIND NAMESPACE/NAME`. The API accepts any text in an owner reference.
+pub(super) fn describe_owner(pod: &Pod, kind: &str, name: &str) -> String {
+    let namespace = PodName::of_pod(pod).namespace;
+    format!("{kind:.63} {namespace}/{name:.253}").replace(char::is_control, " ")
+}
+
 fn controller_kind(pod: &Pod) -> Option<&str> {
     Some(&controller_of(pod)?.kind)
 }
