@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::page::steps;
 use integration::{Lab, LabSpec, Variant, smartup_command, until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::reader::PageReader;
@@ -146,7 +146,7 @@ fn manage_updates_guides() -> Result<()> {
     let admin = Admin::enable(control)?;
     let reader = PageReader::on(&lab, laptop);
 
-    let [plan, approve, rest @ ..] = steps::<8>(include_str!(
+    let [plan, approve, diagnose, edit, refused_resume, rest @ ..] = steps::<9>(include_str!(
         "../../../docs/guides/updates/manage-updates.md"
     ))?;
     reader.run_page(&plan)?;
@@ -168,7 +168,16 @@ fn manage_updates_guides() -> Result<()> {
         "../../../docs/guides/operations/node-maintenance.md"
     ))?;
     let non_interactive = [("$ kubectl", "$ KUBE_EDITOR=true kubectl")];
-    reader.run_page_with(&rest.concat(), &non_interactive)?;
+    reader.run_page_with(&(diagnose + &edit), &non_interactive)?;
+
+    // The page shows the error for a suspension that Helm manages.
+    admin.kubectl(
+        r#"patch updatemanager default --field-manager=helm --type=merge -p '{"spec":{"suspend":true}}'"#,
+    )?;
+    reader.run_page_with(&refused_resume, &[("$ smartup", "$ ! smartup")])?;
+    admin.spec(&json!({ "suspend": false }))?;
+
+    reader.run_page(&rest.concat())?;
     reader.run_page(include_str!(
         "../../../docs/guides/updates/enable-updates.md"
     ))?;
