@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use super::syntax::{self, Block, Command, Part, Statement, Word};
 
 pub(super) const CUSTOM: &str = "custom.cfg";
+/// The submenu of snapper's snapshots, which `grub.cfg` reads on SUSE with btrfs.
+pub(super) const SNAPSHOT_MENU: &str = "/.snapshots/grub-snapshot.cfg";
 
 /// The limits that end a recursion of functions or files.
 const MAX_STATEMENTS: usize = 100_000;
@@ -20,7 +22,8 @@ const MAX_VALUE_BYTES: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct Files {
     pub directory: String,
-    /// The text of each `*.cfg` file by its name. `custom.cfg` has only the administrator's part.
+    /// The text of each `*.cfg` file by its name, and of [`SNAPSHOT_MENU`]. `custom.cfg` has only the
+    /// administrator's part.
     pub scripts: BTreeMap<String, String>,
 }
 
@@ -228,7 +231,7 @@ impl<'a> Interpreter<'a> {
         }
     }
 
-    /// Runs a file of GRUB's directory. `None` is any other file.
+    /// Runs one of the [`Files`]. `None` is any other file.
     fn source(&mut self, name: Option<&str>) {
         let scripts = self.scripts;
         match name.map(|name| scripts.get(name)) {
@@ -242,8 +245,11 @@ impl<'a> Interpreter<'a> {
         }
     }
 
-    /// Returns the name of a script, if `path` is directly in GRUB's directory.
+    /// Returns the name of a script, if `path` is directly in GRUB's directory, or is [`SNAPSHOT_MENU`].
     fn file_name<'p>(&self, path: &'p str) -> Option<&'p str> {
+        if path == SNAPSHOT_MENU {
+            return Some(path);
+        }
         let name = path.strip_prefix(self.directory)?.strip_prefix('/')?;
         (is_script(name) && !name.contains('/')).then_some(name)
     }

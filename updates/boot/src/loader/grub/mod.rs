@@ -16,7 +16,7 @@ use templates::boot::GrubOverride;
 use super::bls;
 use super::command::{flush, quote, run};
 use super::entry::{DefaultEntry, Entry, TRIAL_BOOT_ID};
-use interpreter::{CUSTOM, Content, Files, Outcome};
+use interpreter::{CUSTOM, Content, Files, Outcome, SNAPSHOT_MENU};
 
 const BEGIN: &str = "### BEGIN smartup ###";
 const END: &str = "### END smartup ###";
@@ -348,9 +348,13 @@ fn environment_directory(machine: &Machine, name: &str) -> Result<PathBuf> {
 }
 
 fn read_files(machine: &Machine, directory: &Path) -> Result<Files> {
+    let mut paths = machine.fs.entries(directory)?;
+    paths.push(PathBuf::from(SNAPSHOT_MENU));
+
     let mut scripts = BTreeMap::new();
-    for path in machine.fs.entries(directory)? {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
+    for path in paths {
+        let name = path.strip_prefix(directory).unwrap_or(&path);
+        let name = name.to_string_lossy();
         if !interpreter::is_script(&name) || !machine.fs.is_file(&path)? {
             continue;
         }

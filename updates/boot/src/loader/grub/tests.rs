@@ -109,6 +109,31 @@ fn the_default_follows_from_the_statements_that_run() {
 }
 
 #[test]
+fn the_snapshot_menu_of_suse_leaves_the_default_known() {
+    let root = tempfile::tempdir().unwrap();
+    let machine = Machine::at(root.path());
+    let section = format!("if [ -f {SNAPSHOT_MENU} ]; then source {SNAPSHOT_MENU}; fi");
+    let config = format!("{HEADER}{MENU}{FOOTER}{section}");
+    machine.fs.create_dir_all("/boot/grub2").unwrap();
+    machine.fs.write("/boot/grub2/grub.cfg", config).unwrap();
+
+    let default = || {
+        let files = read_files(&machine, Path::new("/boot/grub2")).unwrap();
+        Grub::new("grub2", &files, BTreeMap::new()).default_entry(&[])
+    };
+    assert_eq!(default(), kernel("6.2"));
+
+    machine.fs.create_dir_all("/.snapshots").unwrap();
+    for (menu, expected) in [
+        ("submenu Snapshots { source /.snapshots/1/a.cfg; }", "6.2"),
+        ("set default='more>Old'", "6.1"),
+    ] {
+        machine.fs.write(SNAPSHOT_MENU, menu).unwrap();
+        assert_eq!(default(), kernel(expected), "{menu}");
+    }
+}
+
+#[test]
 fn a_one_time_boot_does_not_change_the_default() {
     for environment in ["next_entry=Windows", "initrdfail=1\nprev_entry=Windows"] {
         let found = with_section("", environment).default_entry(&[]);
