@@ -81,7 +81,7 @@ pub trait Downgrader {
     /// Makes changes that have passed [`Self::check`], also if packages are partially installed.
     async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()>;
 
-    /// Returns the paths of the installed packages with the `names`, of which there is at least one.
+    /// Returns the paths of the installed packages with the `names`.
     async fn installed_files(
         &self,
         _host: &Machine,
@@ -138,17 +138,4 @@ pub trait Downgrader {
     fn keeps_installed(&self, _build: &PackageId) -> bool {
         false
     }
-}
-
-/// Parses lines with the name of a package, each followed by one indented line for each path.
-pub(crate) fn parse_files(output: &str) -> PackageFiles {
-    let mut files = PackageFiles::new();
-    let mut name = "";
-    for line in output.lines() {
-        match line.strip_prefix(' ') {
-            Some(path) => files.entry(name.into()).or_default().push(path.into()),
-            None => name = line,
-        }
-    }
-    files
 }

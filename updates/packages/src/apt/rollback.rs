@@ -14,9 +14,8 @@ use super::{conffiles, files, rebuild};
 use crate::apt::kernels::removed_names;
 use crate::apt::{
     Apt, native_architecture, offered_sizes, query, rejection_reason, removal_command,
-    run_keeping_marks, without_version,
+    run_keeping_marks, triggers, without_version,
 };
-use crate::downgrader::parse_files;
 use crate::output::check_output;
 use crate::prepare::store;
 use crate::rollback::rules::{migrates_data, outgoing_builds};
@@ -92,9 +91,7 @@ impl Downgrader for Apt {
         host: &Machine,
         names: &BTreeSet<&str>,
     ) -> Result<PackageFiles> {
-        let command = ["dpkg-query", "-W", "-f", "${Package}\\n${db-fsys:Files}"];
-        let output = query(host, "list the files of the packages", &command, names).await?;
-        Ok(parse_files(&output))
+        triggers::installed_files(host, names).await
     }
 
     async fn vendor_builds(

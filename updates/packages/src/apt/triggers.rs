@@ -9,7 +9,7 @@ use updates_api::{PackageId, UpdateImpact};
 
 use crate::apt::{native_architecture, query};
 use crate::output::read_lossy;
-use crate::{EffectsByBuild, PackageEffects};
+use crate::{EffectsByBuild, PackageEffects, PackageFiles};
 
 /// The directory in which dpkg has one file for each named trigger, and `File` for all paths.
 const TRIGGERS: &str = "/var/lib/dpkg/triggers";
@@ -122,20 +122,44 @@ fn is_below(path: &str, directory: &str) -> bool {
     directory.starts_with('/') && Path::new(path).starts_with(directory)
 }
 
+pub(super) async fn installed_files(
+    host: &Machine,
+    names: &BTreeSet<&str>,
+) -> Result<PackageFiles> {
+    let mut files = PackageFiles::new();
+    // Without a name, dpkg-query lists all packages.
+    if names.is_empty() {
+        return Ok(files);
+    }
+
+    let command = ["dpkg-query", "-W", "-f", "${Package}\\n${db-fsys:Files}"];
+    let output = query(host, "list the files of the packages", &command, names).await?;
+    let mut name = "";
+    for line in output.lines() {
+        match line.strip_prefix(' ') {
+            Some(path) => files.entry(name.into()).or_default().push(path.into()),
+            None => name = line,
+        }
+    }
+    Ok(files)
+}
+
 pub(super) async fn installed_effects(
     host: &Machine,
     builds: &BTreeSet<PackageId>,
 ) -> Result<EffectsByBuild> {
     let interests = interests(host).await?;
     let native = native_architecture(host).await?;
+    let names: BTreeSet<_> = builds.iter().map(PackageId::name).collect();
+    let files = installed_files(host, &names).await?;
 
     let mut all = EffectsByBuild::new();
     for build in builds {
         let (name, arch) = build.package();
-        let (mut paths, mut members) = (String::new(), String::new());
+        let paths = files.get(name).map_or_default(|paths| paths.join("\n"));
+        let mut members = String::new();
         // dpkg appends the architecture to the names of some packages.
         for stem in [name, &format!("{name}:{}", arch.unwrap_or(&native))] {
-            paths += &read_lossy(host, format!("{INFO}/{stem}.list").as_ref())?;
             for member in MEMBERS {
                 members += &read_lossy(host, format!("{INFO}/{stem}.{member}").as_ref())?;
                 members.push('\n');
@@ -217,16 +241,15 @@ mod tests {
     #[tokio::test]
     async fn a_package_has_the_effects_of_the_handlers_that_it_triggers() {
         let root = tempfile::tempdir().unwrap();
-        let host = scripted(root.path(), &[("dpkg", "echo amd64")]);
+        let list = r"printf 'theme\n /usr/share/themes/dark\nvim\n /usr/lib/tmpfiles.d/vim.conf\n'";
+        let host = scripted(root.path(), &[("dpkg", "echo amd64"), ("dpkg-query", list)]);
         host.fs.create_dir_all(TRIGGERS).unwrap();
         host.fs.create_dir_all(INFO).unwrap();
         let handlers = "/usr/share/themes splash:amd64/noawait\n/usr/lib/tmpfiles.d splash:amd64\n";
         host.fs.write(format!("{TRIGGERS}/File"), handlers).unwrap();
         for (file, text) in [
             ("splash:amd64.postinst", "update-initramfs -u"),
-            ("theme.list", "/usr/share/themes/dark\n"),
             ("udev:amd64.triggers", "activate-noawait update-initramfs"),
-            ("vim.list", "/usr/lib/tmpfiles.d/vim.conf\n"),
         ] {
             host.fs.write(format!("{INFO}/{file}"), text).unwrap();
         }

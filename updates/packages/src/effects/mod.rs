@@ -88,7 +88,9 @@ fn boot_file(path: &str) -> Option<BootFiles> {
     }
 }
 
-fn is_driver(path: &str) -> bool {
+/// Returns true for a kernel module, and for the configuration from which DKMS builds one.
+pub(crate) fn is_driver(path: &str) -> bool {
+    let path = path.strip_prefix("/usr").unwrap_or(path);
     [
         "/lib/modules/*.ko",
         "/lib/modules/*.ko.*",

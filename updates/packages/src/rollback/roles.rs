@@ -10,6 +10,7 @@ use system::{Context as _, Machine, Result, if_found};
 use updates_api::{PackageId, UpdateImpact, matches_wildcard};
 
 use super::rules;
+use crate::effects::is_driver;
 use crate::{Downgrader, PackageChange};
 
 const FIRMWARE: &str = "/sys/firmware/efi";
@@ -43,11 +44,8 @@ impl Roles {
             .map(PackageId::name)
             .filter(|name| UpdateImpact::of_package(name).is_none())
             .collect();
-        let mut roles = Self::default();
-        if names.is_empty() {
-            return Ok(roles);
-        }
 
+        let mut roles = Self::default();
         let mut services = BTreeSet::new();
         for (name, paths) in downgrader.installed_files(host, &names).await? {
             let paths: Vec<_> = paths.iter().map(Path::new).collect();
@@ -143,8 +141,7 @@ fn is_runtime_or_driver(path: &Path) -> bool {
         Some(UpdateImpact::Containerd | UpdateImpact::Docker | UpdateImpact::K3s)
     );
     is_runtime && (is_in(path, "bin") || is_in(path, "sbin"))
-        || name == "dkms.conf"
-        || name.split('.').skip(1).any(|extension| extension == "ko")
+        || path.to_str().is_some_and(is_driver)
 }
 
 /// Returns true if a package with these `paths` has a service that keeps running.
@@ -180,10 +177,12 @@ mod tests {
     async fn the_files_and_the_vendor_determine_the_roles() {
         let rpm = r#"case $1 in
             -qa) printf '%s\n' 'glibc Own' 'sshd Own' 'loki A' 'old A' 'once A' 'cli A' 'engine A' 'gpu A' ;;
-            *) for name in sshd loki engine gpu; do printf '%s\n' $name " /lib/systemd/system/$name.service"; done
-               printf '%s\n' old ' /etc/init.d/old' once ' /lib/systemd/system/once.service' cli ' /usr/bin/cli' \
-                 engine ' /opt/bin/containerd' gpu ' /lib/modules/1/gpu.ko.xz' first ' /boot/efi/EFI/BOOT/BOOTX64.EFI' \
-                 second ' /usr/lib/second/x64.efi.signed' udev ' /usr/lib/systemd/boot/efi/systemd-bootx64.efi' ;;
+            *) p() { printf '%s 0:1-1 noarch\037%s\n\037\036' "$1" "$2"; }
+               for name in sshd loki engine gpu; do p $name /lib/systemd/system/$name.service; done
+               p old /etc/init.d/old; p once /lib/systemd/system/once.service; p cli /usr/bin/cli
+               p engine /opt/bin/containerd; p gpu /usr/lib/modules/1/gpu.ko.xz
+               p first /boot/efi/EFI/BOOT/BOOTX64.EFI; p second /usr/lib/second/x64.efi.signed
+               p udev /usr/lib/systemd/boot/efi/systemd-bootx64.efi ;;
             esac"#;
         let root = tempfile::tempdir().unwrap();
         let host = scripted(root.path(), &[("rpm", rpm)]);

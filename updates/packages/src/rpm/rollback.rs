@@ -12,8 +12,7 @@ use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageId;
 
 use super::frontend::Frontend;
-use super::listing;
-use crate::downgrader::parse_files;
+use super::{effects, listing};
 use crate::output::{check_output, command_error};
 use crate::prepare::store;
 use crate::rollback::rules::{is_rpm_kernel, outgoing_builds};
@@ -99,11 +98,7 @@ impl<F: Frontend> Downgrader for F {
         host: &Machine,
         names: &BTreeSet<&str>,
     ) -> Result<PackageFiles> {
-        let query = ["rpm", "-q", "--qf", "%{NAME}\\n[ %{FILENAMES}\\n]"];
-        let argv: Vec<_> = query.into_iter().chain(names.iter().copied()).collect();
-        let out = host.run_monitored(&argv).await?;
-        check_output("list the files of the packages", &out)?;
-        Ok(parse_files(&out.stdout))
+        effects::installed_files(host, names).await
     }
 
     async fn vendor_builds(
