@@ -41,8 +41,8 @@ impl Roles {
     ) -> Result<Self> {
         let replaced = changes.iter().filter_map(|change| change.from.as_ref());
         let names: BTreeSet<_> = replaced
+            .filter(|build| !build.is_kernel())
             .map(PackageId::name)
-            .filter(|name| UpdateImpact::of_package(name).is_none())
             .collect();
 
         let mut roles = Self::default();
@@ -51,7 +51,9 @@ impl Roles {
             let paths: Vec<_> = paths.iter().map(Path::new).collect();
             if paths.iter().copied().any(is_signed_loader) {
                 roles.boot_loaders.insert(name);
-            } else if has_daemon(host, &paths)? && !paths.iter().copied().any(is_runtime_or_driver)
+            } else if UpdateImpact::of_package(&name).is_none()
+                && has_daemon(host, &paths)?
+                && !paths.iter().copied().any(is_runtime_or_driver)
             {
                 let updates = changes.iter().map(|change| &change.to);
                 services.extend(updates.filter(|new| new.name() == name).cloned());
@@ -176,12 +178,13 @@ mod tests {
     #[tokio::test]
     async fn the_files_and_the_vendor_determine_the_roles() {
         let rpm = r#"case $1 in
-            -qa) printf '%s\n' 'glibc Own' 'sshd Own' 'loki A' 'old A' 'once A' 'cli A' 'engine A' 'gpu A' ;;
+            -qa) printf '%s\n' 'glibc Own' 'sshd Own' 'loki A' 'old A' 'once A' 'cli A' 'engine A' 'gpu A' 'tailscale A' ;;
             *) p() { printf '%s 0:1-1 noarch\037%s\n\037\036' "$1" "$2"; }
-               for name in sshd loki engine gpu; do p $name /lib/systemd/system/$name.service; done
+               for name in sshd loki engine gpu tailscale; do p $name /lib/systemd/system/$name.service; done
                p old /etc/init.d/old; p once /lib/systemd/system/once.service; p cli /usr/bin/cli
                p engine /opt/bin/containerd; p gpu /usr/lib/modules/1/gpu.ko.xz
                p first /boot/efi/EFI/BOOT/BOOTX64.EFI; p second /usr/lib/second/x64.efi.signed
+               case "$*" in *nvidia-boot*) p nvidia-boot /boot/efi/board.efi ;; esac
                p udev /usr/lib/systemd/boot/efi/systemd-bootx64.efi ;;
             esac"#;
         let root = tempfile::tempdir().unwrap();
@@ -194,12 +197,15 @@ mod tests {
             from: Some(format!("{name}-1-1.noarch").parse().unwrap()),
             to: format!("{name}-2-1.noarch").parse().unwrap(),
         };
-        let names = "sshd loki old once cli engine gpu first second udev".split(' ');
+        let names = "sshd loki old once cli engine gpu first second udev tailscale nvidia-boot".split(' ');
         let changes = names.map(change).collect();
 
         let roles = Roles::of(&host, &Zypper, &changes).await.unwrap();
         assert_eq!(Vec::from_iter(roles.vendor_services), ["loki", "old"]);
-        assert_eq!(Vec::from_iter(roles.boot_loaders), ["first", "second"]);
+        assert_eq!(
+            Vec::from_iter(roles.boot_loaders),
+            ["first", "nvidia-boot", "second"]
+        );
     }
 
     #[test]
