@@ -197,7 +197,8 @@ mod tests {
             from: Some(format!("{name}-1-1.noarch").parse().unwrap()),
             to: format!("{name}-2-1.noarch").parse().unwrap(),
         };
-        let names = "sshd loki old once cli engine gpu first second udev tailscale nvidia-boot".split(' ');
+        let names =
+            "sshd loki old once cli engine gpu first second udev tailscale nvidia-boot".split(' ');
         let changes = names.map(change).collect();
 
         let roles = Roles::of(&host, &Zypper, &changes).await.unwrap();
