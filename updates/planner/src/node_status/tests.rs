@@ -212,7 +212,7 @@ fn reports_every_state_with_its_reason() {
     failed 6.1.0 "stable" {"status":"UpToDate"} {"reason":"CheckFailed","status":"Unknown"}
     labelled 6.1.0 "stable" {"reason":"ManuallySuspended","status":"Suspended"} {"numberOfPackagesToUpdate":1,"reason":"ManuallySuspended","status":"Suspended"}
     new  null {"reason":"NotReported","status":"Unknown"} {"reason":"NotReported","status":"Unknown"}
-    no-packages 6.1.0 "stable" {"status":"UpToDate"} {"reason":"CheckFailed","status":"Unknown"}
+    no-packages 6.1.0 "stable" {"status":"UpToDate"} {"reason":"NotReported","status":"Unknown"}
     no-patches 6.1.0 "stable" {"status":"UpToDate"} {"status":"UpToDate"}
     nonsense 6.1.0 "stable" {"reason":"InvalidSpec","status":"Suspended"} {"reason":"InvalidSpec","status":"Suspended"}
     old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Queued","status":"Pending"}

@@ -760,11 +760,11 @@ mod tests {
         insta::assert_snapshot!(format!("{}\n--\n{}", at_once.join("\n"), later.join("\n")), @r#"
         h2 21 12:00-21 12:20 1 IfNeeded
         h1 21 12:20-21 12:40 1 IfNeeded
-        h4 21 12:40-21 12:59 0 Yes
+        h4 21 12:40-21 13:00 0 Yes
         --
         h2 22 01:00-22 01:20 1 IfNeeded
         h1 22 01:20-22 01:40 1 IfNeeded
-        h4 23 01:00-23 01:19 0 Yes
+        h4 23 01:00-23 01:20 0 Yes
         "#);
         let (planned, waiting) = forecast(json!({ "suspend": true }), nodes());
         assert_eq!(

@@ -259,8 +259,8 @@ fn reboots_without_packages_follow_the_group_order() {
     ];
     insta::assert_snapshot!(forecast(json!({ "groups": groups }), nodes), @r"
     0:00 d1
-    6:19 p1
-    6:38 p2
+    6:39 p1
+    7:18 p2
     ");
 }
 

@@ -311,6 +311,7 @@ fn the_generator_uses_the_whole_language() {
         "expect-alarm",
         "expect-note",
         "expect-version",
+        "fail-old-builds",
         "faults",
         "measure-state",
         "no-outage",
