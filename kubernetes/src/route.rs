@@ -1,12 +1,12 @@
 //! The route from a command to the Kubernetes API: a kubeconfig, and optionally a tunnel or a proxy.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::{Client, Config};
-use system::{Context as _, Error, Result};
+use system::{Context as _, Error, Result, user_input};
 
 use crate::transport::api_proxy::ApiProxy;
 use crate::transport::kube_client::{ApiService, client_builder};
@@ -47,10 +47,12 @@ fn read_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Kubeconf
 
     let all_missing = !paths.iter().any(|path| path.exists());
     for path in paths.iter().filter(|path| all_missing || path.exists()) {
-        let invalid = |error: KubeconfigError| {
-            Error::invalid(format!("cannot read kubeconfig {}", path.display())).because(error)
-        };
-        let mut next = Kubeconfig::read_from(path).map_err(invalid)?;
+        let unreadable = || Error::invalid(format!("cannot read kubeconfig {}", path.display()));
+        let invalid = |error: KubeconfigError| unreadable().because(error);
+        let text = user_input::read_text(path).map_err(|e| unreadable().because(e))?;
+
+        let mut next = Kubeconfig::from_yaml(&text).map_err(invalid)?;
+        resolve_paths(&mut next, path.parent().unwrap_or(Path::new("")));
         next.current_context = next.current_context.filter(|name| !name.is_empty());
         merged = merged.merge(next).map_err(invalid)?;
     }
@@ -60,6 +62,33 @@ fn read_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Kubeconf
         return Err(Error::invalid(message).hint("pass `--context NAME`"));
     }
     Ok(merged)
+}
+
+/// Makes the relative paths of a kubeconfig start at `directory`. `Kubeconfig::read_from` does the
+/// same, but has no size limit.
+fn resolve_paths(kubeconfig: &mut Kubeconfig, directory: &Path) {
+    let mut paths: Vec<&mut String> = Vec::new();
+    for named in &mut kubeconfig.clusters {
+        if let Some(cluster) = &mut named.cluster {
+            paths.extend(cluster.certificate_authority.as_mut());
+        }
+    }
+    for named in &mut kubeconfig.auth_infos {
+        let Some(user) = &mut named.auth_info else {
+            continue;
+        };
+        paths.extend(user.client_certificate.as_mut());
+        paths.extend(user.client_key.as_mut());
+        paths.extend(user.token_file.as_mut());
+
+        // A command without a directory comes from $PATH.
+        let command = user.exec.as_mut().and_then(|exec| exec.command.as_mut());
+        paths.extend(command.filter(|command| command.contains('/')));
+    }
+
+    for path in paths {
+        *path = directory.join(path.as_str()).display().to_string();
+    }
 }
 
 fn proxy_url(kubeconfig: &Kubeconfig) -> Option<String> {
@@ -171,8 +200,6 @@ impl ApiRoute {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -286,5 +313,36 @@ mod tests {
             .unwrap();
         assert_eq!(error.kind, system::ErrorKind::Invalid);
         assert!(!error.chain().contains("secret"));
+    }
+
+    #[test]
+    fn an_endless_kubeconfig_is_refused() {
+        let error = describe_context(&["/dev/zero".into()], None).unwrap_err();
+        assert!(error.chain().contains("32 MiB"), "{}", error.chain());
+    }
+
+    #[test]
+    fn relative_paths_start_at_the_directory_of_the_kubeconfig() {
+        let text = "
+clusters: [{name: a, cluster: {certificate-authority: ca.crt}}]
+users:
+- {name: a, user: {client-certificate: /a.crt, client-key: a.key, exec: {command: aws}}}
+- {name: b, user: {tokenFile: token, exec: {command: bin/login}}}
+";
+        let mut kubeconfig = Kubeconfig::from_yaml(text).unwrap();
+
+        resolve_paths(&mut kubeconfig, Path::new("/kube"));
+
+        let resolved = serde_json::to_string(&kubeconfig).unwrap();
+        for path in [
+            "/kube/ca.crt",
+            "/a.crt",
+            "/kube/a.key",
+            "aws",
+            "/kube/token",
+            "/kube/bin/login",
+        ] {
+            assert!(resolved.contains(&format!("\"{path}\"")), "{resolved}");
+        }
     }
 }

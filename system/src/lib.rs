@@ -56,6 +56,7 @@ pub use fs::files::if_found;
 
 pub use fs::mount_escapes::unescape_mount_field;
 pub use fs::mounts::Mount;
+pub use fs::user_input;
 pub use history::audit_log::{audit_changes, log_run};
 pub use history::checkpoint::Checkpoint;
 pub use history::journal::{Journal, JournalEntry, UndoRecord};

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use config::{ClusterSpec, SecretText, file};
-use system::{Context as _, Error, Result};
+use system::{Context as _, Error, Result, user_input};
 use updates_api::WebUrl;
 
 use crate::config::updates_config::updates_rules;
@@ -13,9 +13,9 @@ use crate::console::Console;
 /// Reads a file, or stdin for `-`.
 pub fn read_text(path: &Path) -> std::io::Result<String> {
     if path == Path::new("-") {
-        std::io::read_to_string(std::io::stdin())
+        user_input::read_stdin()
     } else {
-        std::fs::read_to_string(path)
+        user_input::read_text(path)
     }
 }
 

@@ -68,7 +68,7 @@ pub fn check_named_files(cluster: &ClusterSpec, directory: &Path) -> Result<()> 
 /// Returns `Invalid` if the file is unreadable or invalid.
 pub fn read_registries(path: &Path) -> Result<RegistriesConfig> {
     let name = path.display().to_string();
-    let text = std::fs::read_to_string(path)
+    let text = system::user_input::read_text(path)
         .map_err(|e| Error::invalid(format!("cannot read {name}")).because(e))?;
     RegistriesConfig::parse(&text).map_err(|problems| invalid_file(&name, &problems))
 }
@@ -113,6 +113,27 @@ mod tests {
 
         std::fs::write(directory.path().join("no-such-file.yaml"), "mirrors: {}\n").unwrap();
         check(top, directory.path()).unwrap();
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_not_part_of_a_secret() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("pass"), "\u{feff}s3cret\r\n").unwrap();
+        check("vrrp: {authPassFile: pass}", directory.path()).unwrap();
+    }
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        for top in [
+            "tokenFile: /dev/zero",
+            "registries: /dev/zero",
+            "manifests: [/dev/zero]",
+            "env: {A: {file: /dev/zero}}",
+        ] {
+            let error = check(top, Path::new("")).unwrap_err();
+            assert_eq!(error.kind.exit_code(), 2);
+            assert!(error.chain().contains("32 MiB"), "{top}");
+        }
     }
 
     #[test]

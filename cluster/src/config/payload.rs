@@ -52,7 +52,7 @@ impl PayloadFiles {
             let path = resolve_path(directory, source);
             let text = match variable {
                 Some(name) => read_secret(&path, &format!("value of {name}")),
-                None => std::fs::read_to_string(&path)
+                None => system::user_input::read_text(&path)
                     .context(format!("cannot read {}", path.display()))
                     .map_err(into_invalid),
             };

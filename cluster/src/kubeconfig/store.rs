@@ -109,6 +109,8 @@ fn plan_merge(
         (Ok(meta), _) if !meta.is_file() => {
             return Err(Error::invalid(format!("{shown} is not a regular file")));
         }
+        (Ok(meta), _) => system::user_input::check_size(meta.len())
+            .map_err(|e| Error::invalid(format!("cannot read {shown}")).because(e))?,
         (Err(e), Ok(link)) if e.kind() == ErrorKind::NotFound && link.is_symlink() => {
             return Err(
                 Error::invalid(format!("{shown} is a broken symbolic link")).hint(

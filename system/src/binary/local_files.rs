@@ -56,10 +56,15 @@ impl LocalFile {
     /// Reads the file at `path` to determine the size and the checksum.
     ///
     /// # Errors
-    /// Fails if the file cannot be read.
+    /// Fails if the file cannot be read. Also fails for a device or a pipe, which may never end.
     pub fn read(path: &Path, kind: FileKind) -> Result<Self> {
         let context = format!("cannot read {}", path.display());
-        let size = fs::metadata(path).context(&context)?.len();
+        let metadata = fs::metadata(path).context(&context)?;
+        if !metadata.is_file() {
+            return Err(Error::invalid(format!("{context}: not a regular file")));
+        }
+
+        let size = metadata.len();
         Ok(Self {
             kind,
             path: path.to_owned(),
@@ -386,5 +391,11 @@ mod tests {
         assert!(find(&[]).unwrap_err().contains("writable by other users"));
         mode(directory.path(), 0o1777);
         find(&[]).unwrap();
+    }
+
+    #[test]
+    fn an_endless_file_is_not_hashed() {
+        let error = LocalFile::read(Path::new("/dev/zero"), FileKind::K3s).unwrap_err();
+        assert_eq!(error.kind.exit_code(), 2);
     }
 }

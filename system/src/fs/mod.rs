@@ -8,3 +8,4 @@ pub(crate) mod host_root;
 pub(crate) mod mount_escapes;
 pub(crate) mod mounts;
 pub(crate) mod remove_tree;
+pub mod user_input;

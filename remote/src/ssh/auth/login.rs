@@ -16,6 +16,7 @@ use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{Certificate, HashAlg, PrivateKey, PublicKey, decode_secret_key};
 use russh::{MethodKind, Signer};
 use system::Error;
+use system::user_input::read_text_async;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -335,13 +336,13 @@ async fn key_files(
 /// Reads a key file. If the file is missing, reads the `.pub` file instead, which selects a key of
 /// ssh-agent.
 async fn read_key(path: &Path) -> (PathBuf, io::Result<String>) {
-    let text = tokio::fs::read_to_string(path).await;
+    let text = read_text_async(path).await;
     if text
         .as_ref()
         .is_err_and(|e| e.kind() == io::ErrorKind::NotFound)
     {
         let public = PathBuf::from(format!("{}.pub", path.display()));
-        if let Ok(text) = tokio::fs::read_to_string(&public).await {
+        if let Ok(text) = read_text_async(&public).await {
             return (public, Ok(text));
         }
     }
@@ -357,7 +358,7 @@ async fn certified_key(
 ) -> Option<LoginKey> {
     let path = format!("{}-cert.pub", path.display());
     let certificate =
-        Certificate::from_openssh(&tokio::fs::read_to_string(&path).await.ok()?).ok()?;
+        Certificate::from_openssh(&read_text_async(&path).await.ok()?).ok()?;
     let matches_key = certificate.public_key() == public.key_data();
     matches_key.then(|| LoginKey {
         label: format!("certificate {path}"),
@@ -405,7 +406,7 @@ async fn key_file(
         ));
     }
 
-    let public_text = tokio::fs::read_to_string(format!("{}.pub", path.display()))
+    let public_text = read_text_async(format!("{}.pub", path.display()))
         .await
         .ok();
     if let Some(public) = public_text.and_then(|text| PublicKey::from_openssh(text.trim()).ok()) {

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use secrecy::{ExposeSecret as _, SecretString};
+use system::user_input::read_text_async;
 use system::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::sync::Mutex;
 
@@ -168,7 +169,7 @@ pub(in crate::ssh) async fn configured_password(
 ) -> Result<Option<(SecretString, String)>> {
     let (text, source) = if let Some(file) = file {
         let source = file.display().to_string();
-        let text = tokio::fs::read_to_string(file).await.map_err(|e| {
+        let text = read_text_async(file).await.map_err(|e| {
             Error::invalid(format!("cannot read the sudo password from {source}"))
                 .hint("check `ssh.sudoPasswordFile` in cluster.yaml")
                 .because(e)

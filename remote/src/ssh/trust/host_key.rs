@@ -12,7 +12,7 @@ use russh::keys::ssh_key::EcdsaCurve;
 use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{Algorithm, Certificate, HashAlg, PublicKeyOrCertificate};
 use russh::{Preferred, client, kex};
-use system::{Context as _, Error, ErrorReason, Result};
+use system::{Context as _, Error, ErrorReason, Result, user_input};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::ssh::route::RouteHop;
@@ -302,7 +302,7 @@ impl PresentedKey<'_> {
 fn read_known_hosts(hop: &RouteHop) -> Result<KnownKeys> {
     let mut known = KnownKeys::new(hop.known_as.clone());
     for file in &hop.known_hosts {
-        match fs::read(file) {
+        match user_input::read_bytes(file) {
             Ok(bytes) => known.add_file(file, &String::from_utf8_lossy(&bytes)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(e) => {
@@ -316,7 +316,7 @@ fn read_known_hosts(hop: &RouteHop) -> Result<KnownKeys> {
     }
 
     if let Some(file) = &hop.revoked_keys {
-        let list = fs::read(file).context(format!(
+        let list = user_input::read_bytes(file).context(format!(
             "cannot read {} (RevokedHostKeys) to verify the host key of {}",
             file.display(),
             hop.name

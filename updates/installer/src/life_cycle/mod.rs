@@ -55,8 +55,9 @@ fn read_custom_manifest(
         .fs
         .read_optional(vendor_path)?
         .filter(|file| !file.content.starts_with(PACKAGED_HEADER));
-    file.map(|f| String::from_utf8(f.content).context(format!("{vendor_path} is not valid UTF-8")))
+    file.map(|f| system::user_input::decode(&f.content))
         .transpose()
+        .context(format!("cannot read {vendor_path}"))
 }
 
 /// Returns the effective operator manifest. The order of precedence is the user's manifest, the
