@@ -4,13 +4,15 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use derive_more::Display;
+use jiff::{SignedDuration, SpanRelativeTo};
 use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
 use crate::names::string_serde;
+use crate::text::span::parse_span;
 
-/// A duration from user input, such as `90s`, `10m` or `1h30m`, for a timeout or an interval. The
-/// value is greater than zero and at most one week.
+/// A duration from user input, such as `90s`, `1h30m` or `2 days`, for a timeout or an interval.
+/// A day has 24 hours. The value is greater than zero and at most one week.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 #[display("{:?}", self.0)]
@@ -36,13 +38,17 @@ impl FromStr for Timeout {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
         let bad = |reason: &str| InvalidInput::new("duration", s, reason);
-        let parsed: jiff::SignedDuration = s
-            .parse()
-            .map_err(|_| bad("must be a number with a unit, such as 90s, 10m or 1h30m"))?;
-        match Duration::try_from(parsed) {
-            Ok(d) if d > Self::MAX_DURATION => Err(bad("must be at most 168h (one week)")),
-            Ok(d) if !d.is_zero() => Ok(Self(d)),
-            _ => Err(bad("must be greater than zero")),
+        let span = parse_span(s)
+            .ok_or_else(|| bad("must be a number with a unit, such as 90s, 10m or 1h30m"))?;
+        if !span.is_positive() {
+            return Err(bad("must be greater than zero"));
+        }
+
+        // The conversion fails for months and years, which also exceed the maximum.
+        let duration = span.to_duration(SpanRelativeTo::days_are_24_hours());
+        match duration.map(SignedDuration::unsigned_abs) {
+            Ok(duration) if duration <= Self::MAX_DURATION => Ok(Self(duration)),
+            _ => Err(bad("must be at most 168h (one week)")),
         }
     }
 }
@@ -62,6 +68,27 @@ mod tests {
         assert_eq!("10m".parse::<Timeout>().unwrap(), Timeout::READY);
         assert!("168h".parse::<Timeout>().is_ok());
         for bad in ["", "0s", "-5m", "10", "soon", "168h1s", "2000000000000h"] {
+            assert!(bad.parse::<Timeout>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn durations_have_the_usual_spellings() {
+        for (text, minutes) in [
+            ("90min", 90),
+            ("1.5h", 90),
+            ("1H30M", 90),
+            (" 1 hour, 30 minutes ", 90),
+            ("PT90M", 90),
+            ("1d", 1440),
+            ("2 Days", 2880),
+            ("1w", 10_080),
+        ] {
+            let timeout: Timeout = text.parse().unwrap();
+            assert_eq!(timeout.get(), Duration::from_mins(minutes), "{text}");
+            assert_eq!(timeout.to_string().parse(), Ok(timeout));
+        }
+        for bad in ["1M", "1mo", "8d", "4:00", "1h30"] {
             assert!(bad.parse::<Timeout>().is_err(), "{bad}");
         }
     }

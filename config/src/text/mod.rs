@@ -3,4 +3,5 @@
 pub(crate) mod nearest;
 pub(crate) mod plural;
 pub(crate) mod shorten_list;
+pub(crate) mod span;
 pub(crate) mod table;

@@ -5,7 +5,7 @@ use jiff::{Timestamp, Zoned};
 use system::{Error, Result};
 use updates_client::history::{format_history, past_updates};
 
-use super::time_argument::parse_time;
+use super::time_argument::{Direction, parse_time};
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;
 
@@ -51,7 +51,7 @@ impl HistoryCommand {
 }
 
 fn parse_start(text: &str, now: &Zoned) -> Result<Timestamp, &'static str> {
-    parse_time(text, now, |now, span| now.checked_sub(span.abs()))
+    parse_time(text, now, Direction::Past)
 }
 
 #[cfg(test)]
@@ -63,6 +63,8 @@ mod tests {
         let now = "2026-12-28T12:00:00[Europe/Berlin]".parse().unwrap();
         for (text, start) in [
             ("2026-12-24", "2026-12-23T23:00:00Z"),
+            ("08:00", "2026-12-28T07:00:00Z"),
+            ("18:00", "2026-12-27T17:00:00Z"),
             ("12h", "2026-12-27T23:00:00Z"),
             ("2 days ago", "2026-12-26T11:00:00Z"),
         ] {

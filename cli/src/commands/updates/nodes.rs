@@ -7,7 +7,7 @@ use updates_api::edit::{ManagerEdit, NodeEdit};
 use updates_client::edits::{patch_manager, patch_node_labels};
 use updates_client::status::stop::describe_remains;
 
-use super::time_argument::parse_time;
+use super::time_argument::{Direction, parse_time};
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output;
 
@@ -21,7 +21,7 @@ pub struct SuspendCommand {
     #[arg(long, conflicts_with = "nodes")]
     abort: bool,
     /// Resume updates automatically at the start of a local date (2028-01-04), at a time
-    /// (2028-01-04T08:00, with Z for UTC), or after a duration (12h, 3d, 2w)
+    /// (18:00 or 2028-01-04T08:00, with Z for UTC), or after a duration (12h, 3d, 2w)
     #[arg(
         long,
         value_name = "TIME",
@@ -44,7 +44,7 @@ impl SuspendCommand {
 
 /// Parses the value of `--until`. A time without an offset is in the time zone of `now`.
 fn parse_end(text: &str, now: &Zoned) -> Result<Timestamp, &'static str> {
-    let end = parse_time(text, now, Zoned::checked_add)?;
+    let end = parse_time(text, now, Direction::Future)?;
     if end <= now.timestamp() {
         return Err("must be in the future");
     }
@@ -106,11 +106,15 @@ mod tests {
             ("2027-01-04T08:00Z", "2027-01-04T08:00:00Z"),
             ("2027-01-04T08:00-05:00", "2027-01-04T13:00:00Z"),
             ("90m", "2026-12-28T12:30:00Z"),
+            ("18:00", "2026-12-28T17:00:00Z"),
+            ("8:00", "2026-12-29T07:00:00Z"),
+            ("08:00:00", "2026-12-29T07:00:00Z"),
+            ("2 Days", "2026-12-30T11:00:00Z"),
             ("2w", "2027-01-11T11:00:00Z"),
         ] {
             assert_eq!(parse_end(text, &now).unwrap().to_string(), end);
         }
-        for text in ["2026-12-28", "-1h", "2027-02-30", "monday"] {
+        for text in ["2026-12-28", "-1h", "2027-02-30", "monday", "36:00:00", "18"] {
             assert!(parse_end(text, &now).is_err(), "{text}");
         }
     }

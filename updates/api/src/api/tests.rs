@@ -418,7 +418,7 @@ fn parse_errors_describe_valid_values() {
     let span = |s: &str| s.parse::<WindowDuration>().unwrap_err().to_string();
     let zone = |s: &str| s.parse::<TimeZoneName>().unwrap_err().to_string();
     let package = |s: &str| s.parse::<PackageId>().unwrap_err().to_string();
-    let spans = ["", "90", "1h60m", "0m", "169h", "-1h", "99999999999h"].map(span);
+    let spans = ["", "90", "1.5s", "0m", "169h", "-1h", "1 month"].map(span);
     let zones = ["", "Europe/Berln", "Mars/Olympus"].map(zone);
     let packages = [
         "bash",
@@ -438,13 +438,13 @@ fn parse_errors_describe_valid_values() {
     ];
     let others = others.map(|e| e.to_string());
     insta::assert_snapshot!([&spans[..], &zones, &packages, &others].concat().join("\n"), @"
-    invalid duration '': must be whole hours, minutes and seconds, e.g. 1h30m, 45m or 90s
-    invalid duration '90': must be whole hours, minutes and seconds, e.g. 1h30m, 45m or 90s
-    invalid duration '1h60m': minutes must be at most 59 if hours are specified
-    invalid duration '0m': must be greater than 0
-    invalid duration '169h': must be at most 168h (7 days)
-    invalid duration '-1h': must be whole hours, minutes and seconds, e.g. 1h30m, 45m or 90s
-    invalid duration '99999999999h': must be at most 168h (7 days)
+    invalid duration '': must be a number with a unit, such as 90s, 10m or 1h30m
+    invalid duration '90': must be a number with a unit, such as 90s, 10m or 1h30m
+    invalid duration '1.5s': must be whole seconds
+    invalid duration '0m': must be greater than zero
+    invalid duration '169h': must be at most 168h (one week)
+    invalid duration '-1h': must be greater than zero
+    invalid duration '1 month': must be at most 168h (one week)
     invalid time zone '': must be an IANA time zone name (e.g. Europe/Berlin or UTC)
     invalid time zone 'Europe/Berln': must be an IANA time zone name (did you mean Europe/Berlin?)
     invalid time zone 'Mars/Olympus': must be an IANA time zone name (e.g. Europe/Berlin or UTC)

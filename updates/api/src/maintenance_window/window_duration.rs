@@ -3,13 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use config::InvalidInput;
+use config::{InvalidInput, Timeout};
 use jiff::SignedDuration;
 
 use crate::values::string_type::text_type;
 
-/// Duration of a maintenance window in whole seconds, e.g. `1h30m`, `0h30m`, `2h` or `90s`. The
-/// range is one second to one week.
+/// Duration of a maintenance window in whole seconds, e.g. `1h30m`, `0h30m`, `90min` or `1d`. The
+/// range is one second to one week. The CRD accepts only hours, minutes and seconds.
 ///
 /// A longer duration is probably a typo, for example `1300h` for `13h00m`. A weekly window with
 /// such a duration would never close.
@@ -49,52 +49,13 @@ impl WindowDuration {
 impl FromStr for WindowDuration {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        let invalid = |reason: &'static str| InvalidInput::new("duration", s, reason);
-        let (hours, rest) = split_unit(s, 'h').map_err(invalid)?;
-        let (minutes, rest) = split_unit(rest, 'm').map_err(invalid)?;
-        let (seconds, rest) = split_unit(rest, 's').map_err(invalid)?;
-        if s.is_empty() || !rest.is_empty() {
-            return Err(invalid(MALFORMED));
-        }
-
-        if hours.is_some() && minutes.is_some_and(|minutes| minutes > 59) {
-            return Err(invalid("minutes must be at most 59 if hours are specified"));
-        }
-        if hours.or(minutes).is_some() && seconds.is_some_and(|seconds| seconds > 59) {
-            return Err(invalid(
-                "seconds must be at most 59 if hours or minutes are specified",
-            ));
-        }
-
-        let total = hours
-            .unwrap_or(0)
-            .saturating_mul(3600)
-            .saturating_add(minutes.unwrap_or(0).saturating_mul(60))
-            .saturating_add(seconds.unwrap_or(0));
-        match total {
-            0 => Err(invalid("must be greater than 0")),
-            1..=Self::MAX => Ok(Self(total)),
-            _ => Err(invalid(TOO_LONG)),
+        let duration = s.parse::<Timeout>()?.get();
+        match u32::try_from(duration.as_secs()) {
+            Ok(seconds) if duration.subsec_nanos() == 0 => Ok(Self(seconds)),
+            _ => Err(InvalidInput::new("duration", s, "must be whole seconds")),
         }
     }
 }
-
-/// Returns the number before `unit`, if `text` has that unit, and the remaining text. The error is
-/// the message for the user.
-fn split_unit(text: &str, unit: char) -> Result<(Option<u32>, &str), &'static str> {
-    let Some((digits, rest)) = text.split_once(unit) else {
-        return Ok((None, text));
-    };
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(MALFORMED);
-    }
-
-    let number: u32 = digits.parse().map_err(|_| TOO_LONG)?;
-    Ok((Some(number), rest))
-}
-
-const MALFORMED: &str = "must be whole hours, minutes and seconds, e.g. 1h30m, 45m or 90s";
-const TOO_LONG: &str = "must be at most 168h (7 days)";
 
 impl fmt::Display for WindowDuration {
     /// Formats whole minutes as in Virtuozzo's manual, e.g. `1h30m` or `0h45m`.

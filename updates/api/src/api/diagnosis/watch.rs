@@ -135,10 +135,10 @@ impl FromStr for WatchTime {
     type Err = InvalidInput;
 
     fn from_str(text: &str) -> Result<Self, InvalidInput> {
-        match text {
-            "0s" | "0m" | "0h" => Ok(Self(None)),
-            _ => Ok(Self(Some(text.parse()?))),
+        if config::parse_span(text).is_some_and(jiff::Span::is_zero) {
+            return Ok(Self(None));
         }
+        Ok(Self(Some(text.parse()?)))
     }
 }
 

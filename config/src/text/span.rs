@@ -1,0 +1,14 @@
+//! The grammar of durations in flags, in cluster.yaml and in the `UpdateManager`.
+
+use jiff::Span;
+
+/// Parses a duration in the notations of jiff, such as `1h30m`, `90min`, `1.5 hours`, `1d` or
+/// `PT4H`, in any letter case. Returns `None` for `1M`, which can mean a minute or a month.
+pub fn parse_span(text: &str) -> Option<Span> {
+    let text = text.trim();
+    let number = text.strip_suffix('M').map(str::trim_end);
+    if number.is_some_and(|number| number.parse::<i64>().is_ok()) {
+        return None;
+    }
+    text.to_ascii_lowercase().parse().ok()
+}
