@@ -2,10 +2,12 @@
 
 use std::fmt;
 
+use config::InvalidInput;
 use jiff::Timestamp;
 use jiff::civil::Date;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::TimeZoneName;
 
@@ -28,14 +30,28 @@ pub struct Blackout {
 #[serde(rename_all = "camelCase")]
 struct BlackoutDates {
     /// First day without updates, e.g. `2027-12-20`.
+    #[serde(deserialize_with = "parse_date")]
     #[schemars(with = "String", extend("format" = "date"))]
     from: Date,
     /// Last day without updates, e.g. `2028-01-03`.
+    #[serde(deserialize_with = "parse_date")]
     #[schemars(with = "String", extend("format" = "date"))]
     to: Date,
     /// IANA time zone of the dates, e.g. `Europe/Berlin`. Defaults to UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     time_zone: Option<TimeZoneName>,
+}
+
+/// Accepts only the form that the API server accepts. jiff also reads `20271220`, and ignores a time.
+fn parse_date<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Date, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    match text.parse::<Date>() {
+        Ok(date) if date.to_string() == text => Ok(date),
+        _ => {
+            let reason = "must be an existing day in the form YYYY-MM-DD, e.g. 2027-12-20";
+            Err(D::Error::custom(InvalidInput::new("date", text, reason)))
+        }
+    }
 }
 
 impl Blackout {
@@ -93,4 +109,20 @@ pub fn describe_blackouts(blackouts: &[Blackout], now: Timestamp) -> impl Iterat
         .iter()
         .filter(move |b| now < b.end)
         .map(|blackout| format!("Blackout: no update starts {blackout}."))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_error_for_a_date_names_the_form() {
+        for from in ["20.12.2027", "12/20/2027", "20271220", "2027-12-20T08:00"] {
+            let blackout = json!({ "from": from, "to": "2028-01-03" });
+            let error = Blackout::deserialize(&blackout).unwrap_err().to_string();
+            assert!(error.contains("YYYY-MM-DD"), "{error}");
+        }
+    }
 }

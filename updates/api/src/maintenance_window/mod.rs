@@ -1,6 +1,7 @@
 //! Maintenance windows, with their schedules, durations and time zones.
 
 pub(crate) mod blackout;
+mod cron_spelling;
 pub(crate) mod schedule;
 pub mod suspension;
 pub(crate) mod time_zone;

@@ -8,6 +8,7 @@ use croner::parser::{CronParser, Seconds, Year};
 use derive_more::Display;
 use jiff::{SignedDuration, Timestamp};
 
+use super::cron_spelling;
 use crate::TimeZoneName;
 use crate::values::string_type::text_type;
 
@@ -15,7 +16,8 @@ use crate::values::string_type::text_type;
 ///
 /// The syntax follows crontab(5): `*`, numbers, ranges, lists, steps, and the names of months and
 /// days. Both 0 and 7 mean Sunday. If neither day field is `*`, a match in either field is
-/// sufficient.
+/// sufficient. The parser also accepts `@daily`, `Saturday` and `SAT-SUN`, and stores them in that
+/// syntax.
 ///
 /// Three extensions describe monthly schedules. `SUN#2` is the second Sunday of the month, and
 /// `SUN#L` the last. The day of the month `L` is the last day. A `+` before the day of the week
@@ -244,13 +246,14 @@ impl FromStr for CronSchedule {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
         let invalid = |reason: String| InvalidInput::new("schedule", s, reason);
-        if s.len() > MAX_LENGTH {
+        let text = cron_spelling::normalize(s);
+        if s.len().max(text.len()) > MAX_LENGTH {
             return Err(invalid(format!(
                 "must have at most {MAX_LENGTH} characters"
             )));
         }
 
-        let fields: Vec<&str> = s.split_ascii_whitespace().collect();
+        let fields: Vec<&str> = text.split_ascii_whitespace().collect();
         if fields.len() != FIELDS.len() {
             let count = fields.len();
             return Err(invalid(format!(
@@ -264,7 +267,6 @@ impl FromStr for CronSchedule {
             .try_for_each(|(field, text)| field.check_field(text))
             .map_err(invalid)?;
 
-        let text = fields.join(" ");
         let parser = CronParser::builder()
             .seconds(Seconds::Disallowed)
             .year(Year::Disallowed)
@@ -394,7 +396,7 @@ mod tests {
     fn parse_errors_name_the_invalid_field() {
         insta::assert_snapshot!(
             [
-                "", "0 1 * *", "0 1 * * * *", "@daily", "60 1 * * *", "0 24 * * *", "0 1 0 * *", "0 1 * 13 *", "0 1 * * 8", "0 1 * * 5-1",
+                "", "0 1 * *", "0 1 * * * *", "@reboot", "60 1 * * *", "0 24 * * *", "0 1 0 * *", "0 1 * 13 *", "0 1 * * 8", "0 1 * * 5-1",
                 "0 1 * * mo", "0/5 * * * *", "*/0 * * * *", "*/x * * * *", "*,5 * * * *", "5, * * * *", "0 L * * *", "0 1 * * 5#6", "0 1 31 2 *",
                 "0 1 30 2 *", "0 1 31 4,6 *", "-1 1 * * *", "5-10-15 * * * *", "001 1 * * *",
             ]
@@ -404,7 +406,7 @@ mod tests {
         invalid schedule '': expected 5 cron fields (minute, hour, day of month, month, day of week) such as '0 1 * * 1-5', found 0
         invalid schedule '0 1 * *': expected 5 cron fields (minute, hour, day of month, month, day of week) such as '0 1 * * 1-5', found 4
         invalid schedule '0 1 * * * *': expected 5 cron fields (minute, hour, day of month, month, day of week) such as '0 1 * * 1-5', found 6
-        invalid schedule '@daily': expected 5 cron fields (minute, hour, day of month, month, day of week) such as '0 1 * * 1-5', found 1
+        invalid schedule '@reboot': expected 5 cron fields (minute, hour, day of month, month, day of week) such as '0 1 * * 1-5', found 1
         invalid schedule '60 1 * * *': minute '60' must be in the range 0 to 59
         invalid schedule '0 24 * * *': hour '24' must be in the range 0 to 23
         invalid schedule '0 1 0 * *': day of month '0' must be in the range 1 to 31
