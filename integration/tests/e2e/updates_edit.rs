@@ -313,7 +313,7 @@ fn check_suspend_and_requests(host: &Host) -> Result<()> {
     insta::assert_snapshot!(transcript.text(), @r"
     $ suspend h1 h11
     [2] error: node h11 not found
-    hint: did you mean h1?
+    hint: specify one of these nodes: h1
     $ suspend h1
     [0] h1 suspended
     $ resume h1

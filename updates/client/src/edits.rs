@@ -120,17 +120,24 @@ fn refusal_error(refusal: &EditRefusal) -> Error {
     }
 }
 
-/// Returns the error for an unknown node name. The hint suggests the most similar name in `known`,
-/// or lists the known names.
+/// Returns the error for an unknown node name. The hint names the same host in `known`, or lists
+/// the known names. A similar name is no suggestion, because that name belongs to another node.
 pub(super) fn no_such_node(name: &str, known: &[&str]) -> Error {
-    let hint = match config::nearest_word(name, known.iter().copied()) {
-        Some(near) => format!("did you mean {near}?"),
-        None => format!(
+    let same: Vec<_> = known.iter().filter(|k| is_same_host(name, k)).collect();
+    let hint = match same.as_slice() {
+        [only] => format!("did you mean {only}?"),
+        _ => format!(
             "specify one of these nodes: {}",
             config::shorten_list(known, MAX_NODES_IN_HINT, ", ")
         ),
     };
     Error::invalid(format!("node {name} not found")).hint(hint)
+}
+
+/// Returns true if two names differ only in letter case, or in a domain that one name omits.
+fn is_same_host(a: &str, b: &str) -> bool {
+    let mut labels = a.split_terminator('.').zip(b.split_terminator('.'));
+    !a.is_empty() && labels.all(|(a, b)| a.eq_ignore_ascii_case(b))
 }
 
 #[cfg(test)]
@@ -157,12 +164,20 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_suggests_the_most_similar_node() {
+    fn the_hint_never_suggests_another_node() {
         let hint = |name: &str, known: &[&str]| no_such_node(name, known).hint.unwrap();
-        assert_eq!(
-            hint("node1.exmaple.local", &["node1.example.local", "n2"]),
-            "did you mean node1.example.local?"
-        );
+        let known = ["node1", "node2", "node3.example.com", "db.east", "db.west"];
+        for (name, node) in [
+            ("NODE1", "node1"),
+            ("node2.example.com", "node2"),
+            ("node3", "node3.example.com"),
+        ] {
+            assert_eq!(hint(name, &known), format!("did you mean {node}?"));
+        }
+        for name in ["node4", "node11", "node3.example.org", "db", "db.wets", ""] {
+            assert!(hint(name, &known).starts_with("specify one"), "{name}");
+        }
+
         assert_eq!(
             hint("db", &["n1", "n2"]),
             "specify one of these nodes: n1, n2"
