@@ -1,5 +1,6 @@
 //! The top-level keys of cluster.yaml, and the resulting [`ClusterSpec`].
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -286,12 +287,8 @@ fn read_cluster(
     env: &dyn Fn(&str) -> Option<String>,
     rules: Option<&UpdatesRules>,
 ) -> Result<ClusterSpec, FileProblems> {
-    let mut reader = ValueReader {
-        source,
-        env,
-        schema: &|| rules.map_or_else(mapping_schema::<ClusterKeys>, json_schema),
-        problems: Vec::new(),
-    };
+    let schema = || rules.map_or_else(mapping_schema::<ClusterKeys>, json_schema);
+    let mut reader = ValueReader::new(source, env, &schema);
 
     let cluster = match tree::load_yaml(source) {
         Ok(Some(root)) => read_root(&mut reader, root, rules),
@@ -305,13 +302,9 @@ fn read_cluster(
         }
     };
 
-    let mut problems = reader.problems;
-    problems.sort_by_key(|p| (p.line, p.column));
-    // An invalid anchor value is reported once for each alias, so remove the duplicates.
-    problems.dedup();
     match cluster {
-        Some(cluster) if problems.is_empty() => Ok(cluster),
-        _ => Err(FileProblems(problems)),
+        Some(cluster) if reader.problems.is_empty() => Ok(cluster),
+        _ => Err(FileProblems::new(source, reader.problems)),
     }
 }
 
@@ -383,14 +376,22 @@ fn read_root(
 /// Reports hosts with the same name or address, because such entries would give one machine two
 /// roles.
 fn check_duplicate_hosts(reader: &mut ValueReader<'_>, hosts: &[LocatedHost]) {
-    for (i, later) in hosts.iter().enumerate() {
-        let Some(earlier) = hosts.iter().take(i).find(|h| {
-            h.has_same_name(later)
-                || later.spec.addr().is_some() && h.spec.addr() == later.spec.addr()
-        }) else {
-            continue;
+    let mut by_name = HashMap::new();
+    let mut by_address = HashMap::new();
+    for (index, later) in hosts.iter().enumerate() {
+        let name = later.spec.host.as_str().to_ascii_lowercase();
+        let first_with_name = *by_name.entry(name).or_insert(index);
+        let first_with_address = match later.spec.addr() {
+            Some(address) => *by_address.entry(address).or_insert(index),
+            None => index,
         };
-        if earlier.has_same_name(later) {
+
+        let first = first_with_name.min(first_with_address);
+        if first == index {
+            continue;
+        }
+        let earlier = &hosts[first];
+        if first == first_with_name {
             reader.report_with_hint(
                 later.host_at,
                 format!(

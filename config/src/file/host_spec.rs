@@ -301,16 +301,6 @@ pub(super) struct LocatedHost {
     pub node_ip_at: TextSpan,
 }
 
-impl LocatedHost {
-    /// Returns true if both host entries have the same SSH destination (`host`), ignoring case.
-    pub fn has_same_name(&self, other: &Self) -> bool {
-        self.spec
-            .host
-            .as_str()
-            .eq_ignore_ascii_case(other.spec.host.as_str())
-    }
-}
-
 fn read_host(
     reader: &mut ValueReader<'_>,
     node: YamlNode,

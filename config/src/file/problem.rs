@@ -1,8 +1,15 @@
 //! Errors in a config file, with their positions and source lines.
 
+use std::collections::HashMap;
 use std::fmt;
 
 use crate::k3s_keys::is_secret;
+use crate::{pluralize, shorten_list};
+
+/// The maximum number of different errors that a report shows.
+pub(super) const MAX_SHOWN: usize = 50;
+/// The maximum number of lines that a report lists for a repeated error.
+const MAX_LISTED_LINES: usize = 5;
 
 /// A position in a text. The line and the column start at 1. The length is in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +39,8 @@ pub struct FileProblem {
     pub message: String,
     /// Advice on how to fix the config error, or `None` if there is no advice.
     pub hint: Option<String>,
+    length: usize,
+    /// The source line, which only the errors that a report shows have.
     snippet: Option<SourceLine>,
 }
 
@@ -40,14 +49,14 @@ pub struct FileProblem {
 pub struct FileProblems(pub Vec<FileProblem>);
 
 impl FileProblem {
-    pub(super) fn new(source: &str, at: TextSpan, message: impl Into<String>) -> Self {
+    pub(super) fn new(at: TextSpan, message: impl Into<String>) -> Self {
         // The message can quote the input, so control characters are escaped to protect the
-        // terminal.
+        // terminal. A no-break space is escaped to make it visible.
         let message = message
             .into()
             .chars()
             .map(|c| {
-                if c.is_control() {
+                if c.is_control() || (c.is_whitespace() && c != ' ') {
                     c.escape_debug().to_string()
                 } else {
                     c.to_string()
@@ -59,7 +68,8 @@ impl FileProblem {
             column: at.column,
             message,
             hint: None,
-            snippet: SourceLine::new(source, at),
+            length: at.length,
+            snippet: None,
         }
     }
 
@@ -86,14 +96,67 @@ impl FileProblem {
 }
 
 impl FileProblems {
-    /// Formats all errors for the user. Each error starts with the file name `file`.
-    pub fn to_text(&self, file: &str) -> String {
-        self.0
-            .iter()
-            .map(|problem| problem.render_in_file(file))
-            .collect::<Vec<_>>()
-            .join("\n")
+    /// Sorts the errors in `source`, and adds the source lines.
+    pub(super) fn new(source: &str, mut problems: Vec<FileProblem>) -> Self {
+        problems.sort_by_key(|p| (p.line, p.column));
+        // An invalid anchor value is reported once for each alias.
+        problems.dedup();
+
+        for group in group_by_message(&problems).iter().take(MAX_SHOWN) {
+            let first = &mut problems[group[0]];
+            let at = TextSpan {
+                line: first.line,
+                column: first.column,
+                length: first.length,
+            };
+            first.snippet = SourceLine::new(source, at);
+        }
+        Self(problems)
     }
+
+    /// Formats the errors for the user. Each error starts with the file name `file`. A repeated error
+    /// appears once, with the lines of the repetitions.
+    pub fn to_text(&self, file: &str) -> String {
+        let groups = group_by_message(&self.0);
+
+        let mut parts = Vec::new();
+        for group in groups.iter().take(MAX_SHOWN) {
+            parts.push(self.0[group[0]].render_in_file(file));
+
+            let mut lines: Vec<String> = group
+                .iter()
+                .map(|index| self.0[*index].line.to_string())
+                .collect();
+            lines.dedup();
+            if group.len() > 1 {
+                parts.push(format!(
+                    "{:LINE_NUMBER_WIDTH$}   note: this error occurs {} times (lines: {})",
+                    "",
+                    group.len(),
+                    shorten_list(&lines, MAX_LISTED_LINES, ", ")
+                ));
+            }
+        }
+
+        let omitted: usize = groups.iter().skip(MAX_SHOWN).map(Vec::len).sum();
+        if omitted > 0 {
+            parts.push(format!("{file}: {}", pluralize(omitted, "more error")));
+        }
+        parts.join("\n")
+    }
+}
+
+/// Returns the indexes of the errors with each message, in the order of the first occurrence.
+fn group_by_message(problems: &[FileProblem]) -> Vec<Vec<usize>> {
+    let mut groups = HashMap::<&str, Vec<usize>>::new();
+    for (index, problem) in problems.iter().enumerate() {
+        let group = groups.entry(problem.message.as_str()).or_default();
+        group.push(index);
+    }
+
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort();
+    groups
 }
 
 impl fmt::Display for FileProblems {
@@ -265,11 +328,37 @@ mod tests {
         assert!(line.len() < 120 && caret.ends_with(" ^^^"), "{text}");
     }
 
+    fn report_for_hosts(entry: impl Fn(u32) -> String) -> String {
+        let hosts: String = (0..1000).map(entry).collect();
+        let text = format!("vip: 10.0.0.10\nhosts:\n{hosts}");
+        let problems = crate::ClusterSpec::parse(&text, |_| None).unwrap_err();
+        problems.to_text("f")
+    }
+
+    #[test]
+    fn a_typo_in_every_host_is_shown_once() {
+        let report = report_for_hosts(|n| format!("- {{host: n{n}, role: server, lables: {{}}}}\n"));
+        insta::assert_snapshot!(report, @"
+        f:3:28: unknown key 'lables' in the host entry
+           3 | - {host: n0, role: server, lables: {}}
+             |                            ^^^^^^
+               hint: did you mean 'labels'?
+               note: this error occurs 1000 times (lines: 3, 4, 5, 6, 7 and 995 more)
+        ");
+    }
+
+    #[test]
+    fn a_report_shows_only_the_first_of_many_errors() {
+        let report = report_for_hosts(|n| format!("- {{host: root@n{n}, role: server}}\n"));
+        assert_eq!(report.matches("invalid host").count(), MAX_SHOWN);
+        assert!(report.ends_with("f: 950 more errors"), "{report}");
+    }
+
     proptest::proptest! {
         #[test]
         fn renders_a_problem_at_any_position(source in "(?s).{0,80}", line in 0usize..6, column in 0usize..200, length in 0usize..200) {
-            let problem = FileProblem::new(&source, TextSpan { line, column, length }, "wrong");
-            let text = FileProblems(vec![problem]).to_text("f");
+            let problem = FileProblem::new(TextSpan { line, column, length }, "wrong");
+            let text = FileProblems::new(&source, vec![problem]).to_text("f");
             let prefix = format!("f:{line}:{column}: wrong");
             assert!(text.starts_with(&prefix));
         }

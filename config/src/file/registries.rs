@@ -23,12 +23,7 @@ impl RegistriesConfig {
     /// Fails for invalid YAML, and for an unknown key at the top level, in a mirror or in the config
     /// of a registry. k3s would silently ignore such a key.
     pub fn parse(text: &str) -> Result<Self, FileProblems> {
-        let mut reader = ValueReader {
-            source: text,
-            env: &|_| None,
-            schema: &|| serde_json::Value::Null,
-            problems: Vec::new(),
-        };
+        let mut reader = ValueReader::new(text, &|_| None, &|| serde_json::Value::Null);
         match tree::load_yaml(text) {
             Ok(Some(root)) => check_sections(&mut reader, root),
             Ok(None) => reader.report_with_hint(
@@ -41,7 +36,7 @@ impl RegistriesConfig {
         if reader.problems.is_empty() {
             Ok(Self(text.to_owned().into()))
         } else {
-            Err(FileProblems(reader.problems))
+            Err(FileProblems::new(text, reader.problems))
         }
     }
 

@@ -1,22 +1,25 @@
 //! Reads scalars, lists and mappings from the YAML tree, and collects the errors.
 
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::problem::{FileProblem, TextSpan, is_secret_key_name};
+use super::problem::{FileProblem, MAX_SHOWN, TextSpan, is_secret_key_name};
 use super::tree::{YamlKey, YamlNode, YamlValue};
 use crate::nearest_word;
 use crate::payload::is_variable_name;
 
-/// The parser state: the source text for error snippets, the environment variables, and the errors
-/// found so far.
+/// The parser state: the lines of the source text, the environment variables, and the errors found so
+/// far.
 pub(super) struct ValueReader<'a> {
-    pub source: &'a str,
-    pub env: &'a dyn Fn(&str) -> Option<String>,
+    lines: Vec<&'a str>,
+    env: &'a dyn Fn(&str) -> Option<String>,
     /// Returns the JSON schema of the whole file, which is needed only after an unknown key.
-    pub schema: &'a dyn Fn() -> Value,
+    schema: &'a dyn Fn() -> Value,
+    /// The hint for each message about an unknown key. Each hint takes a search of the whole schema.
+    key_hints: HashMap<String, String>,
     pub problems: Vec<FileProblem>,
 }
 
@@ -27,10 +30,23 @@ pub(super) struct Located<T> {
     pub at: TextSpan,
 }
 
-impl ValueReader<'_> {
+impl<'a> ValueReader<'a> {
+    pub fn new(
+        source: &'a str,
+        env: &'a dyn Fn(&str) -> Option<String>,
+        schema: &'a dyn Fn() -> Value,
+    ) -> Self {
+        Self {
+            lines: source.split('\n').collect(),
+            env,
+            schema,
+            key_hints: HashMap::new(),
+            problems: Vec::new(),
+        }
+    }
+
     pub fn report_problem(&mut self, at: TextSpan, message: impl Into<String>) {
-        self.problems
-            .push(FileProblem::new(self.source, at, message));
+        self.problems.push(FileProblem::new(at, message));
     }
 
     pub fn report_with_hint(
@@ -39,8 +55,7 @@ impl ValueReader<'_> {
         message: impl Into<String>,
         hint: impl Into<String>,
     ) {
-        self.problems
-            .push(FileProblem::new(self.source, at, message).hint(hint));
+        self.problems.push(FileProblem::new(at, message).hint(hint));
     }
 
     pub fn report_missing_value(&mut self, at: TextSpan, key: &str) {
@@ -49,8 +64,20 @@ impl ValueReader<'_> {
     }
 
     pub fn report_unknown_key(&mut self, key: &YamlKey, parent: &str, known: &[&str]) {
+        let message = format!("unknown key '{}' in {parent}", key.name);
+        if self.key_hints.len() < MAX_SHOWN && !self.key_hints.contains_key(&message) {
+            let hint = self.hint_for_key(key, parent, known);
+            self.key_hints.insert(message.clone(), hint);
+        }
+
+        let mut problem = FileProblem::new(key.at, &message);
+        problem.hint = self.key_hints.get(&message).cloned();
+        self.problems.push(problem);
+    }
+
+    fn hint_for_key(&self, key: &YamlKey, parent: &str, known: &[&str]) -> String {
         let file_key = format!("{}File", key.name);
-        let hint = if is_secret_key_name(&key.name) {
+        if is_secret_key_name(&key.name) {
             "store secrets in separate files, and refer to them with `tokenFile`, \
              `vrrp.authPassFile` or `ssh.sudoPasswordFile`"
                 .to_owned()
@@ -69,9 +96,7 @@ impl ValueReader<'_> {
                 (None, Some(places)) => format!("move the key to {places}"),
                 (None, None) => format!("valid keys: {}", known.join(", ")),
             }
-        };
-        let message = format!("unknown key '{}' in {parent}", key.name);
-        self.report_with_hint(key.at, message, hint);
+        }
     }
 
     /// Returns the text of a scalar with environment variables expanded. The value of a variable is
@@ -106,9 +131,8 @@ impl ValueReader<'_> {
     /// Returns `at` if the line does not contain `part`.
     fn narrow_span(&self, at: TextSpan, part: &str) -> TextSpan {
         let line: Option<String> = self
-            .source
-            .split('\n')
-            .nth(at.line - 1)
+            .lines
+            .get(at.line - 1)
             .map(|l| l.chars().skip(at.column - 1).collect());
         match line.and_then(|l| l.find(part).map(|byte| l[..byte].chars().count())) {
             Some(offset) => TextSpan {
@@ -335,8 +359,10 @@ pub(super) fn parse_item<T, E: Display>(
     }
 }
 
+/// Parses a boolean in any letter case, because YAML allows `True` and `TRUE`.
 pub(super) fn parse_flag(text: &str) -> Result<bool, String> {
-    text.parse()
+    text.to_ascii_lowercase()
+        .parse()
         .map_err(|_| format!("invalid value '{text}': must be true or false"))
 }
 
@@ -360,6 +386,12 @@ mod tests {
             _ => None,
         };
         replace_variables(text, &env).map_err(|e| format!("{} at {}", e.message, e.found))
+    }
+
+    #[test]
+    fn booleans_have_the_spellings_of_yaml() {
+        assert_eq!(parse_flag("True"), Ok(true));
+        assert_eq!(parse_flag("FALSE"), Ok(false));
     }
 
     #[test]

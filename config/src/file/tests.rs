@@ -421,7 +421,7 @@ fn anchors_aliases_and_merge_keys() {
     };
     let bomb = (0..10).map(level).collect::<Vec<_>>().join("\n");
     assert_snapshot!(error_text(&bomb), @"
-    f:5:45: the document is too large or too deeply nested after expanding aliases
+    f:5:45: the document exceeds a limit: 500,000 values, 100,000 values from aliases, or 32 levels
        5 | a4: &a4 [*a3, *a3, *a3, *a3, *a3, *a3, *a3, *a3, *a3, *a3]
          |                                             ^^^
     ");

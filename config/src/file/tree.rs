@@ -34,11 +34,13 @@ pub(super) struct YamlKey {
 /// Parses a single YAML document and resolves anchors, aliases and merge keys. Returns `None` if
 /// the source contains only comments.
 pub(super) fn load_yaml(source: &str) -> Result<Option<YamlNode>, Box<FileProblem>> {
-    // The limits bound the resource usage, and far exceed the needs of 1000 hosts.
+    // The limits bound the resource usage. `convert_parser_error` and docs/reference/input.md state them.
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
-            max_nodes: 100_000,
-            max_events: 300_000,
+            max_nodes: 500_000,
+            max_events: 1_500_000,
+            // All hosts can share one anchor.
+            enforce_alias_anchor_ratio: false,
             max_depth: 32,
             max_documents: 64
         },
@@ -58,12 +60,8 @@ pub(super) fn load_yaml(source: &str) -> Result<Option<YamlNode>, Box<FileProble
     let mut documents = documents.into_iter().map(|d| build_node(source, d));
     match (documents.next(), documents.next()) {
         (_, Some(second)) => Err(Box::new(
-            FileProblem::new(
-                source,
-                second.at,
-                "multiple YAML documents are not supported",
-            )
-            .hint("keep one document per file; each `---` starts a new document"),
+            FileProblem::new(second.at, "multiple YAML documents are not supported")
+                .hint("keep one document per file; each `---` starts a new document"),
         )),
         (first, None) => Ok(first),
     }
@@ -206,7 +204,7 @@ fn convert_parser_error(source: &str, error: &Error) -> FileProblem {
         Error::AliasError { error, .. } => error,
         other => other,
     };
-    let new = |message: &str| FileProblem::new(source, at, message);
+    let new = |message: &str| FileProblem::new(at, message);
 
     match error {
         Error::DuplicateMappingKey { key: Some(key), .. } => new(&format!("duplicate key '{key}'")),
@@ -215,7 +213,7 @@ fn convert_parser_error(source: &str, error: &Error) -> FileProblem {
         | Error::AliasReplayLimitExceeded { .. }
         | Error::AliasReplayStackDepthExceeded { .. }
         | Error::AliasExpansionLimitExceeded { .. } => {
-            new("the document is too large or too deeply nested after expanding aliases")
+            new("the document exceeds a limit: 500,000 values, 100,000 values from aliases, or 32 levels")
         }
         _ => {
             let message = UserMessageFormatter.format_message(error);
@@ -225,9 +223,34 @@ fn convert_parser_error(source: &str, error: &Error) -> FileProblem {
                 problem.hint("indent with spaces instead of tabs")
             } else if line.contains("${") && line.contains(['[', ',']) {
                 problem.hint("quote variables inside [ ] and { }: \"${NAME}\"")
+            } else if let Some(index) = source
+                .lines()
+                .take(at.line)
+                .position(|line| line.contains('\u{a0}'))
+            {
+                let line = index + 1;
+                problem.hint(format!("replace each no-break space, starting on line {line}"))
             } else {
                 problem
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hint_names_the_line_of_a_no_break_space() {
+        let problem = load_yaml("vip:\u{a0}10.0.0.10\nhosts: []\n").unwrap_err();
+        assert!(problem.hint.unwrap().ends_with("line 1"));
+    }
+
+    #[test]
+    fn many_hosts_can_share_one_anchor() {
+        let hosts = "- {ssh: *ssh}\n".repeat(1000);
+        let text = format!("ssh: &ssh {{user: admin}}\nhosts:\n{hosts}");
+        assert!(load_yaml(&text).unwrap().is_some());
     }
 }
