@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use clap::{ArgGroup, Args, Subcommand};
 use cluster::config::input::{display_name, invalid_file, load_cluster};
 use cluster::config::named_files::check_named_files;
-use cluster::config::updates_config::updates_rules;
 use config::{ApiAddress, ClusterSpec, Endpoint, Role, SshHost, TcpPort, Vip, file};
 use system::{Context as _, Result};
+use updates_installer::manager_spec::updates_rules;
 
 use super::args::api_address;
 use super::target::ConfigFileArgs;

@@ -2,8 +2,7 @@
 
 use config::ClusterSpec;
 use integration_formats::samples;
-
-use super::updates_config::updates_rules;
+use updates_installer::manager_spec::updates_rules;
 
 /// The parser refuses a key that it does not know, so a config that parses has lost nothing.
 #[test]

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use config::{ClusterSpec, SecretText, file};
 use system::{Context as _, Error, Result, user_input};
 use updates_api::WebUrl;
+use updates_installer::manager_spec::updates_rules;
 
-use crate::config::updates_config::updates_rules;
 use crate::console::Console;
 
 /// Reads a file, or stdin for `-`.

@@ -1,44 +1,14 @@
 //! Connects the `updates` key of cluster.yaml to the `UpdateManager` API.
 
-use std::sync::LazyLock;
-
-use config::file::UpdatesRules;
-use serde::Deserialize;
 use serde_json::{Value, json};
-use updates_api::api::UpdateManagerSpec;
 use updates_api::names;
-
-const KIND: &str = "UpdateManager";
-
-/// Returns the schema and the validation of the `UpdateManager` spec.
-pub fn updates_rules() -> &'static UpdatesRules {
-    // Generating the schema takes much longer than parsing a cluster config.
-    static RULES: LazyLock<UpdatesRules> = LazyLock::new(generate_rules);
-    &RULES
-}
-
-fn generate_rules() -> UpdatesRules {
-    let crds = updates_api::api::crds();
-    let crd = crds.iter().find(|crd| crd.spec.names.kind == KIND);
-    let root = crd
-        .and_then(|crd| crd.spec.versions.first()?.schema.as_ref())
-        .and_then(|validation| validation.open_api_v3_schema.as_ref());
-    let spec_schema = root.and_then(|root| root.properties.as_ref()?.get("spec"));
-    UpdatesRules {
-        schema: json!(spec_schema),
-        validate: |spec| {
-            let parsed = UpdateManagerSpec::deserialize(spec);
-            parsed.map(drop).map_err(|e| e.to_string())
-        },
-    }
-}
 
 /// Returns the manifest of an `UpdateManager` with only the fields of `spec`. Server-side apply
 /// therefore keeps all other fields, such as bans and approvals.
 pub fn manager_manifest(spec: &Value) -> String {
     let manager = json!({
         "apiVersion": format!("{}/{}", names::GROUP, names::VERSION),
-        "kind": KIND,
+        "kind": "UpdateManager",
         "metadata": { "name": names::INSTANCE, "namespace": names::NAMESPACE },
         "spec": spec,
     });
@@ -49,7 +19,9 @@ pub fn manager_manifest(spec: &Value) -> String {
 mod tests {
     use config::ClusterSpec;
     use config::file::{EXAMPLE, FileProblems};
+    use updates_api::api::UpdateManagerSpec;
     use updates_installer::life_cycle::OperatorManifest;
+    use updates_installer::manager_spec::updates_rules;
     use updates_installer::schedule::describe_schedule;
 
     use super::*;
@@ -96,6 +68,7 @@ mod tests {
             "reboot: sometimes",
             "stageDelays: {fast: 4000}",
             "stageDelays: {quick: 1}",
+            "bannedPackages: [bash=5.2-1, bash=5.2-1]",
             "groups: [{name: a}, {name: a}]",
             "groups: [{name: a, maintenanceWindows: [{schedule: never, duration: 1h}]}]",
         ] {

@@ -3,11 +3,12 @@
 //! The `updates` crate defines that spec and depends on this crate. The caller therefore provides
 //! the spec's schema and validation as [`UpdatesRules`].
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 
 use serde_json::{Map, Value, json};
 
-use super::problem::TextSpan;
+use super::problem::{FileProblem, MAX_SHOWN, TextSpan};
 use super::removed_keys::RemovedKey;
 use super::table::{ValueReader, YamlTable, parse_flag};
 use super::tree::{YamlKey, YamlNode, YamlValue};
@@ -24,7 +25,7 @@ const URL_FILE: &str = "urlFile";
 const EXAMPLE: &str = "`updates: {maintenanceWindows: [{schedule: \"0 2 * * 6\", duration: 4h}]}`";
 
 /// The schema and the validation function of the `UpdateManager` spec, which check the key
-/// `updates` in cluster.yaml.
+/// `updates` in cluster.yaml, and the spec from a manifest or from flags.
 #[derive(Debug)]
 pub struct UpdatesRules {
     /// The structural schema of the `UpdateManager` spec, as in the CRD.
@@ -35,6 +36,40 @@ pub struct UpdatesRules {
 }
 
 impl UpdatesRules {
+    /// Checks the `spec` of a manifest by the rules for cluster.yaml. As in Kubernetes, a null field is
+    /// unset, a string must not be a number or a boolean, and `${NAME}` is ordinary text.
+    ///
+    /// # Errors
+    /// Returns one line for each of the first errors.
+    pub fn check_spec(&self, spec: &Value) -> Result<(), String> {
+        if spec.is_null() {
+            return Ok(());
+        }
+        let spec = without_null_fields(spec);
+
+        let schema = || json!({ "properties": { "spec": self.schema } });
+        let mut reader = ValueReader::new("", &|_| None, &schema);
+        read_value(&mut reader, &to_node(&spec), &self.schema, "spec");
+        if reader.problems.is_empty() {
+            for (name, value) in spec.as_object().into_iter().flatten() {
+                if let Err(message) = (self.validate)(&json!({ name.as_str(): value })) {
+                    reader.report_problem(TextSpan::WHOLE, format!("spec.{name}: {message}"));
+                }
+            }
+        }
+        if reader.problems.is_empty() {
+            return Ok(());
+        }
+
+        let describe = |problem: &FileProblem| match &problem.hint {
+            Some(hint) => format!("{} ({hint})", problem.message),
+            None => problem.message.clone(),
+        };
+        reader.problems.dedup();
+        let shown = reader.problems.iter().take(MAX_SHOWN);
+        Err(shown.map(describe).collect::<Vec<_>>().join("\n"))
+    }
+
     pub(super) fn key_schema(&self) -> Value {
         let mut schema = self.schema.clone();
         forbid_unknown_keys(&mut schema);
@@ -65,6 +100,38 @@ impl UpdatesRules {
 
         schema
     }
+}
+
+fn without_null_fields(value: &Value) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(without_null_fields).collect(),
+        Value::Object(fields) => fields
+            .iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(name, value)| (name.clone(), without_null_fields(value)))
+            .collect(),
+        scalar => scalar.clone(),
+    }
+}
+
+/// Converts JSON to a tree without positions and without references to environment variables.
+fn to_node(value: &Value) -> YamlNode {
+    let at = TextSpan::WHOLE;
+    let value = match value {
+        Value::Null => YamlValue::Nothing,
+        Value::Bool(_) | Value::Number(_) => YamlValue::Text(value.to_string()),
+        Value::String(text) => YamlValue::Text(text.replace("${", "$${")),
+        Value::Array(items) => YamlValue::List(items.iter().map(to_node).collect()),
+        Value::Object(fields) => {
+            let mut entries = Vec::new();
+            for (name, value) in fields {
+                let name = name.clone();
+                entries.push((YamlKey { at, name }, to_node(value)));
+            }
+            YamlValue::Table(entries)
+        }
+    };
+    YamlNode { at, value }
 }
 
 /// The unparsed mapping `updates` in cluster.yaml. The valid entries and their schema depend on the
@@ -212,10 +279,7 @@ fn read_value(
         }
         (Some("object"), _) => Err("must be a mapping".to_owned()),
         (Some("array"), YamlValue::List(items)) => {
-            let values: Vec<Value> = items
-                .iter()
-                .filter_map(|item| read_value(reader, item, &schema["items"], path))
-                .collect();
+            let values = read_items(reader, items, schema, path);
             check_length(items.len(), schema).map(|()| Value::Array(values))
         }
         (Some("array"), _) => Err("must be a list".to_owned()),
@@ -228,6 +292,46 @@ fn read_value(
             reader.report_problem(node.at, format!("{path}: {message}"));
             None
         }
+    }
+}
+
+/// Converts the items of a list. Reports each item that the API server refuses as a duplicate.
+fn read_items(
+    reader: &mut ValueReader<'_>,
+    items: &[YamlNode],
+    schema: &Value,
+    path: &str,
+) -> Vec<Value> {
+    let mut seen = HashSet::new();
+    let mut values = Vec::new();
+    for item in items {
+        let Some(value) = read_value(reader, item, &schema["items"], path) else {
+            continue;
+        };
+
+        if let Some(key) = unique_key(&value, schema)
+            && !seen.insert(key.clone())
+        {
+            reader.report_problem(item.at, format!("{path}: duplicate entry {key}"));
+        }
+        values.push(value);
+    }
+    values
+}
+
+/// Returns the part of `item` that must be unique in a list with the given schema, if any.
+fn unique_key(item: &Value, schema: &Value) -> Option<String> {
+    match schema["x-kubernetes-list-type"].as_str()? {
+        "set" => Some(item.to_string()),
+        "map" => {
+            let names = schema["x-kubernetes-list-map-keys"].as_array()?;
+            let parts: Option<Vec<String>> = names
+                .iter()
+                .map(|name| item.get(name.as_str()?).map(Value::to_string))
+                .collect();
+            Some(parts?.join(", "))
+        }
+        _ => None,
     }
 }
 

@@ -46,6 +46,7 @@ pub use drain::{DrainObservation, NodeCordon, OtherMaintenance, PodBlocker, Reso
 pub use health_result::{FailedChecks, Fault, HealthResult};
 pub use maintenance_window::blackout::{Blackout, describe_blackouts};
 pub use maintenance_window::schedule::CronSchedule;
+pub use maintenance_window::stored_form::to_stored_form;
 pub use maintenance_window::suspension;
 pub use maintenance_window::time_zone::TimeZoneName;
 pub use maintenance_window::window::{

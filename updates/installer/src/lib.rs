@@ -4,6 +4,7 @@
 pub mod api_installer;
 pub mod image;
 pub mod life_cycle;
+pub mod manager_spec;
 mod manifest;
 pub mod outcome;
 pub mod schedule;

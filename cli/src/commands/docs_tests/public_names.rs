@@ -110,7 +110,7 @@ fn commands_and_flags() {
 
 #[test]
 fn keys_of_the_cluster_config() {
-    let schema = config::file::json_schema(cluster::config::updates_config::updates_rules());
+    let schema = config::file::json_schema(updates_installer::manager_spec::updates_rules());
     check_names("cluster-yaml", schema_names(&schema, ""));
 }
 

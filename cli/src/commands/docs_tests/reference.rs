@@ -327,7 +327,7 @@ fn cluster_page() -> Vec<String> {
             .into(),
     ];
 
-    let rules = cluster::config::updates_config::updates_rules();
+    let rules = updates_installer::manager_spec::updates_rules();
     let mut schema = config::file::json_schema(rules);
     remove_fields(&mut schema["properties"]["updates"], &rules.schema);
     lines.extend(SchemaTables::new("", &schema).lines());

@@ -3,6 +3,7 @@
 pub(crate) mod blackout;
 mod cron_spelling;
 pub(crate) mod schedule;
+pub(crate) mod stored_form;
 pub mod suspension;
 pub(crate) mod time_zone;
 pub(crate) mod window;

@@ -302,7 +302,7 @@ const STEP: &str = "/[1-9][0-9]?";
 
 /// Returns a separate regular expression for each cron field, so that a validation error from the
 /// API server identifies the invalid field.
-fn patterns() -> [String; 5] {
+pub(super) fn patterns() -> [String; 5] {
     const MONTH: &str = "(0?[1-9]|1[0-2]|(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec))";
     const WEEKDAY: &str = "(0?[0-7]|(?i:sun|mon|tue|wed|thu|fri|sat))";
 

@@ -27,6 +27,7 @@ use super::plans::{PlansRequest, current_namespace};
 use super::{choose_manifest, read_custom_manifest};
 use crate::ManifestOptions;
 use crate::image::{ImageReference, operator_image};
+use crate::manager_spec::check_spec;
 
 /// A request to install the operator. The default request keeps all existing settings.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -171,16 +172,34 @@ impl Installation {
             .as_mut()
             .map_or_default(OperatorManifest::drop_removed_keys);
 
+        let custom_manifest = request.manifest.as_deref();
+        let custom_operator =
+            read_custom_manifest(objects.host, custom_manifest, names::OPERATOR_MANIFEST)?;
+        let is_custom = custom_operator.is_some();
+        let is_own_operator = match custom_operator {
+            Some(text) => OperatorManifest::parse(&text)?.is_own_operator(),
+            None => true,
+        };
+
+        let current = current_manager(objects).await?;
+        // The server's manifest never overrides an existing object.
+        let applies_manager = custom_manager.is_some() || current.is_none();
+        if is_own_operator
+            && applies_manager
+            && let Some(manager) = &mut manager
+        {
+            manager.prepare_managers()?;
+        }
+        check_spec(&json!({ WINDOWS: request.windows, PILOT_NODES: request.pilot_nodes }))?;
+
         let desired = manager
             .as_ref()
             .map(OperatorManifest::update_manager)
             .transpose()?
             .map(|manager| &manager.value.data);
 
-        let current = current_manager(objects).await?;
         let windows = choose_windows(request, desired.or(current.as_ref()))?;
-        // The server's manifest never overrides an existing object.
-        let desired = if custom_manager.is_some() || current.is_none() {
+        let desired = if applies_manager {
             desired
         } else {
             manager_warnings.clear();
@@ -194,10 +213,6 @@ impl Installation {
             PlansRequest::In(namespace) => Some(namespace.clone()),
         };
 
-        let custom_manifest = request.manifest.as_deref();
-        let is_custom =
-            read_custom_manifest(objects.host, custom_manifest, names::OPERATOR_MANIFEST)?
-                .is_some();
         if plans.is_some() && is_custom {
             return Err(Error::refused(
                 "upgrade Plans (the system-upgrade-controller API) are not supported with a \
@@ -227,11 +242,7 @@ impl Installation {
             && !pilot.is_empty()
         {
             // Another operator would ignore the field, and patch all nodes.
-            if !manifest
-                .in_order()
-                .iter()
-                .any(|o| o.name == names::AGENT_DAEMON_SET)
-            {
+            if !is_own_operator {
                 return Err(
                     Error::refused("only smartup's own operator supports a pilot")
                         .hint("pass the output of `smartup operator manifest` to --manifest"),

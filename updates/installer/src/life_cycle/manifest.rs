@@ -12,6 +12,8 @@ use serde_json::Value;
 use system::{Context as _, Error, Result};
 use updates_api::names;
 
+use crate::manager_spec::prepare_manager;
+
 /// The annotation on the objects of a manifest that the user passed. Server-side apply removes the
 /// annotation when the default manifest replaces an object.
 const CUSTOM_ANNOTATION: &str = "smartup/custom-manifest";
@@ -176,6 +178,24 @@ impl OperatorManifest {
             .flat_map(RemovedKey::drop_from_spec)
             .map(|key| format!("UpdateManager manifest: {}", key.warning("spec")))
             .collect()
+    }
+
+    /// Validates each `UpdateManager` for smartup's operator, and converts it to the stored form.
+    pub(super) fn prepare_managers(&mut self) -> Result<()> {
+        self.0
+            .iter_mut()
+            .filter(|object| object.is_kind(names::GROUP, "UpdateManager"))
+            .try_for_each(|manager| {
+                prepare_manager(&mut manager.value)?;
+                let namespace = &manager.value.metadata.namespace;
+                manager.namespace.clone_from(namespace);
+                Ok(())
+            })
+    }
+
+    /// Returns true if the manifest installs smartup's operator, and not that of a vendor.
+    pub(super) fn is_own_operator(&self) -> bool {
+        self.0.iter().any(|o| o.name == names::AGENT_DAEMON_SET)
     }
 
     /// Returns the objects in the order in which to apply them. Namespaces and CRDs come first,
