@@ -4,6 +4,8 @@
 //! `"lenient_list"`. A missing field or a field of another type then has its default value, and
 //! does not affect the other fields.
 
+use std::mem;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -67,6 +69,36 @@ where
         .collect())
 }
 
+/// Replaces each control character in `value` with a space, so that text from a node can neither send
+/// escape sequences to a terminal nor add lines. Only the `output` of a command keeps its line feeds.
+pub fn make_printable(value: &mut Value) {
+    replace_controls(value, false);
+}
+
+fn replace_controls(value: &mut Value, keeps_lines: bool) {
+    match value {
+        Value::String(text) => {
+            let is_unwanted = |c: char| c.is_control() && !(keeps_lines && c == '\n');
+            if text.contains(is_unwanted) {
+                *text = text.replace(is_unwanted, " ");
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(make_printable),
+        Value::Object(fields) => {
+            if fields.keys().any(|key| key.contains(char::is_control)) {
+                *fields = mem::take(fields)
+                    .into_iter()
+                    .map(|(key, field)| (key.replace(char::is_control, " "), field))
+                    .collect();
+            }
+            for (key, field) in fields {
+                replace_controls(field, key == "output");
+            }
+        }
+        _ => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -89,5 +121,16 @@ mod tests {
         let found: Example = read_or_default(&json!({ "name": "a", "ports": null }));
         assert_eq!(found.name.as_deref(), Some("a"));
         assert!(spec_of::<Example>(&json!("text")).ports.is_empty());
+    }
+
+    #[test]
+    fn only_an_output_keeps_its_lines() {
+        let text = "a\u{1b}[7m\nb\u{9b}";
+        let mut value = json!({ "list": [text], "output": text, "a\rb": 1 });
+
+        make_printable(&mut value);
+
+        let expected = json!({ "list": ["a [7m b "], "output": "a [7m\nb ", "a b": 1 });
+        assert_eq!(value, expected);
     }
 }

@@ -72,21 +72,20 @@ fn without_operator(check: &str) -> DoctorFinding {
 
 /// Judges the reports of the control plane, by node name.
 fn check_etcd(reports: &BTreeMap<String, EtcdReport>) -> Vec<DoctorFinding> {
-    let printable = |text: String| text.replace(char::is_control, " ");
     let members = EtcdReport::combine(reports.values());
 
     let mut found = Vec::new();
     for member in members.iter().filter(|member| !member.healthy) {
         found.push(DoctorFinding::fail(
             ETCD,
-            printable(format!("etcd member {} is unhealthy", member.name)),
+            format!("etcd member {} is unhealthy", member.name),
             "check the log of etcd on the host of that member",
         ));
     }
     for (node, report) in reports {
         if let Some(error) = &report.error {
             let message = format!("{node} cannot list the members of etcd: {error}");
-            found.push(DoctorFinding::unknown(ETCD, printable(message), None));
+            found.push(DoctorFinding::unknown(ETCD, message, None));
         }
     }
     if !found.is_empty() {

@@ -62,7 +62,8 @@ async fn check_without_overview(client: &Client) -> Result<DoctorFinding> {
     ))
 }
 
-/// Calls `visit` for each valid `NodeUpdate`. Finds none if the operator is not installed.
+/// Calls `visit` for each valid `NodeUpdate`, with printable text. Finds none if the operator is not
+/// installed.
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
@@ -87,10 +88,12 @@ pub(super) async fn visit_node_updates(
         };
 
         // `smartup updates status` reports an invalid object.
-        let updates = page.items.into_iter();
-        updates
-            .flat_map(DynamicObject::try_parse::<NodeUpdate>)
-            .for_each(&mut visit);
+        for mut object in page.items {
+            config::json::make_printable(&mut object.data);
+            if let Ok(update) = object.try_parse::<NodeUpdate>() {
+                visit(update);
+            }
+        }
 
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
@@ -110,9 +113,8 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
     let mut hosts_by_note = BTreeMap::<String, Vec<String>>::new();
     visit_node_updates(client, |update| {
         let add = |nodes_by_text: &mut BTreeMap<String, Vec<String>>, text: &str| {
-            let text = text.replace(char::is_control, " ");
             nodes_by_text
-                .entry(text)
+                .entry(text.to_owned())
                 .or_default()
                 .push(update.name_any());
         };

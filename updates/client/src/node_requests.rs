@@ -86,7 +86,6 @@ fn refuse_missing_facts(updates: &[NodeUpdate], nodes: &[String]) -> Result<()> 
         return Ok(());
     };
 
-    let fact = fact.replace(char::is_control, " ");
     Err(Error::refused(format!(
         "the operator does not change {node}, because the node keeps its own updater: {fact}"
     ))

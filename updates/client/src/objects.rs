@@ -143,7 +143,7 @@ impl UpdateObjects {
     /// Fails if the API request fails.
     pub async fn read_node_updates(&self) -> Result<Vec<NodeUpdate>> {
         let stored: Vec<StoredUpdate> = self.list_node_updates().await?;
-        Ok(stored.into_iter().filter_map(|u| u.0.ok()).collect())
+        Ok(stored.into_iter().filter_map(|u| u.update.ok()).collect())
     }
 
     /// Lists all `NodeUpdate` objects from the cache of the API server, and parses each one as `T`.

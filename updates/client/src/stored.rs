@@ -1,13 +1,11 @@
 //! The `UpdateManager` and the `NodeUpdate` objects as the API server stores them. An invalid part
 //! affects only the commands and the nodes that need that part.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use config::json::metadata_of;
+use config::json::{make_printable, metadata_of};
 use kube::ResourceExt as _;
 use kube::api::ObjectMeta;
-use kube::core::DeserializeGuard;
 use serde::Deserialize;
 use serde_json::Value;
 use system::{Error, Result};
@@ -28,12 +26,14 @@ pub struct StoredManager {
 impl StoredManager {
     pub(super) fn parse(json: Value) -> Self {
         // The operator can be of an earlier release.
-        let mut status = Cow::Borrowed(&json["status"]);
+        let mut status = json["status"].clone();
         if let Some(mut patch) = migration::manager_status_patch(&status) {
-            status.to_mut()["diagnosis"] = patch["diagnosis"].take();
+            status["diagnosis"] = patch["diagnosis"].take();
         }
+        // The controller quotes the nodes.
+        make_printable(&mut status);
 
-        let status = Option::deserialize(status.as_ref()).map_err(|e| {
+        let status = Option::deserialize(&status).map_err(|e| {
             Error::failed("cannot parse the status of the UpdateManager")
                 .because(e)
                 .hint(
@@ -72,16 +72,30 @@ impl StoredManager {
     }
 }
 
-/// A `NodeUpdate` that can be invalid, because each node writes its own status.
-pub(super) type StoredUpdate = DeserializeGuard<NodeUpdate>;
+/// A `NodeUpdate` with printable text. The object can be invalid, because each node writes its own
+/// status.
+#[derive(Debug, Clone, Deserialize, kube::Resource)]
+#[resource(inherit = NodeUpdate)]
+#[serde(from = "Value")]
+pub(super) struct StoredUpdate {
+    metadata: ObjectMeta,
+    /// The object, or a single line that describes why the object is invalid.
+    pub update: Result<NodeUpdate, String>,
+}
 
-/// Returns the `NodeUpdate`, or a single line that describes why the object is invalid.
-pub(super) fn parse_update(stored: StoredUpdate) -> Result<NodeUpdate, String> {
-    // The error can quote a value of any length from the node.
-    stored.0.map_err(|invalid| {
-        format!("cannot parse the NodeUpdate: {:.200}", invalid.error)
-            .replace(char::is_control, " ")
-    })
+impl From<Value> for StoredUpdate {
+    fn from(mut json: Value) -> Self {
+        make_printable(&mut json);
+
+        // The error can quote a value of any length from the node.
+        let describe = |error: serde_json::Error| {
+            format!("cannot parse the NodeUpdate: {:.200}", error.to_string())
+        };
+        Self {
+            metadata: metadata_of(&json),
+            update: serde_json::from_value(json).map_err(describe),
+        }
+    }
 }
 
 /// The `NodeUpdate` of each node, or the reason why the object is invalid, by node name. The lists
@@ -100,7 +114,7 @@ pub(super) struct Report {
 impl From<StoredUpdate> for Report {
     fn from(stored: StoredUpdate) -> Self {
         let node = stored.name_any();
-        let update = parse_update(stored).map(|mut update| {
+        let update = stored.update.map(|mut update| {
             update.metadata = ObjectMeta::default();
             update.spec.download = None;
             if let Some(status) = &mut update.status {
@@ -114,5 +128,23 @@ impl From<StoredUpdate> for Report {
             update
         });
         Self { node, update }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_text_of_a_node_is_printable() {
+        let mut object = integration_formats::samples("node-update")[0].json();
+        object["status"]["kernel"] = json!("\u{1b}[7m6.12\nforged");
+
+        let stored: StoredUpdate = serde_json::from_value(object).unwrap();
+
+        let status = stored.update.unwrap().status.unwrap();
+        assert_eq!(status.kernel, " [7m6.12 forged");
     }
 }

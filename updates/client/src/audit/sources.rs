@@ -6,14 +6,16 @@ use async_trait::async_trait;
 use config::HostSpec;
 use kube::ResourceExt as _;
 use kubernetes::route::{ApiRoute, REQUEST_TIMEOUT};
-use system::{BasicConsole, Error, ErrorReason, Result};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use system::{BasicConsole, Context as _, Error, ErrorReason, Result};
 use updates_agent::{HostReleases, PackageCheck, StoredHistory, UpdateRecord};
 use updates_api::CveId;
 use updates_api::api::UpdateRun;
 
 use crate::edits::no_such_node;
 use crate::objects::UpdateObjects;
-use crate::stored::{StoredUpdate, parse_update};
+use crate::stored::StoredUpdate;
 
 #[derive(Debug, Default)]
 pub struct NodeRecords {
@@ -107,14 +109,14 @@ impl AuditSources {
 
     /// Checks the packages of a node over SSH or locally, and shows the progress as notices.
     pub(super) async fn check(&self, node: &NodeRecords, cves: &[CveId]) -> Result<PackageCheck> {
-        self.hosts()?
-            .check_packages(&node.node, node.host.as_ref(), cves)
-            .await
+        let hosts = self.hosts()?;
+        let check = hosts.check_packages(&node.node, node.host.as_ref(), cves);
+        printable(&check.await?)
     }
 
     /// Reads the releases of a node over SSH or locally.
     pub(super) async fn releases(&self, node: &NodeRecords) -> Result<HostReleases> {
-        self.hosts()?.read_releases(node.host.as_ref()).await
+        printable(&self.hosts()?.read_releases(node.host.as_ref()).await?)
     }
 
     /// Returns the history of the `selected` nodes, sorted by name. An empty list selects all nodes.
@@ -131,7 +133,7 @@ impl AuditSources {
             recent.extend(nodes.map(|node| (node, Vec::new())));
             for stored in api.list_node_updates::<StoredUpdate>().await? {
                 let name = stored.name_any();
-                match parse_update(stored) {
+                match stored.update {
                     Ok(update) => recent.extend(update.status.map(|s| (name, s.history))),
                     Err(error) => invalid.extend([(name, error)]),
                 }
@@ -156,6 +158,14 @@ impl AuditSources {
         }
         Ok(nodes)
     }
+}
+
+/// Cleans the result of a host like the `NodeUpdate` of that host.
+fn printable<T: Serialize + DeserializeOwned>(result: &T) -> Result<T> {
+    const CONTEXT: &str = "cannot read the result of the host";
+    let mut json = serde_json::to_value(result).context(CONTEXT)?;
+    config::json::make_printable(&mut json);
+    serde_json::from_value(json).context(CONTEXT)
 }
 
 impl From<HostHistory> for NodeRecords {

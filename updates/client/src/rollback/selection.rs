@@ -38,9 +38,7 @@ impl Selection {
             match select_on_node(update, package) {
                 Ok(rollback) => selection.possible.extend(rollback),
                 Err(reason) => {
-                    selection
-                        .impossible
-                        .insert(node.clone(), reason.replace(char::is_control, " "));
+                    selection.impossible.insert(node.clone(), reason.to_owned());
                 }
             }
         }
@@ -160,7 +158,7 @@ fn describe_changes(status: &NodeUpdateStatus, record: &RollbackRecord) -> Vec<S
     let warning = record
         .message
         .iter()
-        .map(|message| format!("warning: {}", message.replace(char::is_control, " ")));
+        .map(|message| format!("warning: {message}"));
     changes.chain(warning).collect()
 }
 

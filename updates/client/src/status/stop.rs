@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use kube::ResourceExt as _;
-use system::Result;
+use system::{Error, Result};
 use tokio::time::Instant;
-use updates_api::api::{NodeUpdate, Phase, UpdateTransaction};
+use updates_api::api::{Phase, UpdateTransaction};
 
 use crate::objects::{UpdateObjects, api_error};
+use crate::stored::StoredUpdate;
 
 /// The time after which the stop holds on every node.
 const STOP_DELAY: Duration = Duration::from_secs(10);
@@ -21,7 +22,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn describe_remains(objects: &UpdateObjects) -> Result<Vec<String>> {
     let deadline = Instant::now() + STOP_DELAY;
     let updates = loop {
-        let mut updates: Vec<NodeUpdate> = objects.list_node_updates().await?;
+        let mut updates = Vec::new();
+        for stored in objects.list_node_updates::<StoredUpdate>().await? {
+            let name = stored.name_any();
+            updates.push(stored.update.map_err(|e| Error::failed(e).on_host(name))?);
+        }
         updates.retain(|update| update.spec.transaction.is_some());
         if updates.is_empty() || Instant::now() >= deadline {
             break updates;

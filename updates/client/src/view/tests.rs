@@ -313,7 +313,7 @@ fn starts_with_the_verdict_and_explains_each_reason_once() {
     WaitsForItsTurn: WaitsForItsTurn. For details, run `smartup updates history newer`.
     Banned: ssl=2.
     Notifications are failing (after a fix, run `smartup updates test-notification`): HTTP 403
-    On newer: cannot parse the NodeUpdate: Invalid type string "perhaps". Expected a boolean
+    On newer: cannot parse the NodeUpdate: invalid type: string "perhaps", expected a boolean
     To follow the progress, run `smartup updates status --watch`. To list the missing fixes, run `smartup updates report`.
     "#);
 }

@@ -72,7 +72,10 @@ pub fn own_status(manager: &Value) -> Result<Option<UpdateManagerStatus>> {
     if manager.pointer("/status/overview").is_none() {
         return Ok(None);
     }
-    UpdateManagerStatus::deserialize(&manager["status"])
+
+    let mut status = manager["status"].clone();
+    config::json::make_printable(&mut status);
+    UpdateManagerStatus::deserialize(&status)
         .map(Some)
         .context("cannot parse the UpdateManager")
 }
