@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use system::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 use updates_api::api::Probe;
 
@@ -78,7 +79,9 @@ pub async fn run_probe(request: &ProbeRequest) -> Result<()> {
             results.insert(Probe::Inbound, reach_any(&[*agent], message).await);
         }
         ProbeRequest::Idle => {
-            tokio::time::sleep(IDLE_TIMEOUT).await;
+            // PID 1 ignores a signal without a handler, and the kubelet sends SIGKILL only after 2 s.
+            let mut terminate = signal(SignalKind::terminate()).context("cannot handle SIGTERM")?;
+            let _ = tokio::time::timeout(IDLE_TIMEOUT, terminate.recv()).await;
             return Ok(());
         }
         ProbeRequest::Outbound {
@@ -270,6 +273,20 @@ mod tests {
             }
         };
         repeat(attempt).await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn an_idle_container_exits_on_sigterm() {
+        let idle = tokio::time::timeout(IDLE_TIMEOUT / 10, run_probe(&ProbeRequest::Idle));
+        let terminate = async {
+            tokio::task::yield_now().await;
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-c", "kill -TERM $PPID"]).status().unwrap()
+        };
+
+        let (result, status) = tokio::join!(idle, terminate);
+        assert!(status.success());
+        result.unwrap().unwrap();
     }
 
     #[tokio::test(start_paused = true)]
