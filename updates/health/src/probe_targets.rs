@@ -25,6 +25,7 @@ pub(super) struct AgentPod {
     pub(super) address: Option<IpAddr>,
     /// The pod's address, even if the pod is not ready yet.
     pub(super) pod_ip: Option<IpAddr>,
+    pub(super) is_running: bool,
 }
 
 impl AgentPod {
@@ -34,13 +35,30 @@ impl AgentPod {
             .status
             .as_ref()
             .and_then(|status| status.pod_ip.as_ref()?.parse().ok());
+        let is_running = pod
+            .status
+            .iter()
+            .flat_map(|status| status.container_statuses.iter().flatten())
+            .filter_map(|container| container.state.as_ref())
+            .any(|state| state.running.is_some());
         Some(Self {
             node: spec.node_name.clone()?,
             image: spec.containers.first()?.image.clone()?,
             pull_secrets: spec.image_pull_secrets.clone(),
             address: if is_pod_ready(pod) { pod_ip } else { None },
             pod_ip,
+            is_running,
         })
+    }
+
+    /// Returns the address of a pod that is ready or runs. Any other pod can still show its address from
+    /// before a reboot.
+    pub(super) fn running_address(&self) -> Option<IpAddr> {
+        if self.is_running {
+            self.pod_ip
+        } else {
+            self.address
+        }
     }
 }
 

@@ -315,10 +315,22 @@ async fn a_slow_probe_pod_has_more_time_than_a_pod_with_an_error() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_running_round_probes_an_update_agent_that_becomes_ready() {
-    const AGENTS: &str = "/api/v1/namespaces/vz-maintenance-operator/pods";
+const AGENTS: &str = "/api/v1/namespaces/vz-maintenance-operator/pods";
 
+fn put_agent(api: &FakeApi, node: &str, state: &str, ready: &str) {
+    let pod = json!({
+        "spec": { "nodeName": node, "containers": [{ "name": "agent", "image": "image" }] },
+        "status": {
+            "podIP": "10.42.0.2",
+            "conditions": [{ "type": "Ready", "status": ready }],
+            "containerStatuses": [{ "state": { state: {} } }],
+        },
+    });
+    api.put(&format!("{AGENTS}/{node}"), pod);
+}
+
+/// Returns an API with a ready update agent on h2, and the node h1. Each probe pod has the name of its node.
+fn api_with_peer() -> (FakeApi, Node) {
     let api = FakeApi::default();
     api.on(|objects, request| {
         if request.method == "POST" {
@@ -333,20 +345,18 @@ async fn a_running_round_probes_an_update_agent_that_becomes_ready() {
         let agent = objects.get(&format!("{}/{node}", request.path))?;
         (request.path == AGENTS).then(|| (200, json!({ "metadata": {}, "items": [agent] })))
     });
-    let put_agent = |node: &str, ready: &str| {
-        let pod = json!({
-            "spec": { "nodeName": node, "containers": [{ "name": "agent", "image": "image" }] },
-            "status": { "podIP": "10.42.0.2", "conditions": [{ "type": "Ready", "status": ready }] },
-        });
-        api.put(&format!("{AGENTS}/{node}"), pod);
-    };
-    put_agent("h2", "True");
+    put_agent(&api, "h2", "running", "True");
 
     let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
-    let node: Node = serde_json::from_value(node).unwrap();
+    (api, serde_json::from_value(node).unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_round_waits_briefly_for_the_update_agent_and_probes_it_as_soon_as_it_runs() {
+    let (api, node) = api_with_peer();
     let mut prober = Prober::new(api.client(), None);
-    for (ready, pods) in [("False", 1), ("True", 2), ("True", 2)] {
-        put_agent("h1", ready);
+    for (state, pods) in [("waiting", 0), ("waiting", 1), ("running", 2), ("running", 2)] {
+        put_agent(&api, "h1", state, "False");
         assert!(prober.latest_results(&node).await.unwrap().is_none());
 
         let requests = api.requests();
@@ -357,6 +367,32 @@ async fn a_running_round_probes_an_update_agent_that_becomes_ready() {
 
         // The second pod is still within its own timeout when the first pod has timed out.
         tokio::time::advance(Duration::from_secs(30)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unready_update_agent_can_pass_the_inbound_probe_but_cannot_fail_it() {
+    let unknown = compare::ProbeResult::Unknown("the update agent pod is not ready".into());
+    for (report, expected) in [
+        (json!("Passed"), compare::ProbeResult::Passed),
+        (json!({ "Failed": "timed out" }), unknown),
+    ] {
+        let (api, node) = api_with_peer();
+        put_agent(&api, "h1", "running", "False");
+        let mut prober = Prober::new(api.client(), None);
+        assert!(prober.latest_results(&node).await.unwrap().is_none());
+
+        let message = json!({ "pod-start": "Passed", "network/inbound": report }).to_string();
+        let state = json!({ "terminated": { "exitCode": 0, "message": message } });
+        for name in ["h1", "h2"] {
+            let path = format!("/api/v1/namespaces/smartup-probes/pods/{name}");
+            api.change(&path, |pod| {
+                pod["status"] = json!({ "containerStatuses": [{ "state": state }] });
+            });
+        }
+
+        let results = prober.latest_results(&node).await.unwrap().unwrap();
+        assert_eq!(results[&Probe::Inbound], expected);
     }
 }
 

@@ -28,6 +28,9 @@ const SUCCESS_TTL: Duration = Duration::from_secs(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The number of rounds in which a probe must fail before the baseline omits the probe.
 const BASELINE_ROUNDS: u32 = 3;
+/// The time for which the first round waits until the kubelet reports that the update agent runs. After a boot, the
+/// update agent reports first, and a round without its address would have to be repeated.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The probes that add seconds to a round.
 pub(super) const SLOW_PROBES: [Probe; 2] = [Probe::NewService, Probe::PodStop];
 
@@ -43,6 +46,8 @@ pub(super) struct Prober {
     pub(super) references: Option<Vec<String>>,
     /// The results on another node in the last round.
     pub(super) control: ProbeResults,
+    /// The time at which the first round was due.
+    first_due_at: Option<Instant>,
     running: Option<Round>,
     failed_rounds: u32,
     streaks: FailureStreaks,
@@ -58,6 +63,7 @@ impl Prober {
             probes: Probe::ALL.to_vec(),
             references: None,
             control: ProbeResults::new(),
+            first_due_at: None,
             running: None,
             failed_rounds: 0,
             streaks: FailureStreaks::default(),
@@ -111,7 +117,15 @@ impl Prober {
         if is_due && self.running.is_none() {
             // An expired success is no evidence, but a failure stays visible during the retry.
             self.latest.take_if(|(_, results)| all_passed(results));
-            self.running = Some(self.start_round(node).await?);
+
+            let first_due_at = *self.first_due_at.get_or_insert_with(Instant::now);
+            let agent = probe_targets::local_agent(&self.client, &node.name_any()).await?;
+            let is_starting = agent
+                .as_ref()
+                .is_some_and(|agent| agent.running_address().is_none());
+            if !is_starting || first_due_at.elapsed() >= AGENT_START_TIMEOUT {
+                self.running = Some(self.start_round(node, agent).await?);
+            }
         }
 
         if let Some(round) = &mut self.running {
@@ -170,8 +184,7 @@ impl Prober {
         Ok(peers)
     }
 
-    async fn start_round(&self, node: &Node) -> kube::Result<Round> {
-        let agent = probe_targets::local_agent(&self.client, &node.name_any()).await?;
+    async fn start_round(&self, node: &Node, agent: Option<AgentPod>) -> kube::Result<Round> {
         let peers = self.peers(node).await?;
         let namespace = if agent.is_some() {
             names::PROBE_NAMESPACE
@@ -195,6 +208,7 @@ impl Prober {
                 awaits_control: self.failed_rounds == 0 && !peers.is_empty(),
             },
             waiting_peer: None,
+            has_unready_target: false,
         };
 
         // A slow probe that has just passed must not delay the confirmation of another failure.
@@ -227,6 +241,7 @@ impl Prober {
             pull_secrets: None,
             address: None,
             pod_ip: None,
+            is_running: false,
         });
         let Some(local) = agent.or(fallback) else {
             let message = "the node has no update agent pod".into();

@@ -46,8 +46,10 @@ pub(super) struct Round {
     pub(super) services: Vec<String>,
     pub(super) results: ProbeResults,
     pub(super) circumstances: Circumstances,
-    /// The peer whose probe waits for the update agent of the observed node to become ready.
+    /// The peer whose probe waits for the update agent of the observed node to run.
     pub(super) waiting_peer: Option<AgentPod>,
+    /// True if the peer probes an update agent that was not ready. Only a success is then a result.
+    pub(super) has_unready_target: bool,
 }
 
 impl Round {
@@ -146,8 +148,8 @@ impl Round {
         }
     }
 
-    /// Starts the probe from another node if the update agent has become ready. After a reboot, a
-    /// round starts shortly before that time, and would otherwise have to be repeated.
+    /// Starts the probe from another node if the update agent runs. After a reboot, its readiness probe can
+    /// pass only after the round, which would then have to be repeated.
     pub(super) async fn start_waiting_peer(
         &mut self,
         client: &Client,
@@ -158,9 +160,12 @@ impl Round {
         };
 
         let agent = probe_targets::local_agent(client, &node.name_any()).await?;
-        if let Some(address) = agent.and_then(|agent| agent.address) {
+        if let Some(agent) = agent
+            && let Some(address) = agent.running_address()
+        {
             let pod = probe_pod(Role::Inbound, node, peer, &ProbeRequest::Inbound(address))?;
             self.waiting_peer = None;
+            self.has_unready_target = agent.address.is_none();
             self.create_inbound(&pod).await;
         }
         Ok(())
@@ -185,7 +190,10 @@ impl Round {
                 Some(_) => termination_results(pod.as_ref(), is_late),
                 None => results_of(pod.as_ref(), role.probe(), is_late, is_watch),
             };
-            let Some(results) = results else { continue };
+            let Some(mut results) = results else { continue };
+            if role == Role::Inbound && self.has_unready_target {
+                results.retain(|_, result| *result == ProbeResult::Passed);
+            }
 
             let is_running = results.get(&Probe::SubPath) == Some(&ProbeResult::Passed);
             let awaits_termination = is_running && self.probes.contains(&Probe::PodStop);
