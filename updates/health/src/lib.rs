@@ -66,6 +66,7 @@ pub struct HealthGate {
     scope: Option<Scope>,
     progress: Option<ComparisonProgress>,
     prefers_uncordon: bool,
+    has_rebooted: bool,
 }
 
 struct ComparisonProgress {
@@ -88,6 +89,7 @@ impl HealthGate {
             scope: None,
             progress: None,
             prefers_uncordon: false,
+            has_rebooted: false,
         }
     }
 
@@ -103,6 +105,11 @@ impl HealthGate {
     /// must then compare again after the uncordon.
     pub fn prefer_uncordon(&mut self, prefers: bool) {
         self.prefers_uncordon = prefers;
+    }
+
+    /// Sets whether the node has rebooted since its last change. See [`Comparison::note_reboot`].
+    pub fn set_rebooted(&mut self, has_rebooted: bool) {
+        self.has_rebooted = has_rebooted;
     }
 
     /// Continues one sample of a watch, and returns its result as soon as that result is known. `references`
@@ -202,6 +209,10 @@ impl HealthGate {
                 now,
             ),
         };
+        if self.has_rebooted {
+            comparison.note_reboot(baseline);
+        }
+
         let elapsed = now - started_at;
         let result = comparison.observe(baseline, &snapshot, &spec.health_checks.excluded, elapsed);
         self.progress = Some(ComparisonProgress {

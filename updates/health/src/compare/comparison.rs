@@ -56,6 +56,12 @@ impl Comparison {
         }
     }
 
+    /// Declares that the node has rebooted since `baseline`. The pods that the reboot has restarted, such as
+    /// static pods, then count as new pods.
+    pub fn note_reboot(&mut self, baseline: &Baseline) {
+        self.history.rebooted_after = Some(baseline.at.0);
+    }
+
     /// Adds a snapshot that was taken `elapsed` after the first snapshot, and returns the result.
     /// Checks that match `excluded` are ignored.
     pub fn observe(

@@ -207,6 +207,10 @@ fn state_of(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
         is_settled: changed_at
             .is_none_or(|at| now.duration_since(at.0).unsigned_abs() >= MIN_READY),
         restarts: statuses().fold(0, |sum, c| sum.saturating_add(c.restart_count)),
+        running_since: statuses()
+            .chain(status.init_container_statuses.iter().flatten())
+            .filter_map(started_at)
+            .min(),
         stability: stabilities.max().unwrap_or(Stability::Steady),
         detection_seconds,
         startup: super::Startup::of(pod, spec, status),

@@ -148,6 +148,8 @@ pub struct PodState {
     /// True if the readiness of the pod has not changed for 10 seconds.
     pub is_settled: bool,
     pub restarts: i32,
+    /// Start of the container that has run for the longest time, by the clock of the node.
+    pub running_since: Option<Timestamp>,
     pub stability: Stability,
     /// Time that the pod's probes need to detect a failure, in seconds.
     pub detection_seconds: u32,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use updates_api::HealthResult;
-use updates_api::api::{Probe, WorkloadName};
+use updates_api::api::{Baseline, Probe, WorkloadName};
 
 use super::*;
 
@@ -26,6 +26,7 @@ fn pod(name: &str, placement: Placement, created: i64) -> PodState {
         is_starting: false,
         is_settled: true,
         restarts: 0,
+        running_since: Some(at(created)),
         stability: Stability::Steady,
         detection_seconds: 33,
     }
@@ -86,14 +87,25 @@ fn healthy() -> Snapshot {
 /// Returns the first `Passed` with its second, or the result after 100 s. `change` receives the
 /// state from before the update and the current second.
 fn outcome(before: &Snapshot, scope: Scope, change: impl Fn(&mut Snapshot, u64)) -> String {
+    outcome_with(before, scope, |_, _| {}, change)
+}
+
+/// Works like [`outcome`], and calls `prepare` before the first snapshot.
+fn outcome_with(
+    before: &Snapshot,
+    scope: Scope,
+    prepare: impl FnOnce(&mut Comparison, &Baseline),
+    change: impl Fn(&mut Snapshot, u64),
+) -> String {
     let excluded = ["taint/excluded-*".parse().unwrap()];
     let baseline = before.to_baseline(&excluded, at(10)).unwrap();
-    let baseline = serde_json::from_value(json!(baseline)).unwrap();
+    let baseline: Baseline = serde_json::from_value(json!(baseline)).unwrap();
 
     let (mut comparison, mut result) = (
         Comparison::new(scope, Duration::from_secs(160)),
         HealthResult::Passed,
     );
+    prepare(&mut comparison, &baseline);
     for second in 0..100 {
         let mut now = before.clone();
         change(&mut now, second);
@@ -236,6 +248,24 @@ fn a_standby_is_no_failure_but_does_not_excuse_one() {
         });
         assert!(found.starts_with(result), "{found}");
     }
+}
+
+#[test]
+fn a_pod_that_the_reboot_has_restarted_is_watched_like_a_new_pod() {
+    let started_at = |start: i64| {
+        move |s: &mut Snapshot, _: u64| {
+            for workload in &mut s.workloads {
+                workload.pods[0].running_since = Some(at(start));
+            }
+        }
+    };
+    let after_reboot = |start| {
+        outcome_with(&healthy(), Scope::Workloads, Comparison::note_reboot, started_at(start))
+    };
+
+    assert_eq!(after_reboot(20), "Passed at 10");
+    assert_eq!(after_reboot(0), "Passed at 33", "the status predates the reboot");
+    assert_eq!(outcome(&healthy(), Scope::Workloads, started_at(20)), "Passed at 33");
 }
 
 #[test]

@@ -25,6 +25,8 @@ pub(super) struct PodHistory {
     pods: BTreeMap<String, PodRecord>,
     /// The limit on every watch of a healthy pod.
     max_watch: Duration,
+    /// A time before the last reboot of the node. `None` if the disruption had no reboot.
+    pub(super) rebooted_after: Option<jiff::Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +42,7 @@ impl PodHistory {
         Self {
             pods: BTreeMap::new(),
             max_watch,
+            rebooted_after: None,
         }
     }
 
@@ -77,8 +80,13 @@ impl PodHistory {
             return false;
         };
 
-        // The readiness of a pod that stayed on the node can predate the update.
-        let watch = if is_replacement(pod, before) {
+        // The readiness of a pod that kept running can predate the update. So can a status that the kubelet
+        // has not replaced since the reboot.
+        let has_restarted = self
+            .rebooted_after
+            .zip(pod.running_since)
+            .is_some_and(|(reboot, start)| start > reboot);
+        let watch = if has_restarted || is_replacement(pod, before) {
             MIN_READY
         } else {
             MIN_READY.max(Duration::from_secs(pod.detection_seconds.into()))
