@@ -277,6 +277,21 @@ async fn workloads_are_queried_after_the_probes_and_at_a_limited_rate() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_baseline_ignores_the_failures_before_a_long_pause() {
+    let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
+    let node: Node = serde_json::from_value(node).unwrap();
+    let api = FakeApi::default();
+    probes_report_dns(&api, &json!({ "Failed": "timed out" }));
+
+    let mut prober = Prober::new(api.client(), Some("image".into()));
+    for (pause, has_results) in [(0, false), (20, false), (20, true), (600, false)] {
+        tokio::time::advance(Duration::from_secs(pause)).await;
+        let results = prober.baseline_results(&node).await.unwrap();
+        assert_eq!(results.is_some(), has_results, "after {pause} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_probe_pod_has_more_time_than_a_pod_with_an_error() {
     let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
     let node: Node = serde_json::from_value(node).unwrap();

@@ -24,6 +24,8 @@ use crate::probe_targets::{self, AgentPod};
 
 /// The time after which a successful round is repeated.
 const SUCCESS_TTL: Duration = Duration::from_secs(20);
+/// The time after which the unsuccessful rounds of a baseline no longer count, if no round has followed.
+const FAILURE_TTL: Duration = Duration::from_secs(60);
 /// The delay after an unsuccessful round grows by one second per round, up to this limit.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The number of rounds in which a probe must fail before the baseline omits the probe.
@@ -85,6 +87,15 @@ impl Prober {
         &mut self,
         node: &Node,
     ) -> kube::Result<Option<ProbeResults>> {
+        // The caller can have paused for a long download, and an old failure must not disable a probe.
+        let is_outdated = self
+            .latest
+            .as_ref()
+            .is_some_and(|(at, _)| at.elapsed() >= FAILURE_TTL);
+        if is_outdated && self.running.is_none() {
+            self.reset();
+        }
+
         let results = self.latest_results(node).await?;
         let Some(mut results) = results else {
             return Ok(None);

@@ -1,16 +1,21 @@
 //! The steps that leave the node unchanged: `Checking` and `Downloading`.
 
+use jiff::SignedDuration;
 use updates_api::api::{
     Change, DrainMode, Outcome, Period, PeriodResult, Phase, Probe, Reason, Reboots, Step,
     Tristate, UpdateTransaction, Work,
 };
 use updates_api::{NodeCordon, PodBlocker, UpdateImpact};
 
-use super::{ActiveUpdate, SKIPPED_MESSAGE, route};
+use super::{ActiveUpdate, CHECK_HEALTH, SKIPPED_MESSAGE, route};
 use crate::due::undo;
 use crate::input::NodeInput;
 use crate::input::{JobState, versions};
 use crate::plan::{NextStep, PlanAction};
+
+/// The first part of `Downloading`, in which the probes of the baseline may start. The host usually has the
+/// packages already. A baseline expires during a longer download, and is then recorded again at its end.
+const EARLY_BASELINE_TIME: SignedDuration = SignedDuration::from_secs(10);
 
 impl ActiveUpdate<'_, '_> {
     pub(super) fn on_checking(&self) -> NextStep {
@@ -173,8 +178,16 @@ impl ActiveUpdate<'_, '_> {
             Outcome::Running if self.is_past_deadline() => {
                 self.abort_update(Reason::DownloadFailed, "the download timed out")
             }
+            Outcome::Running if self.records_baseline_early() => CHECK_HEALTH,
             Outcome::Running => self.keep_waiting(),
         }
+    }
+
+    /// Returns true if the probes of the baseline start or continue while the host downloads.
+    fn records_baseline_early(&self) -> bool {
+        let has_baseline = self.transaction.baseline.is_some() || self.node.baseline.is_some();
+        let has_started = self.node.health.is_some();
+        !has_baseline && (has_started || self.time_in_phase() < EARLY_BASELINE_TIME)
     }
 
     fn after_download(&self) -> NextStep {

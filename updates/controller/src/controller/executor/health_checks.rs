@@ -53,8 +53,8 @@ impl HealthChecks {
         }
     }
 
-    /// Observes each node once. Calls `beat` after each node. Returns true if a node passes its
-    /// checks and did not pass them before.
+    /// Observes each node once. Calls `beat` after each node. Returns true if a node has a new
+    /// baseline, or passes its checks and did not pass them before.
     pub(super) async fn observe(
         &mut self,
         clients: &ClusterClients,
@@ -88,7 +88,9 @@ impl HealthChecks {
     fn passed_nodes(&self) -> BTreeSet<String> {
         self.0
             .iter()
-            .filter(|(_, check)| check.result == Some(HealthResult::Passed))
+            .filter(|(_, check)| {
+                check.baseline.is_some() || check.result == Some(HealthResult::Passed)
+            })
             .map(|(node, _)| node.clone())
             .collect()
     }

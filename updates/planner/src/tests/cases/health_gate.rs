@@ -59,6 +59,24 @@ fn every_kind_of_disruption_needs_a_baseline() {
 }
 
 #[test]
+fn the_baseline_is_recorded_only_at_the_start_of_a_download() {
+    let running = || Some(HealthResult::Waiting("probes".into()));
+    for (seconds, health, baseline, expected) in [
+        (0, None, None, "h1 CheckHealth"),
+        (0, None, Some(Baseline::empty(now())), "h1 Updating"),
+        (30, running(), None, "h1 CheckHealth"),
+        (30, None, None, "h1 Updating"),
+    ] {
+        let since = now() - SignedDuration::from_secs(seconds);
+        let h1 = host("h1", &lacks(&["a"])).in_phase("Downloading", &["a"], &json!({ "since": since }));
+        let h1 = Host { baseline, health, ..h1 };
+
+        let decision = decided(&json!({}), &[h1]);
+        assert!(decision.starts_with(expected), "{seconds} s: {decision}");
+    }
+}
+
+#[test]
 fn every_result_has_a_timeout() {
     let late = json!({ "deadline": "2026-11-21T11:30:00Z" });
     let failed = |fault| Some(HealthResult::Failed(fault, FailedChecks::unnamed("check")));
