@@ -144,11 +144,26 @@ impl CheckHistory {
         (holds_kernel || !withheld.is_empty()) && self.withheld.as_ref() != Some(withheld)
     }
 
-    /// Requires a new listing, once for each update. An administrator may have downgraded a package
-    /// since the listing that followed the installation.
-    pub(super) fn expire_listing(&mut self, update: &TransactionId) {
-        if self.expired_for.as_ref() != Some(update) {
-            self.expired_for = Some(update.clone());
+    /// Requires a new listing at the end of an update, unless the host is unchanged since a listing of that
+    /// update. An administrator may have downgraded a package. Acts only once for each update.
+    pub(super) fn expire_listing(
+        &mut self,
+        update: &TransactionId,
+        started_at: Timestamp,
+        fingerprint: impl FnOnce() -> HostFingerprint,
+    ) {
+        if self.expired_for.as_ref() == Some(update) {
+            return;
+        }
+        self.expired_for = Some(update.clone());
+
+        let is_current = self.failing_since.is_none()
+            && self.listed.is_some_and(|(at, _)| at > started_at)
+            && self
+                .last
+                .as_ref()
+                .is_some_and(|last| last.fingerprint == fingerprint());
+        if !is_current {
             self.listed = None;
         }
     }

@@ -25,7 +25,7 @@ use crate::recovery::guard_link;
 use crate::report::FoundListings;
 use crate::services::ServiceState;
 use crate::task::{HostTask, host_uptime};
-use crate::update_check::CheckHistory;
+use crate::update_check::{CheckHistory, HostFingerprint};
 use crate::{crash, history, host};
 
 pub(super) use self::status::ReportMetrics;
@@ -167,7 +167,9 @@ impl NodeAgent {
             && t.host_modified()
             && (!t.packages.is_empty() || t.has_rollback())
         {
-            self.checks.expire_listing(&t.id);
+            self.checks.expire_listing(&t.id, t.started_at.0, || {
+                HostFingerprint::of_host(&host, &object.spec.host, &reading.facts.runtime)
+            });
         }
         if object.spec.transaction.is_some() {
             self.checks.withheld = None;

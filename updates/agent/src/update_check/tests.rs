@@ -187,8 +187,36 @@ fn the_end_of_an_update_expires_the_listing_once() {
     let mut history = CheckHistory::default();
     for is_stale in [true, false] {
         history.listed = Some((Timestamp::UNIX_EPOCH, None));
-        history.expire_listing(&"0123456789abcdef".parse().unwrap());
+        history.expire_listing(&"0123456789abcdef".parse().unwrap(), at(0), HostFingerprint::default);
         assert_eq!(history.may_lag(None), is_stale);
+    }
+}
+
+#[test]
+fn the_end_of_an_update_keeps_its_own_listing_of_an_unchanged_host() {
+    for (listed, written, failing_since, is_stale) in [
+        (1, 1, None, false),
+        (-1, 1, None, true),
+        (1, 2, None, true),
+        (1, 1, Some(at(1)), true),
+    ] {
+        let mut history = CheckHistory {
+            failing_since,
+            ..CheckHistory::default()
+        };
+        let check = StartedCheck {
+            at: at(listed),
+            check: "a".into(),
+            rules: HostRules::default(),
+            fingerprint: fingerprint(1, false),
+            listing: true,
+            result_read: true,
+        };
+        history.record(check, None);
+
+        let id = "0123456789abcdef".parse().unwrap();
+        history.expire_listing(&id, at(0), || fingerprint(written, false));
+        assert_eq!(history.may_lag(None), is_stale, "{listed} {written}");
     }
 }
 
