@@ -77,12 +77,21 @@ impl dyn PackageManager + '_ {
         host: &Machine,
         transaction: &PackageTransaction,
     ) -> Result<EffectsByBuild> {
-        let replaced = transaction.changes.iter().filter_map(|c| c.from.clone());
-        let replaced = replaced.filter(|build| !build.is_kernel()).collect();
-
-        let mut effects = self.installed_effects(host, &replaced).await?;
+        let mut effects = self.replaced_effects(host, transaction).await?;
         effects.extend(self.downloaded_effects(host, transaction).await?);
         Ok(effects)
+    }
+
+    /// Returns the effects of the installed builds that a transaction replaces, except for known kernels.
+    /// Decompresses no package.
+    pub async fn replaced_effects(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<EffectsByBuild> {
+        let replaced = transaction.changes.iter().filter_map(|c| c.from.clone());
+        let replaced = replaced.filter(|build| !build.is_kernel()).collect();
+        self.installed_effects(host, &replaced).await
     }
 
     /// Installs exactly the given transaction from the downloaded packages. Requests a reboot if

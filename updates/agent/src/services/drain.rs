@@ -16,7 +16,14 @@ pub(crate) async fn disrupts_pods(
     manager: &dyn PackageManager,
     transaction: &PackageTransaction,
 ) -> bool {
-    let builds = async { disruptive_builds(host, manager.effects(host, transaction).await?).await };
+    let builds = async {
+        let replaced = manager.replaced_effects(host, transaction).await?;
+        let builds = disruptive_builds(host, replaced).await?;
+        if !builds.is_empty() {
+            return Ok(builds);
+        }
+        disruptive_builds(host, manager.downloaded_effects(host, transaction).await?).await
+    };
     match builds.await {
         Ok(builds) => !builds.is_empty(),
         Err(e) => {
