@@ -111,6 +111,12 @@ fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
         {
             Some(POD_INTERVAL)
         }
+        NextStep::Act(PlanAction::CheckHealth)
+            if matches!(node.phase, Some(Phase::Downloading | Phase::Recovering))
+                && node.time_in_phase < QUICK_CHECK_TIME =>
+        {
+            Some(POD_INTERVAL)
+        }
         NextStep::Wait(wait) => {
             // No watch reports the health of etcd, or the end of a cluster operation.
             let is_held = node.is_server
@@ -191,15 +197,17 @@ mod tests {
 
     #[test]
     fn only_the_first_node_checks_are_polled_quickly() {
-        let interval = |seconds| {
-            poll_interval(NodeStep {
-                next: &NextStep::Act(PlanAction::CheckHealth),
-                phase: Some(Phase::Verifying),
-                time_in_phase: SignedDuration::from_secs(seconds),
-                is_server: false,
-            })
-        };
-        assert_eq!([9, 10].map(interval), [Some(POD_INTERVAL), None]);
+        for phase in [Phase::Downloading, Phase::Verifying, Phase::Recovering] {
+            let interval = |seconds| {
+                poll_interval(NodeStep {
+                    next: &NextStep::Act(PlanAction::CheckHealth),
+                    phase: Some(phase),
+                    time_in_phase: SignedDuration::from_secs(seconds),
+                    is_server: false,
+                })
+            };
+            assert_eq!([9, 10].map(interval), [Some(POD_INTERVAL), None]);
+        }
     }
 
     #[test]
