@@ -125,7 +125,7 @@ enum Part {
     Applications,
     /// Effects of bad updates on applications, compared with unattended-upgrades and kured
     Incidents,
-    /// Cost of a good kernel for applications with one replica, compared with unattended-upgrades and kured
+    /// Duration and cost of the rollout of a good kernel, compared with unattended-upgrades and kured
     Night,
 }
 
@@ -252,7 +252,7 @@ impl Results {
             Part::Fleet => vec![fleet::table(&self.fleets)],
             Part::Applications => self.applications.tables(),
             Part::Incidents => incidents::tables(&self.incidents),
-            Part::Night if !self.nights.is_empty() => vec![incidents::night::table(&self.nights)],
+            Part::Night => incidents::night::tables(&self.nights),
             Part::Election if !self.elections.iter().any(Vec::is_empty) => {
                 vec![election::table(&self.elections)]
             }

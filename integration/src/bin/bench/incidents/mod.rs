@@ -6,8 +6,10 @@ mod incident;
 mod name_server;
 pub(crate) mod night;
 mod peer;
+mod profile;
 pub(crate) mod results;
 mod rollout;
+mod script;
 mod smartup;
 mod updater;
 mod workloads;
@@ -24,6 +26,7 @@ use incident::{Incident, LATE_FAULT_DELAY};
 use name_server::NameServer;
 use peer::Peer;
 use results::Measurement;
+use script::Script;
 use smartup::Smartup;
 use updater::{Side, Updater};
 
@@ -38,7 +41,7 @@ pub struct IncidentFlags {
         default_value = "immediate,path,latent,wrong-results,good,volumes,late"
     )]
     incidents: Vec<Incident>,
-    /// Tools to compare in the incidents and night benchmarks (comma-separated)
+    /// Tools to compare in the incidents benchmark (comma-separated)
     #[arg(
         long,
         value_name = "SIDE",
@@ -46,6 +49,14 @@ pub struct IncidentFlags {
         default_value = "smartup,kured"
     )]
     incident_sides: Vec<Side>,
+    /// Tools to compare in the night benchmark (comma-separated)
+    #[arg(
+        long,
+        value_name = "SIDE",
+        value_delimiter = ',',
+        default_value = "run-all,kured,smartup,script"
+    )]
+    night_sides: Vec<Side>,
     /// Run the clusters of the night benchmark at the same time. The clusters then compete for the CPU cores
     #[arg(long)]
     parallel_sides: bool,
@@ -83,7 +94,11 @@ fn updater_of<'a>(
     kured: Option<&'a Binary>,
 ) -> Option<Box<dyn Updater + 'a>> {
     match (side, kured) {
-        (Side::Smartup, _) => Some(Box::new(Smartup { binary })),
+        (Side::Smartup | Side::RunAll, _) => Some(Box::new(Smartup {
+            binary,
+            is_requested: side == Side::RunAll,
+        })),
+        (Side::Script, _) => Some(Box::new(Script)),
         (Side::Kured, Some(kured)) => Some(Box::new(Peer { kured })),
         (Side::Kured, None) => {
             eprintln!("warning: skipping unattended-upgrades with kured; hint: pass --kured");

@@ -1,19 +1,23 @@
-//! Installs a good kernel, and measures the cost for applications with one replica.
+//! Installs a good kernel, and measures the duration of the rollout and the cost for applications with one replica.
 
 use std::thread;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use clap::ValueEnum as _;
 use integration::clock::now;
 use integration::report::{NOT_MEASURED, Table, median_f64, row};
 use integration::requests::PodRequest;
 
 use super::incident::Incident;
+use super::profile::{self, Profile};
 use super::results::{Failures, Outcome};
 use super::updater::{Side, Updater};
 use super::{IncidentFlags, create_cluster, hosts, rollout, updater_of, workloads};
 use crate::applications::scene::{NODES, Scene};
 use crate::binary::Binary;
 use crate::run_all::run_all;
+
+const NODE_UPDATES: &str = "/apis/maintenance.virtuozzo.io/v1/nodeupdates";
 
 /// The result of one rollout with one tool.
 #[derive(Debug)]
@@ -24,6 +28,7 @@ pub struct Night {
     /// The number of seconds in which a request to the application with a local volume failed.
     downtime_seconds: f64,
     rollout_seconds: f64,
+    profile: Profile,
 }
 
 /// Measures one rollout on a new cluster per side, and adds the measurements to `results`.
@@ -47,7 +52,7 @@ pub fn measure(
             .inspect_err(|_| scene.print_diagnostics())
     };
 
-    let sides = flags.incident_sides.iter().copied();
+    let sides = flags.night_sides.iter().copied();
     if !flags.parallel_sides {
         return run_all(sides, |side| {
             results.extend(measure_side(side)?);
@@ -77,6 +82,10 @@ fn roll_out(scene: &Scene, updater: &dyn Updater) -> Result<Night> {
     hosts::publish(&scene.lab, Incident::Good)?;
     updater.prepare(scene, Incident::Good)?;
     let nodes = scene.record(NODES)?;
+    let updates = match side {
+        Side::Smartup | Side::RunAll => Some(scene.record(NODE_UPDATES)?),
+        Side::Kured | Side::Script => None,
+    };
     let earlier_requests = rollout::wait_until_idle(scene, updater)?.requests;
 
     eprintln!("{}: starting the rollout", side.title());
@@ -87,6 +96,13 @@ fn roll_out(scene: &Scene, updater: &dyn Updater) -> Result<Night> {
         ending.outcome == Outcome::Installed,
         "the rollout did not install the kernel on all nodes: {ending:?}"
     );
+
+    // The watches show the end more precisely than the polls of `follow`.
+    let updates = updates.map_or_default(|recorder| recorder.events());
+    let profile = Profile::of(&nodes.events(), &updates, &(start..ending.at));
+    let end = profile.end().context("the watches have recorded no update")?;
+    eprint!("{}", profile.timeline(start).text(false));
+
     // An outage can outlast the rollout.
     scene.wait_until_stable()?;
 
@@ -106,74 +122,100 @@ fn roll_out(scene: &Scene, updater: &dyn Updater) -> Result<Night> {
         side,
         failed_requests: u32::try_from(stateless.len())?.into(),
         downtime_seconds: u32::try_from(downtime)?.into(),
-        rollout_seconds: ending.at.saturating_sub(start).as_secs_f64(),
+        rollout_seconds: end.saturating_sub(start).as_secs_f64(),
+        profile,
     })
 }
 
-/// Returns a table with the medians of all runs, and with the ratio of smartup to the other tools.
-pub fn table(results: &[Night]) -> Table {
-    let cells = |title: &str, unit: &str, value: fn(&Night) -> f64| {
-        let [smartup, kured] = [Side::Smartup, Side::Kured].map(|side| {
-            let nights = results.iter().filter(|night| night.side == side);
-            let values: Vec<f64> = nights.map(value).collect();
-            (!values.is_empty()).then(|| median_f64(&values))
-        });
-        let text = |median: Option<f64>| {
-            median.map_or_else(
-                || NOT_MEASURED.to_owned(),
-                |median| format!("{median:.0}{unit}"),
-            )
-        };
-        let ratio = match (smartup, kured) {
-            (Some(smartup), Some(kured)) if kured > 0.0 => format!("{:.2}", smartup / kured),
-            _ => "-".to_owned(),
-        };
-        row([title, &text(smartup), &text(kured), &ratio])
+/// Returns the medians of all runs: a summary, and the time of each phase.
+pub fn tables(results: &[Night]) -> Vec<Table> {
+    let profiles: Vec<_> = results
+        .iter()
+        .map(|night| (night.side, &night.profile))
+        .collect();
+    vec![summary(results), profile::table(&profiles)]
+}
+
+fn summary(results: &[Night]) -> Table {
+    let values = |side: Side, value: fn(&Night) -> f64| -> Vec<f64> {
+        let nights = results.iter().filter(|night| night.side == side);
+        nights.map(value).collect()
     };
+    let of_kured = values(Side::Kured, |night| night.rollout_seconds);
+
+    let mut rows = Vec::new();
+    for &side in Side::value_variants() {
+        let durations = values(side, |night| night.rollout_seconds);
+        if durations.is_empty() {
+            continue;
+        }
+
+        let ratio = if of_kured.is_empty() {
+            NOT_MEASURED.to_owned()
+        } else {
+            format!("{:.2}", median_f64(&durations) / median_f64(&of_kured))
+        };
+        rows.push(row([
+            side.title(),
+            &describe(&durations, " s"),
+            &ratio,
+            &describe(&values(side, |night| night.failed_requests), ""),
+            &describe(&values(side, |night| night.downtime_seconds), " s"),
+        ]));
+    }
 
     Table {
         title: "Good kernel",
         head: row([
-            "Measurement",
-            Side::Smartup.title(),
-            Side::Kured.title(),
-            "Ratio",
+            "Side",
+            "Duration of the rollout",
+            "Ratio to kured",
+            "Failed requests to stateless applications",
+            "Downtime with a local volume",
         ]),
-        rows: vec![
-            cells("Failed requests to stateless applications", "", |night| {
-                night.failed_requests
-            }),
-            cells("Downtime with a local volume", " s", |night| {
-                night.downtime_seconds
-            }),
-            cells("Duration of the rollout", " s", |night| {
-                night.rollout_seconds
-            }),
-        ],
+        rows,
     }
+}
+
+/// Formats the median, and each run if there are several. The median would hide a single run with failed requests.
+fn describe(runs: &[f64], unit: &str) -> String {
+    let median = format!("{:.0}{unit}", median_f64(runs));
+    if runs.len() < 2 {
+        return median;
+    }
+
+    let each: Vec<_> = runs.iter().map(|run| format!("{run:.0}")).collect();
+    format!("{median} ({})", each.join(", "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn night(side: Side, failed_requests: f64) -> Night {
+    fn night(side: Side, failed_requests: f64, rollout_seconds: f64) -> Night {
         Night {
             side,
             failed_requests,
             downtime_seconds: 0.0,
-            rollout_seconds: 300.0,
+            rollout_seconds,
+            profile: Profile::default(),
         }
     }
 
     #[test]
-    fn a_ratio_needs_both_sides_and_a_positive_divisor() {
-        let results = [night(Side::Smartup, 10.0), night(Side::Kured, 200.0)];
-        let rows = table(&results).rows;
-        assert_eq!(rows[0][1..], ["10", "200", "0.05"]);
-        assert_eq!(rows[1][1..], ["0 s", "0 s", "-"]);
+    fn the_ratio_compares_the_median_with_kured() {
+        let results = [
+            night(Side::RunAll, 0.0, 100.0),
+            night(Side::RunAll, 7.0, 400.0),
+            night(Side::RunAll, 0.0, 150.0),
+            night(Side::Kured, 200.0, 300.0),
+        ];
+        let rows = summary(&results).rows;
+        assert_eq!(rows[0][1..4], ["150 s (100, 400, 150)", "0.50", "0 (0, 7, 0)"]);
+        assert_eq!(rows[1][1..], ["300 s", "1.00", "200", "0 s"]);
 
-        let rows = table(&results[..1]).rows;
-        assert_eq!(rows[2][1..], ["300 s", NOT_MEASURED, "-"]);
+        let rows = summary(&results[..1]).rows;
+        assert_eq!(rows.len(), 1);
+        assert_eq!(rows[0][1..3], ["100 s", NOT_MEASURED]);
     }
 }

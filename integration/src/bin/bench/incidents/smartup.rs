@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use integration::report::row;
 use integration::until;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::incident::Incident;
@@ -22,6 +23,8 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_mins(40);
 #[derive(Debug)]
 pub struct Smartup<'a> {
     pub binary: &'a Binary,
+    /// True if `updates run --all` starts the rollout, while the maintenance window is closed.
+    pub is_requested: bool,
 }
 
 /// Returns the name, the value and the default of each shortened setting.
@@ -46,7 +49,11 @@ impl Smartup<'_> {
 
 impl Updater for Smartup<'_> {
     fn side(&self) -> Side {
-        Side::Smartup
+        if self.is_requested {
+            Side::RunAll
+        } else {
+            Side::Smartup
+        }
     }
 
     fn install(&self, scene: &Scene) -> Result<()> {
@@ -84,11 +91,24 @@ impl Updater for Smartup<'_> {
             _ => WATCH_TIME,
         };
         let spec = json!({"healthChecks": {"watchTime": watch_time}});
-        patch_spec(scene, "updatemanagers/default", &spec)
+        patch_spec(scene, "updatemanagers/default", &spec)?;
+
+        if self.is_requested {
+            let hour = (Timestamp::now() + SignedDuration::from_hours(12)).strftime("%-H");
+            let window = json!({"schedule": format!("0 {hour} * * *"), "duration": "4h"});
+            let spec = json!({"maintenanceWindows": [window]});
+            patch_spec(scene, "updatemanagers/default", &spec)?;
+            self.run_updates_command(scene, &["resume"])?;
+        }
+        Ok(())
     }
 
     fn start(&self, scene: &Scene) -> Result<()> {
-        self.run_updates_command(scene, &["resume"])
+        if self.is_requested {
+            run_smartup(&scene.lab, self.binary, &["updates", "run", "--all", "--yes"])
+        } else {
+            self.run_updates_command(scene, &["resume"])
+        }
     }
 
     fn status(&self, scene: &Scene) -> Result<Status> {

@@ -12,17 +12,23 @@ use crate::applications::scene::Scene;
 /// A tool that the benchmark measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Side {
-    /// The smartup operator
+    /// The smartup operator, in a maintenance window
     Smartup,
+    /// `smartup updates run --all`, outside a maintenance window
+    RunAll,
     /// unattended-upgrades with kured
     Kured,
+    /// A script that only installs, drains, reboots and uncordons
+    Script,
 }
 
 impl Side {
     pub fn title(self) -> &'static str {
         match self {
             Self::Smartup => "smartup",
+            Self::RunAll => "smartup updates run --all",
             Self::Kured => "unattended-upgrades with kured",
+            Self::Script => "script without checks",
         }
     }
 }
