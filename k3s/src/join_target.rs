@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use config::{ApiAddress, JoinToken, Role, TcpPort};
+use kubernetes::BoundedBody;
 use kubernetes::http_client::{Destination, HttpError, HttpRequest, ServerTrust};
 use reqwest::{Certificate, StatusCode};
 use serde::Deserialize;
@@ -60,10 +61,10 @@ struct TrustedServer {
 }
 
 impl JoinTarget {
-    fn unreachable_error(&self, e: impl Into<HttpError>) -> Error {
+    fn unreachable_error(&self, e: HttpError) -> Error {
         let base = self.api.url(self.port);
         Error::failed(format!("cannot reach a server at {base}"))
-            .because(e.into())
+            .because(e)
             .hint(format!(
                 "check that (1) `smartup status` shows the first server as running, (2) the {} \
                  is correct, (3) the firewall allows this host to reach the API port",
@@ -98,11 +99,10 @@ impl JoinTarget {
             .and_then(|d| d.to_str().ok())
             .and_then(|d| jiff::fmt::rfc2822::parse(d).ok())
             .map(|d| d.timestamp().as_second() - k3s.now().as_second());
-        let ca = response
+        let ca = BoundedBody::of(response)
             .bytes()
             .await
-            .map_err(|e| self.unreachable_error(e))?
-            .to_vec();
+            .map_err(|e| self.unreachable_error(e))?;
 
         let pinned = self.token.ca_hash().is_some();
         let trusted = match self.token.pinned_ca(&ca) {
@@ -166,7 +166,7 @@ impl JoinTarget {
             return Ok(Vec::new());
         }
 
-        let body = response
+        let body = BoundedBody::of(response)
             .bytes()
             .await
             .map_err(|e| self.unreachable_error(e))?;
@@ -230,7 +230,7 @@ impl JoinTarget {
                     settings: None,
                     network: None,
                 };
-                let body = response
+                let body = BoundedBody::of(response)
                     .bytes()
                     .await
                     .map_err(|e| self.unreachable_error(e))?;
@@ -303,7 +303,8 @@ pub async fn published_ca(k3s: &K3sHost, base: &str) -> Option<Vec<u8>> {
     let request = HttpRequest::get(format!("{base}/cacerts"));
     let response = request.send(k3s.connector(), server).await.ok()?;
 
-    let body = response.error_for_status().ok()?.bytes().await.ok()?;
+    let response = response.error_for_status().ok()?;
+    let body = BoundedBody::of(response).bytes().await.ok()?;
     let ca = body.trim_ascii();
     ca.starts_with(b"-----BEGIN CERTIFICATE-----")
         .then(|| ca.to_vec())
@@ -379,8 +380,8 @@ async fn cluster_settings(
         return Ok(None);
     }
 
-    let body = async { response.error_for_status()?.bytes().await };
-    ClusterSettings::from_config(&body.await.context(context)?).map(Some)
+    let body = BoundedBody::of(response.error_for_status().context(context)?);
+    ClusterSettings::from_config(&body.bytes().await.context(context)?).map(Some)
 }
 
 /// Returns true if a connection failed because of the server's certificate, and not because of the

@@ -52,6 +52,7 @@ pub use object_client::{ObjectClient, delete_if_present};
 pub use operation_lease::OperationLease;
 pub use pods::{list_pods, select_pods, summarize_pods};
 pub use tower::BoxError;
+pub use transport::bounded_body::{BoundedBody, MAX_RESPONSE_SIZE};
 pub use transport::connector::{
     ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,
 };

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use config::{K3sSource, K3sVersion, ReleaseReference};
+use kubernetes::BoundedBody;
 use kubernetes::http_client::{Destination, HttpError, HttpProxy, HttpRequest};
 use reqwest::{Certificate, Response, Url};
 use sha2::{Digest as _, Sha256};
@@ -19,6 +20,8 @@ use system::{
 use crate::{K3sHost, host_binary, paths};
 
 const OFFICIAL_RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
+/// The maximum size of a downloaded k3s binary, in bytes. A release has less than 100 MiB.
+const MAX_BINARY_SIZE: u64 = 512 << 20;
 
 /// Returns the path of the k3s binary after the installation from `source`.
 ///
@@ -327,7 +330,7 @@ async fn download_release(
     let (expected, checksum_origin) = if let Some(sum) = pinned.sha256() {
         (sum.to_owned(), "the pinned checksum is")
     } else {
-        let list = client
+        let response = client
             .request(list_name)
             .await
             .map_err(|e| {
@@ -339,7 +342,8 @@ async fn download_release(
                      {version}@sha256:CHECKSUM, or for the operator in /etc/smartup/k3s-checksums",
                     download_hint(k3s.syntax)
                 ))
-            })?
+            })?;
+        let list = BoundedBody::of(response)
             .text()
             .await
             .context(format!("cannot download {list_name}"))?;
@@ -352,8 +356,9 @@ async fn download_release(
         (sum, "the published checksum is")
     };
 
-    let mut body = client.request(name).await?;
-    let total = body.content_length();
+    let response = client.request(name).await?;
+    let total = response.content_length();
+    let mut body = BoundedBody::new(reqwest::Body::from(response), MAX_BINARY_SIZE);
     let description = format!("cannot write {}", target.display());
     if let Some(directory) = target.parent() {
         k3s.fs

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use config::{JoinToken, TcpPort};
+use kubernetes::BoundedBody;
 use kubernetes::http_client::{Destination, HttpRequest};
 use reqwest::{Certificate, StatusCode};
 use serde_json::Value;
@@ -67,7 +68,8 @@ impl ServerApi {
                 Err(Error::refused(format!("this k3s version cannot {action}")))
             }
             status => {
-                let reason = response.text().await.unwrap_or_default();
+                let reason = BoundedBody::of(response).text().await;
+                let reason = reason.unwrap_or_else(|e| e.to_string());
                 Err(Error::failed(format!(
                     "cannot {action}: k3s returned {status}: {reason}"
                 )))

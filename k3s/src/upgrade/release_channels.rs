@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use config::{K3sVersion, ReleaseReference};
-use kubernetes::http_client::{self, Destination, HttpError, HttpRequest};
+use kubernetes::BoundedBody;
+use kubernetes::http_client::{self, Destination, HttpRequest};
 use serde::Deserialize;
 use system::{Context as _, Error, Result};
 
@@ -76,7 +77,7 @@ impl ReleaseChannels {
         let download = async {
             let request = HttpRequest::get(Self::URL);
             let response = request.send(k3s.connector(), destination).await?;
-            Ok::<_, HttpError>(response.error_for_status()?.text().await?)
+            BoundedBody::of(response.error_for_status()?).text().await
         };
 
         let context = "cannot read the k3s release channels";
@@ -94,7 +95,7 @@ impl ReleaseChannels {
     pub async fn fetch(client: &reqwest::Client, url: &str) -> Result<Self> {
         let download = async {
             let response = client.get(url).send().await?.error_for_status()?;
-            response.text().await
+            BoundedBody::of(response).text().await
         };
 
         let text = download.await.map_err(|e| {

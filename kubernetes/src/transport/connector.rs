@@ -9,6 +9,7 @@ use reqwest::Response;
 use reqwest::tls::TlsInfo;
 use tower::BoxError;
 
+use crate::transport::bounded_body::BoundedBody;
 use crate::transport::etcd_endpoint::{EtcdCredentials, EtcdEndpoint};
 use crate::transport::grpc::GrpcEndpoint;
 use crate::transport::http_client;
@@ -83,7 +84,7 @@ impl ProbeClient for reqwest::Client {
         let status = response.status();
 
         // A connection is reused only after its body has been read.
-        response.bytes().await?;
+        BoundedBody::of(response).bytes().await?;
         Ok(status)
     }
 }

@@ -1,6 +1,7 @@
 //! The connections to the Kubernetes API, etcd and HTTP servers.
 
 pub(crate) mod api_proxy;
+pub(crate) mod bounded_body;
 pub(crate) mod connector;
 pub(crate) mod etcd_endpoint;
 pub(crate) mod etcd_member;

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client};
+use kubernetes::BoundedBody;
 use system::{Context as _, Error, Result};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +25,7 @@ use super::objects::api_error;
 /// The timeout for a single request to the controller or to the Kubernetes API.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum size of a response body from the controller, in bytes.
-const MAX_RESPONSE_SIZE: usize = 16 << 20;
+const MAX_RESPONSE_SIZE: u64 = 16 << 20;
 const CHECK_PODS_HINT: &str = "check the operator with `kubectl -n vz-maintenance-operator get pods`. If \
     the operator is missing or outdated, run `smartup enable-updates`";
 
@@ -167,11 +168,8 @@ async fn send_request(
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request).await?.into_parts();
-    let body = Limited::new(body, MAX_RESPONSE_SIZE)
-        .collect()
-        .await?
-        .to_bytes();
-    Ok(Response::from_parts(head, Full::new(body)))
+    let body = BoundedBody::new(body, MAX_RESPONSE_SIZE).bytes().await?;
+    Ok(Response::from_parts(head, Full::from(body)))
 }
 
 fn text_response(status: StatusCode, text: String) -> Response<Full<Bytes>> {

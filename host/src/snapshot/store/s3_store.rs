@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use config::{BackupTarget, BackupUrl};
+use kubernetes::BoundedBody;
 use kubernetes::http_client::{HttpProxy, for_object_storage};
 use reqwest::{Method, Response, Url};
 use rusty_s3::actions::ListObjectsV2;
@@ -98,9 +99,7 @@ impl S3Store {
             }
 
             let request = self.http.get(list.sign(SIGNATURE_TTL));
-            let text = self
-                .send_request(request)
-                .await?
+            let text = BoundedBody::of(self.send_request(request).await?)
                 .text()
                 .await
                 .context("cannot read the object list");
@@ -152,9 +151,10 @@ impl S3Store {
     ) -> Result<()> {
         let key = self.key(name);
         let get = self.bucket.get_object(Some(&self.credentials), &key);
-        let mut response = self
+        let response = self
             .send_request(self.http.get(get.sign(SIGNATURE_TTL)))
             .await?;
+        let mut response = BoundedBody::new(reqwest::Body::from(response), MAX_OBJECT_SIZE);
         let context = "cannot write the downloaded data";
         let interrupted = format!("{}: the download was interrupted", self.url);
         while let Some(chunk) = response.chunk().await.context(&interrupted)? {
@@ -189,7 +189,7 @@ impl S3Store {
             return Ok(response);
         }
 
-        let text = response.text().await.unwrap_or_default();
+        let text = BoundedBody::of(response).text().await.unwrap_or_default();
         let details: Vec<&str> = ["Code", "Message"]
             .map(|tag| element(&text, tag))
             .into_iter()

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use updates_api::CaBundle;
 use updates_api::api::{AlertSilences, Phase};
 
-use super::http_client::{error_causes, http_client};
+use super::http_client::{error_causes, http_client, read_response};
 use super::observed::ObservedCluster;
 
 /// The time after which an Alertmanager silence expires unless renewed.
@@ -312,7 +312,9 @@ impl<'a> AlertmanagerApi<'a> {
         let response = request.send().await.map_err(error_causes)?;
         match response.status() {
             status if status.is_success() => {
-                let PostedSilence { id } = response.json().await.map_err(error_causes)?;
+                let body = read_response("Alertmanager", response).await?;
+                let PostedSilence { id } = serde_json::from_slice(&body)
+                    .map_err(|_| "the response of Alertmanager has no silence ID".to_owned())?;
                 Ok(ActiveSilence { id, since })
             }
             // Alertmanager no longer has the silence, for example after losing data.

@@ -1,7 +1,8 @@
 //! The controller's HTTP client for services outside Kubernetes: Prometheus, Alertmanager,
 //! notification webhooks and the k3s release channels.
 
-use reqwest::{Certificate, Client};
+use kubernetes::BoundedBody;
+use reqwest::{Certificate, Client, Response};
 use system::{Context as _, Result};
 use updates_api::CaBundle;
 
@@ -21,6 +22,13 @@ pub(super) fn http_client(ca_bundle: Option<&CaBundle>) -> Result<Client> {
         roots.extend(Certificate::from_pem_bundle(pem.as_str().as_bytes()).context(error_context)?);
     }
     kubernetes::http_client::for_external_service(roots).context(error_context)
+}
+
+/// Reads the body of a response from `service`, up to the default limit.
+pub(super) async fn read_response(service: &str, response: Response) -> Result<Vec<u8>, String> {
+    let body = BoundedBody::of(response).bytes().await;
+    body.context(format!("cannot read the response of {service}"))
+        .map_err(|e| e.chain())
 }
 
 /// Formats an error with all underlying causes, which reqwest's message omits. Removes the URL,
@@ -79,7 +87,8 @@ pub(super) mod tests {
                      connection: close\r\n\r\n{body}",
                     body.len()
                 );
-                stream.write_all(response.as_bytes()).await.unwrap();
+                // A client may refuse a response before its end.
+                let _ = stream.write_all(response.as_bytes()).await;
             }
         });
         (url, requests)

@@ -8,6 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::config::{AuthInfo, KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
+use kubernetes::{BoundedBody, MAX_RESPONSE_SIZE};
 use system::{Context as _, Error, Result};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -120,15 +121,38 @@ async fn fetch_status(clients: &ClusterClients, kubeconfig: &[u8]) -> Result<Gro
     let config = upstream_config(kubeconfig).await?;
     let client = clients.for_config(config)?;
 
-    let maps = Api::<ConfigMap>::namespaced(client, names::NAMESPACE);
-    let map = maps.get(names::ROLLOUT_CONFIG_MAP).await.map_err(|e| {
+    let map = read_rollout_map(&client).await.map_err(|reason| {
         Error::failed(format!(
-            "cannot read ConfigMap {} in the upstream cluster: {}",
-            names::ROLLOUT_CONFIG_MAP,
-            kubernetes::describe_api_error(&e)
+            "cannot read ConfigMap {} in the upstream cluster: {reason}",
+            names::ROLLOUT_CONFIG_MAP
         ))
     })?;
     parse_status(&map, clients.clock.now())
+}
+
+/// Does not use [`Api`], which reads a response of any size.
+async fn read_rollout_map(client: &Client) -> Result<ConfigMap, String> {
+    let path = format!(
+        "/api/v1/namespaces/{}/configmaps/{}",
+        names::NAMESPACE,
+        names::ROLLOUT_CONFIG_MAP
+    );
+    let request = http::Request::get(path)
+        .body(kube::client::Body::empty())
+        .map_err(|e| e.to_string())?;
+    let response = client.send(request).await;
+    let response = response.map_err(|e| kubernetes::describe_api_error(&e))?;
+
+    let code = response.status();
+    let body = BoundedBody::new(response.into_body(), MAX_RESPONSE_SIZE);
+    let body = body.bytes().await.map_err(|e| e.to_string())?;
+    if code.is_success() {
+        return serde_json::from_slice(&body).map_err(|e| e.to_string());
+    }
+    Err(match serde_json::from_slice::<kube::core::Status>(&body) {
+        Ok(status) => kubernetes::describe_api_error(&kube::Error::Api(status.boxed())),
+        Err(_) => format!("HTTP {code}"),
+    })
 }
 
 async fn upstream_config(kubeconfig: &[u8]) -> Result<Config> {
@@ -217,6 +241,23 @@ mod tests {
         assert!(old.contains("2026-11-21T09:00:00Z"), "{old}");
         insta::assert_snapshot!(parse(None).unwrap_err(), @"the upstream cluster has not published a status yet");
         insta::assert_snapshot!(parse(Some("{}")).unwrap_err(), @"cannot parse the status of the upstream cluster: missing field `at` at line 1 column 2");
+    }
+
+    #[tokio::test]
+    async fn the_response_of_an_upstream_cluster_is_limited() {
+        let api = kubernetes_fake_api::FakeApi::default();
+        let client = api.client();
+        let path = "/api/v1/namespaces/vz-maintenance-operator/configmaps/smartup-rollout-status";
+        assert!(read_rollout_map(&client).await.is_err());
+
+        api.put(path, serde_json::json!({ "data": { "status": "a" } }));
+        let map = read_rollout_map(&client).await.unwrap();
+        assert_eq!(map.data.unwrap()["status"], "a");
+
+        let large = "a".repeat(4 << 20);
+        api.put(path, serde_json::json!({ "data": { "status": large } }));
+        let error = read_rollout_map(&client).await.unwrap_err();
+        assert!(error.contains("limit of 4 MiB"), "{error}");
     }
 
     /// Runs itself in a child process, because all tests of a process share the environment.

@@ -7,7 +7,7 @@ use updates_api::CaBundle;
 use updates_api::api::BlockingAlerts;
 use updates_planner::AlertState;
 
-use crate::controller::http_client::{error_causes, http_client};
+use crate::controller::http_client::{error_causes, http_client, read_response};
 
 /// The response to an instant query from Prometheus or a compatible server (Prometheus
 /// documentation, "HTTP API", instant queries).
@@ -35,9 +35,6 @@ struct AlertLabels {
 /// excludes pending alerts and returns one series per alert name.
 const FIRING_ALERTS_PATH: &str =
     "/api/v1/query?query=count%20by%20(alertname)%20(ALERTS%7Balertstate%3D%22firing%22%7D)";
-/// The maximum size in bytes of the response to the query for firing alerts. Each alert name takes
-/// about 100 bytes, so a larger response does not come from Prometheus.
-const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Checks whether any blocking alerts are firing. Returns `Unknown` instead of `Quiet` if the query
 /// fails. The CAs in `ca_bundle` are trusted in addition to Mozilla's root CAs.
@@ -64,7 +61,7 @@ async fn query_alerts(
         rules.prometheus_url.as_str().trim_end_matches('/')
     );
 
-    let mut response = http.get(url).send().await.map_err(error_causes)?;
+    let response = http.get(url).send().await.map_err(error_causes)?;
     let status = response.status();
     if status.is_redirection() {
         return Err(format!(
@@ -75,16 +72,7 @@ async fn query_alerts(
         return Err(format!("Prometheus returned HTTP {status}"));
     }
 
-    let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(error_causes)? {
-        body.extend_from_slice(&chunk);
-        if body.len() > MAX_RESPONSE_BYTES {
-            return Err(format!(
-                "the Prometheus response exceeds {MAX_RESPONSE_BYTES} bytes"
-            ));
-        }
-    }
-
+    let body = read_response("Prometheus", response).await?;
     let QueryResponse { data } = serde_json::from_slice(&body)
         .map_err(|_| "the response is not a valid Prometheus query result".to_owned())?;
     Ok(data
@@ -142,7 +130,7 @@ mod tests {
             (503, String::new()),
             (302, series(&[])),
             (200, r#"{"data": "s3cret"}"#.into()),
-            (200, " ".repeat(MAX_RESPONSE_BYTES + 1)),
+            (200, " ".repeat((4 << 20) + 1)),
         ])
         .await;
         kubernetes::install_tls_provider();
@@ -170,7 +158,7 @@ mod tests {
             reason[1].contains("Prometheus") && !reason[1].contains("s3cret"),
             "{reason:?}"
         );
-        assert!(reason[2].contains("4194304"), "{reason:?}");
+        assert!(reason[2].contains("limit of 4 MiB"), "{reason:?}");
         assert!(
             reason[3].contains("onnect") && !reason[3].contains("t0ken"),
             "expected a connection error without the token: {reason:?}"

@@ -18,12 +18,10 @@ use updates_api::names::{NOTIFY_SECRET, NOTIFY_URL_KEY};
 use updates_api::{CaBundle, NotifyValues, WebUrl, names};
 
 use super::notify_url::parse_service_url;
-use crate::controller::http_client::http_client;
+use crate::controller::http_client::{http_client, read_response};
 
 /// The text that replaces the webhook URL in error messages, because the URL is confidential.
 const URL_PLACEHOLDER: &str = "the URL in Secret smartup-notify";
-/// The number of bytes after which the controller stops reading the response to a notification.
-const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 /// The delays before the retries of a notification whose delivery failed with a transient error.
 const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_secs(2),
@@ -211,7 +209,7 @@ async fn send_request(
         .body(request.body)
         .send()
         .await;
-    let mut response = sent.map_err(unreachable_failure)?;
+    let response = sent.map_err(unreachable_failure)?;
 
     match response.status() {
         status if status.is_success() => {}
@@ -227,13 +225,11 @@ async fn send_request(
         }
     }
 
-    let mut body = Vec::new();
-    while body.len() < MAX_RESPONSE_BYTES {
-        let Ok(Some(part)) = response.chunk().await else {
-            break;
-        };
-        body.extend_from_slice(&part);
-    }
+    // The status has confirmed the delivery, so a retry would repeat the notification.
+    let body = read_response("the webhook", response).await;
+    let body = body
+        .inspect_err(|error| tracing::warn!("{error}"))
+        .unwrap_or_default();
     rejection_reason(&body).map_or(Ok(()), |reason| {
         Err(DeliveryFailure::Permanent(format!(
             "the service rejected the notification: {reason:.200}"
