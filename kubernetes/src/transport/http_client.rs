@@ -143,7 +143,7 @@ pub(crate) fn for_destination(destination: Destination) -> Result<Client, HttpEr
         Destination::Server(ServerTrust::Only(roots)) => server().tls_certs_only(roots),
         Destination::Server(ServerTrust::Unverified) => unverified_server(),
         Destination::Server(ServerTrust::Inspect) => unverified_server().tls_info(true),
-        Destination::LocalServer { roots, timeout } => Client::builder()
+        Destination::LocalServer { roots, timeout } => base_builder()
             .no_proxy()
             .timeout(timeout)
             .tls_certs_only(roots),
@@ -238,7 +238,7 @@ pub fn for_api_probe(
 
 /// Returns a client for the list of k3s release channels, with a timeout of 20 s.
 pub fn for_release_channels() -> reqwest::Result<Client> {
-    Client::builder().timeout(CHANNELS_TIMEOUT).build()
+    base_builder().timeout(CHANNELS_TIMEOUT).build()
 }
 
 /// Returns a client for an S3 service. `timeout` covers an entire request, because a read timeout
@@ -247,7 +247,7 @@ pub fn for_release_channels() -> reqwest::Result<Client> {
 /// # Errors
 /// Fails if TLS cannot be initialized, or if a proxy URL is invalid.
 pub fn for_object_storage(timeout: Duration, proxy: &HttpProxy) -> Result<Client, HttpError> {
-    let builder = Client::builder()
+    let builder = base_builder()
         .connect_timeout(TRANSFER_CONNECT_TIMEOUT)
         .timeout(timeout);
     Ok(proxy.configure(builder)?.build()?)
@@ -259,7 +259,7 @@ pub fn for_object_storage(timeout: Duration, proxy: &HttpProxy) -> Result<Client
 /// # Errors
 /// Fails if `roots` contains an invalid certificate.
 pub fn for_external_service(roots: Vec<Certificate>) -> reqwest::Result<Client> {
-    Client::builder()
+    base_builder()
         .tls_certs_only(roots)
         .redirect(Policy::none())
         .timeout(SERVICE_TIMEOUT)
@@ -267,9 +267,14 @@ pub fn for_external_service(roots: Vec<Certificate>) -> reqwest::Result<Client> 
         .build()
 }
 
+/// Some services, such as Discord, may block a request without a user agent.
+fn base_builder() -> ClientBuilder {
+    Client::builder().user_agent(concat!("smartup/", env!("CARGO_PKG_VERSION")))
+}
+
 /// Returns a builder for a client that bypasses proxies and resolves names with [`NameResolver`].
 fn direct_builder(timeout: Duration) -> ClientBuilder {
-    Client::builder()
+    base_builder()
         .no_proxy()
         .dns_resolver(NameResolver::default())
         // The addresses of a DNS name share this timeout, so that each address is tried.
@@ -278,7 +283,7 @@ fn direct_builder(timeout: Duration) -> ClientBuilder {
 }
 
 fn download_builder(https_only: bool) -> ClientBuilder {
-    Client::builder()
+    base_builder()
         .connect_timeout(TRANSFER_CONNECT_TIMEOUT)
         .read_timeout(DOWNLOAD_READ_TIMEOUT)
         .https_only(https_only)

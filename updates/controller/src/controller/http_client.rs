@@ -117,6 +117,15 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
+    async fn requests_name_smartup_as_the_user_agent() {
+        kubernetes::install_tls_provider();
+        let (url, requests) = serve_responses(vec![(200, String::new())]).await;
+        http_client(None).unwrap().get(url).send().await.unwrap();
+        let request = requests.lock().unwrap()[0].clone();
+        assert!(request.contains("user-agent: smartup/"), "{request}");
+    }
+
+    #[tokio::test]
     async fn trusts_a_private_ca_only_if_configured() {
         kubernetes::install_tls_provider();
         let mut params = CertificateParams::default();
