@@ -4,12 +4,14 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod client;
+mod connections;
 pub mod health_server;
 mod pending_taint;
 pub mod probe_server;
 pub mod slot_leases;
 
 pub use client::ClusterClients;
+pub use connections::Connections;
 pub use pending_taint::set_pending_taint;
 
 /// The identity of the pod in which this process runs.

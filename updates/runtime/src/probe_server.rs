@@ -1,25 +1,23 @@
 //! A small HTTP server for health checks and metrics. Its clients are not authenticated, so the
 //! server limits the number and the duration of connections.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use futures::future::Abortable;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use system::{Context as _, Result};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::task::AbortHandle;
+
+use crate::connections::Connections;
 
 /// The timeout for receiving a request and sending the response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of newer connections after which the probe server closes a connection. The value is
-/// therefore also the maximum number of open connections.
-const MAX_CONNECTIONS: usize = 64;
 /// The length of the kernel's queue of connections that the probe server has not accepted yet.
 const BACKLOG: u32 = 1024;
 
@@ -85,19 +83,11 @@ where
     F: Fn(&str) -> R + Clone + Send + Sync + 'static,
     R: Future<Output = ProbeResponse> + Send + 'static,
 {
-    let mut recent: VecDeque<AbortHandle> = VecDeque::with_capacity(MAX_CONNECTIONS);
+    let mut connections = Connections::new(listener);
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            continue;
-        };
-        if recent.len() == MAX_CONNECTIONS
-            && let Some(oldest) = recent.pop_front()
-        {
-            oldest.abort();
-        }
-        let task = tokio::spawn(serve_connection(stream, respond.clone()));
-        recent.push_back(task.abort_handle());
+        let (stream, registration) = connections.accept().await;
+        let connection = serve_connection(stream, respond.clone());
+        tokio::spawn(Abortable::new(connection, registration));
     }
 }
 
@@ -133,6 +123,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::connections::MAX_CONNECTIONS;
 
     #[tokio::test]
     async fn idle_connections_do_not_block_a_request() {

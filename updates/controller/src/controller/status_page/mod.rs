@@ -14,6 +14,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::Abortable;
+use futures::stream::FuturesUnordered;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -22,15 +24,16 @@ use jiff::Timestamp;
 use system::{Context as _, Error, Result};
 use templates::status_page::{SCRIPT, STYLE, StatusPage};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use updates_api::names::STATUS_PAGE_PORT;
 use updates_planner::EtcdState;
-use updates_runtime::ClusterClients;
+use updates_runtime::{ClusterClients, Connections};
 
 use super::executor::etcd_state;
 use super::observed::ObservedCluster;
 
-/// The maximum number of connections that the status page server handles concurrently.
-const MAX_CONNECTIONS: usize = 16;
+/// The maximum number of pages that the server builds concurrently.
+const MAX_RENDERED_PAGES: usize = 16;
 /// The maximum lifetime of a connection to the status page. The value includes the time spent
 /// probing the etcd health of unresponsive servers.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(25);
@@ -46,28 +49,47 @@ pub(super) async fn serve_page(
     observe: impl Fn() -> Option<ObservedCluster>,
 ) -> Infallible {
     match TcpListener::bind((Ipv4Addr::LOCALHOST, STATUS_PAGE_PORT)).await {
-        Ok(listener) => {
-            futures::stream::poll_fn(|context| listener.poll_accept(context).map(Some))
-                .for_each_concurrent(MAX_CONNECTIONS, async |accepted| match accepted {
-                    Ok((stream, _)) => serve_connection(stream, clients, &observe).await,
-                    Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
-                })
-                .await;
+        Ok(listener) => serve_connections(listener, clients, &observe).await,
+        Err(e) => {
+            tracing::error!(
+                "status page unavailable: cannot listen on port {STATUS_PAGE_PORT}: {e}"
+            );
+            std::future::pending().await
         }
-        Err(e) => tracing::error!(
-            "status page unavailable: cannot listen on port {STATUS_PAGE_PORT}: {e}"
-        ),
     }
-    std::future::pending().await
+}
+
+async fn serve_connections(
+    listener: TcpListener,
+    clients: &ClusterClients,
+    observe: &impl Fn() -> Option<ObservedCluster>,
+) -> Infallible {
+    let mut connections = Connections::new(listener);
+    let pages = Semaphore::new(MAX_RENDERED_PAGES);
+    let mut open = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            biased;
+            Some(_) = open.next() => {}
+            (stream, registration) = connections.accept() => {
+                let connection = serve_connection(stream, clients, observe, &pages);
+                open.push(Abortable::new(connection, registration));
+            }
+        }
+    }
 }
 
 async fn serve_connection(
     stream: TcpStream,
     clients: &ClusterClients,
     observe: &impl Fn() -> Option<ObservedCluster>,
+    pages: &Semaphore,
 ) {
     let service = service_fn(|request| async move {
-        let page = async { render_page(clients, observe()).await };
+        let page = async {
+            let _permit = pages.acquire().await;
+            render_page(clients, observe()).await
+        };
         Ok::<_, Infallible>(handle_request(&request, page).await)
     });
     let connection = http1::Builder::new()

@@ -335,3 +335,32 @@ async fn only_get_requests_for_localhost_are_served() {
         assert_eq!(reply.status(), status, "{method} {host}{path}");
     }
 }
+
+#[tokio::test]
+async fn idle_connections_do_not_block_the_page() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let clients = ClusterClients::for_test(kubernetes_fake_api::FakeApi::default().client());
+    let observe = || None::<ObservedCluster>;
+
+    let browser = async {
+        let mut idle = Vec::new();
+        for _ in 0..100 {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let request = b"GET /page.css HTTP/1.1\r\nhost: localhost\r\n\r\n";
+        stream.write_all(request).await.unwrap();
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply).await.unwrap();
+        drop(idle);
+        reply
+    };
+    let reply = tokio::select! {
+        never = serve_connections(listener, &clients, &observe) => match never {},
+        reply = tokio::time::timeout(CONNECTION_TIMEOUT / 2, browser) => reply.unwrap(),
+    };
+    assert!(reply.starts_with("HTTP/1.1 200"), "{reply}");
+}
