@@ -93,6 +93,9 @@ pub const UPSTREAM_CLUSTERS: &str = "smartup-upstream-clusters";
 /// Name of the Secret in the operator's namespace that contains the URL for notifications.
 pub const NOTIFY_SECRET: &str = "smartup-notify";
 pub const NOTIFY_URL_KEY: &str = "url";
+/// Name of the Secret in the operator's namespace that contains the HTTP headers for Prometheus and
+/// Alertmanager, under the keys `prometheus` and `alertmanager`.
+pub const MONITORING_SECRET: &str = "smartup-monitoring";
 
 /// The file on a host that supplies the facts which the update agent cannot discover.
 pub const NODE_SETTINGS_FILE: &str = "/etc/smartup/node.yaml";

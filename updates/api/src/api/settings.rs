@@ -436,7 +436,8 @@ impl Default for PhaseTimeouts {
 #[serde(rename_all = "camelCase")]
 pub struct BlockingAlerts {
     /// URL of Prometheus, e.g. `http://prometheus.monitoring:9090`. Updates are also blocked while
-    /// Prometheus is unreachable.
+    /// Prometheus is unreachable or returns a partial result. For authentication, put HTTP headers
+    /// in the key `prometheus` of the Secret `smartup-monitoring`.
     pub prometheus_url: WebUrl,
     /// Regular expression for the names of alerts that block updates. If unset, all alerts block
     /// updates. Alerts whose names start with `Smartup` never block updates.
@@ -466,7 +467,8 @@ impl BlockingAlerts {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AlertSilences {
-    /// URL of Alertmanager, e.g. `http://alertmanager.monitoring:9093`.
+    /// URL of Alertmanager, e.g. `http://alertmanager.monitoring:9093`. For authentication, put
+    /// HTTP headers in the key `alertmanager` of the Secret `smartup-monitoring`.
     pub alertmanager_url: WebUrl,
     /// Alert labels that identify a node. An alert is silenced if any of these labels contains the
     /// name or address of the node, with or without a port. Defaults to `node` and `instance`.

@@ -8,13 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
+use kube::Client;
 use serde::{Deserialize, Serialize};
 use system::Clock;
 use tokio::sync::watch;
 use updates_api::CaBundle;
 use updates_api::api::{AlertSilences, Phase};
 
-use super::http_client::{error_causes, http_client, read_response};
+use super::http_client::{
+    describe_monitoring_status, error_causes, http_client, monitoring_headers, read_response,
+};
 use super::observed::ObservedCluster;
 
 /// The time after which an Alertmanager silence expires unless renewed.
@@ -24,6 +27,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(180);
 /// The delay before retrying after a failed request to Alertmanager.
 const RETRY_DELAY: Duration = Duration::from_secs(20);
 const AUTHOR: &str = "smartup";
+/// The key of the Secret `smartup-monitoring` that has the headers for Alertmanager.
+const SECRET_KEY: &str = "alertmanager";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct DesiredSilences {
@@ -172,9 +177,9 @@ pub(super) struct SilenceKeeper {
 }
 
 impl SilenceKeeper {
-    pub(super) fn start(clock: Clock) -> Self {
+    pub(super) fn start(client: Client, clock: Clock) -> Self {
         let (desired, changes) = watch::channel(None);
-        tokio::spawn(sync_silences(changes, clock));
+        tokio::spawn(sync_silences(changes, client, clock));
         Self { desired }
     }
 
@@ -190,14 +195,18 @@ impl SilenceKeeper {
     }
 }
 
-async fn sync_silences(mut changes: watch::Receiver<Option<DesiredSilences>>, clock: Clock) {
+async fn sync_silences(
+    mut changes: watch::Receiver<Option<DesiredSilences>>,
+    client: Client,
+    clock: Clock,
+) {
     let mut current = SilenceSet {
         clock,
         ..SilenceSet::default()
     };
     loop {
         let desired = changes.borrow_and_update().clone();
-        let pause = match current.reconcile(desired.as_ref()).await {
+        let pause = match current.reconcile(&client, desired.as_ref()).await {
             Ok(()) if current.silences.is_empty() => None,
             Ok(()) => Some(RENEW_INTERVAL),
             Err(reason) => {
@@ -230,7 +239,11 @@ struct SilenceSet {
 impl SilenceSet {
     /// Creates, renews and expires silences to match `desired`. Continues after a failed request,
     /// and returns the first error.
-    async fn reconcile(&mut self, desired: Option<&DesiredSilences>) -> Result<(), String> {
+    async fn reconcile(
+        &mut self,
+        client: &Client,
+        desired: Option<&DesiredSilences>,
+    ) -> Result<(), String> {
         let settings = desired.map(|w| (w.settings.clone(), w.ca_bundle.clone()));
         let keys = desired.map_or_default(DesiredSilences::silences);
         let mut result = Ok(());
@@ -239,7 +252,7 @@ impl SilenceSet {
         if let Some((before, ca_bundle)) = &self.settings
             && !self.silences.is_empty()
         {
-            let api = AlertmanagerApi::new(before, ca_bundle.as_ref())?;
+            let api = AlertmanagerApi::new(client, before, ca_bundle.as_ref()).await?;
             let obsolete = self
                 .silences
                 .keys()
@@ -260,7 +273,7 @@ impl SilenceSet {
             return result;
         }
 
-        let api = AlertmanagerApi::new(&desired.settings, desired.ca_bundle.as_ref())?;
+        let api = AlertmanagerApi::new(client, &desired.settings, desired.ca_bundle.as_ref()).await?;
         for key in keys {
             let existing = self.silences.get(&key).cloned();
             match api.put(desired, &key, existing, self.clock.now()).await {
@@ -275,18 +288,29 @@ impl SilenceSet {
 
 struct AlertmanagerApi<'a> {
     http: reqwest::Client,
+    headers: http::HeaderMap,
     settings: &'a AlertSilences,
 }
 
 impl<'a> AlertmanagerApi<'a> {
-    fn new(settings: &'a AlertSilences, ca_bundle: Option<&CaBundle>) -> Result<Self, String> {
+    async fn new(
+        client: &Client,
+        settings: &'a AlertSilences,
+        ca_bundle: Option<&CaBundle>,
+    ) -> Result<Self, String> {
         let http = http_client(ca_bundle).map_err(|e| e.chain())?;
-        Ok(Self { http, settings })
+        let headers = monitoring_headers(client, SECRET_KEY).await?;
+        Ok(Self {
+            http,
+            headers,
+            settings,
+        })
     }
 
-    fn url(&self, path: &str) -> String {
+    fn request(&self, method: http::Method, path: &str) -> reqwest::RequestBuilder {
         let base = self.settings.alertmanager_url.as_str();
-        format!("{}/api/v2/{path}", base.trim_end_matches('/'))
+        let url = format!("{}/api/v2/{path}", base.trim_end_matches('/'));
+        self.http.request(method, url).headers(self.headers.clone())
     }
 
     async fn put(
@@ -308,7 +332,7 @@ impl<'a> AlertmanagerApi<'a> {
             comment: format!("smartup is updating node {}", key.node),
         };
 
-        let request = self.http.post(self.url("silences")).json(&silence);
+        let request = self.request(http::Method::POST, "silences").json(&silence);
         let response = request.send().await.map_err(error_causes)?;
         match response.status() {
             status if status.is_success() => {
@@ -322,20 +346,22 @@ impl<'a> AlertmanagerApi<'a> {
                 Box::pin(self.put(desired, key, None, now)).await
             }
             status => Err(format!(
-                "request to create or renew a silence returned HTTP {status}"
+                "request to create or renew a silence returned {}",
+                describe_monitoring_status(status, SECRET_KEY)
             )),
         }
     }
 
     /// Expires an Alertmanager silence. Succeeds if the silence no longer exists.
     async fn expire(&self, id: &str) -> Result<(), String> {
-        let request = self.http.delete(self.url(&format!("silence/{id}")));
+        let request = self.request(http::Method::DELETE, &format!("silence/{id}"));
         let status = request.send().await.map_err(error_causes)?.status();
         if status.is_success() || status == http::StatusCode::NOT_FOUND {
             Ok(())
         } else {
             Err(format!(
-                "request to expire a silence returned HTTP {status}"
+                "request to expire a silence returned {}",
+                describe_monitoring_status(status, SECRET_KEY)
             ))
         }
     }
@@ -343,7 +369,7 @@ impl<'a> AlertmanagerApi<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::http_client::tests::serve_responses;
+    use super::super::http_client::tests::{put_secret, serve_responses};
     use super::*;
 
     #[tokio::test]
@@ -357,13 +383,39 @@ mod tests {
             ca_bundle: Some(pem.parse().unwrap()),
             nodes: [("h1".to_owned(), vec!["h1".to_owned()])].into(),
         };
+        let client = kubernetes_fake_api::FakeApi::default().client();
         let mut current = SilenceSet::default();
-        let error = current.reconcile(Some(&desired)).await.unwrap_err();
+        let error = current.reconcile(&client, Some(&desired)).await.unwrap_err();
         assert!(error.contains("spec.caBundle"), "{error}");
 
         desired.ca_bundle = None;
-        current.reconcile(Some(&desired)).await.unwrap();
+        current.reconcile(&client, Some(&desired)).await.unwrap();
         assert_eq!(current.silences.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn requests_have_the_headers_of_the_secret_and_responses_are_limited() {
+        kubernetes::install_tls_provider();
+        let bodies = [r#"{"silenceID":"1"}"#.to_owned(), " ".repeat(5 << 20), String::new()];
+        let (url, requests) = serve_responses(bodies.map(|body| (200, body)).into()).await;
+        let settings = serde_json::json!({ "alertmanagerUrl": url, "nodeLabels": ["node"] });
+        let desired = DesiredSilences {
+            settings: serde_json::from_value(settings).unwrap(),
+            ca_bundle: None,
+            nodes: [("h1".to_owned(), vec!["h1".to_owned()])].into(),
+        };
+        let api = kubernetes_fake_api::FakeApi::default();
+        put_secret(&api, "smartup-monitoring", "alertmanager", "Authorization: a");
+
+        let (client, mut current) = (api.client(), SilenceSet::default());
+        current.reconcile(&client, Some(&desired)).await.unwrap();
+        let error = current.reconcile(&client, Some(&desired)).await.unwrap_err();
+        assert!(error.contains("limit of 4 MiB"), "{error}");
+        current.reconcile(&client, None).await.unwrap();
+
+        let requests = requests.lock().unwrap();
+        assert!(requests[2].starts_with("DELETE "), "{requests:?}");
+        assert!(requests.iter().all(|r| r.contains("authorization: a\r\n")));
     }
 
     #[test]
@@ -497,14 +549,15 @@ mod external {
                 .collect(),
         }
         };
+        let client = kubernetes_fake_api::FakeApi::default().client();
         let mut current = SilenceSet::default();
-        current.reconcile(Some(&desired(&["h4"]))).await.unwrap();
+        current.reconcile(&client, Some(&desired(&["h4"]))).await.unwrap();
         assert_eq!(manager.unsilenced().await, ["c", "d", "e"]);
         let first = manager.active_silences().await;
         assert_eq!(first.len(), 2);
 
         // The silences are renewed instead of recreated.
-        current.reconcile(Some(&desired(&["h4"]))).await.unwrap();
+        current.reconcile(&client, Some(&desired(&["h4"]))).await.unwrap();
         let second = manager.active_silences().await;
         let ids = |silences: &[Value]| -> BTreeSet<String> {
             silences.iter().map(|s| s["id"].to_string()).collect()
@@ -516,10 +569,10 @@ mod external {
         for silence in current.silences.values_mut() {
             silence.id = "00000000-0000-0000-0000-000000000000".into();
         }
-        current.reconcile(Some(&desired(&["h4"]))).await.unwrap();
+        current.reconcile(&client, Some(&desired(&["h4"]))).await.unwrap();
         assert_eq!(manager.active_silences().await.len(), 4);
 
-        current.reconcile(Some(&desired(&[]))).await.unwrap();
+        current.reconcile(&client, Some(&desired(&[]))).await.unwrap();
         assert_eq!(
             manager.active_silences().await.len(),
             2,

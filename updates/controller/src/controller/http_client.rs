@@ -1,10 +1,14 @@
 //! The controller's HTTP client for services outside Kubernetes: Prometheus, Alertmanager,
 //! notification webhooks and the k3s release channels.
 
+use http::{HeaderMap, HeaderName, HeaderValue};
+use k8s_openapi::api::core::v1::Secret;
+use kube::Api;
 use kubernetes::BoundedBody;
 use reqwest::{Certificate, Client, Response};
 use system::{Context as _, Result};
 use updates_api::CaBundle;
+use updates_api::names::{MONITORING_SECRET, NAMESPACE};
 
 /// Builds an HTTP client that trusts Mozilla's root CAs and the CAs in `ca_bundle`. The roots are
 /// compiled in, because the container image contains no CA certificates. The client does not follow
@@ -22,6 +26,59 @@ pub(super) fn http_client(ca_bundle: Option<&CaBundle>) -> Result<Client> {
         roots.extend(Certificate::from_pem_bundle(pem.as_str().as_bytes()).context(error_context)?);
     }
     kubernetes::http_client::for_external_service(roots).context(error_context)
+}
+
+/// Reads one key of a Secret in the operator's namespace. Returns `None` if the Secret or the key does
+/// not exist.
+pub(super) async fn read_secret_key(
+    client: &kube::Client,
+    name: &str,
+    key: &str,
+) -> Result<Option<Vec<u8>>, String> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
+    let secret = secrets.get_opt(name).await.map_err(|e| {
+        let reason = kubernetes::describe_api_error(&e);
+        format!("cannot read Secret {name}: {reason}")
+    })?;
+    Ok(secret.and_then(|secret| Some(secret.data?.remove(key)?.0)))
+}
+
+/// Reads the HTTP headers for a monitoring service from `key` of the Secret `smartup-monitoring`, which
+/// has one header per line. The errors omit the content of the Secret.
+pub(super) async fn monitoring_headers(
+    client: &kube::Client,
+    key: &str,
+) -> Result<HeaderMap, String> {
+    let text = read_secret_key(client, MONITORING_SECRET, key).await?;
+    let text = String::from_utf8_lossy(&text.unwrap_or_default()).into_owned();
+
+    let mut headers = HeaderMap::new();
+    for line in text.lines().filter(|line| !line.trim().is_empty()) {
+        let invalid = || {
+            format!(
+                "each line in the key {key} of Secret {MONITORING_SECRET} must be an HTTP header, \
+                 such as `Authorization: Bearer TOKEN`"
+            )
+        };
+        let (name, value) = line.split_once(':').ok_or_else(invalid)?;
+        let name = HeaderName::try_from(name.trim()).map_err(|_| invalid())?;
+        let mut value = HeaderValue::from_str(value.trim()).map_err(|_| invalid())?;
+        value.set_sensitive(true);
+        headers.try_append(name, value).map_err(|_| invalid())?;
+    }
+    Ok(headers)
+}
+
+/// Describes an unsuccessful status of the monitoring service whose headers are in `key`.
+pub(super) fn describe_monitoring_status(status: http::StatusCode, key: &str) -> String {
+    match status.as_u16() {
+        300..400 => format!("HTTP {status} (redirects are not followed)"),
+        401 | 403 => format!(
+            "HTTP {status} (put a valid Authorization header in the key {key} of Secret \
+             {MONITORING_SECRET})"
+        ),
+        _ => format!("HTTP {status}"),
+    }
 }
 
 /// Reads the body of a response from `service`, up to the default limit.
@@ -49,6 +106,7 @@ pub(super) mod tests {
     use std::collections::VecDeque;
     use std::sync::{Arc, Mutex};
 
+    use kubernetes_fake_api::FakeApi;
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
@@ -92,6 +150,15 @@ pub(super) mod tests {
             }
         });
         (url, requests)
+    }
+
+    /// Stores a Secret with a single key in the operator's namespace.
+    pub(in super::super) fn put_secret(api: &FakeApi, name: &str, key: &str, text: &str) {
+        let value = k8s_openapi::ByteString(text.as_bytes().to_vec());
+        api.put(
+            &format!("/api/v1/namespaces/{NAMESPACE}/secrets/{name}"),
+            serde_json::json!({ "data": { key: value } }),
+        );
     }
 
     fn is_complete(request: &[u8]) -> bool {

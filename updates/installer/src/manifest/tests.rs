@@ -134,7 +134,7 @@ fn the_controller_has_minimal_permissions() {
           nodeupdates: get,list,watch,create,patch
           leases: get,list,watch,create,update,delete
           events: create
-          secrets: get (smartup-notify,smartup-upstream-clusters only)
+          secrets: get (smartup-monitoring,smartup-notify,smartup-upstream-clusters only)
           configmaps: patch (smartup-rollout-status only)
           networkpolicies: create,patch,delete (smartup-probes only)
         everywhere:

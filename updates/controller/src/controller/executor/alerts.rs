@@ -2,18 +2,30 @@
 
 use std::collections::BTreeSet;
 
+use kube::Client;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use updates_api::CaBundle;
 use updates_api::api::BlockingAlerts;
 use updates_planner::AlertState;
 
-use crate::controller::http_client::{error_causes, http_client, read_response};
+use crate::controller::http_client::{
+    describe_monitoring_status, error_causes, http_client, monitoring_headers, read_response,
+};
+
+/// The key of the Secret `smartup-monitoring` that has the headers for Prometheus.
+const SECRET_KEY: &str = "prometheus";
 
 /// The response to an instant query from Prometheus or a compatible server (Prometheus
 /// documentation, "HTTP API", instant queries).
 #[derive(Deserialize)]
 struct QueryResponse {
     data: QueryData,
+    /// Thanos reports an unreachable data source only here.
+    warnings: Option<Vec<IgnoredAny>>,
+    /// The equivalent of `warnings` in `VictoriaMetrics`.
+    #[serde(default, rename = "isPartial")]
+    is_partial: bool,
 }
 
 #[derive(Deserialize)]
@@ -37,12 +49,13 @@ const FIRING_ALERTS_PATH: &str =
     "/api/v1/query?query=count%20by%20(alertname)%20(ALERTS%7Balertstate%3D%22firing%22%7D)";
 
 /// Checks whether any blocking alerts are firing. Returns `Unknown` instead of `Quiet` if the query
-/// fails. The CAs in `ca_bundle` are trusted in addition to Mozilla's root CAs.
+/// fails or its result is partial. The CAs in `ca_bundle` are trusted in addition to Mozilla's root CAs.
 pub(super) async fn firing_alerts(
+    client: &Client,
     ca_bundle: Option<&CaBundle>,
     rules: &BlockingAlerts,
 ) -> AlertState {
-    match query_alerts(ca_bundle, rules).await {
+    match query_alerts(client, ca_bundle, rules).await {
         Ok(names) if names.is_empty() => AlertState::Quiet,
         Ok(names) => AlertState::Firing(names.into_iter().collect()),
         Err(reason) => AlertState::Unknown(reason),
@@ -52,6 +65,7 @@ pub(super) async fn firing_alerts(
 /// Returns the names of the firing alerts that block updates. Errors never include the response
 /// body, because every user who can read the status sees the errors.
 async fn query_alerts(
+    client: &Client,
     ca_bundle: Option<&CaBundle>,
     rules: &BlockingAlerts,
 ) -> Result<BTreeSet<String>, String> {
@@ -61,34 +75,41 @@ async fn query_alerts(
         rules.prometheus_url.as_str().trim_end_matches('/')
     );
 
-    let response = http.get(url).send().await.map_err(error_causes)?;
-    let status = response.status();
-    if status.is_redirection() {
-        return Err(format!(
-            "Prometheus returned HTTP {status} (redirects are not followed)"
-        ));
-    }
-    if !status.is_success() {
-        return Err(format!("Prometheus returned HTTP {status}"));
+    let headers = monitoring_headers(client, SECRET_KEY).await?;
+    let response = http.get(url).headers(headers).send().await;
+    let response = response.map_err(error_causes)?;
+    if !response.status().is_success() {
+        let status = describe_monitoring_status(response.status(), SECRET_KEY);
+        return Err(format!("Prometheus returned {status}"));
     }
 
     let body = read_response("Prometheus", response).await?;
-    let QueryResponse { data } = serde_json::from_slice(&body)
+    let query: QueryResponse = serde_json::from_slice(&body)
         .map_err(|_| "the response is not a valid Prometheus query result".to_owned())?;
-    Ok(data
+    let is_partial = query.is_partial || query.warnings.is_some_and(|all| !all.is_empty());
+    let names: BTreeSet<_> = query
+        .data
         .result
         .into_iter()
         .map(|series| series.metric.alertname)
         .filter(|name| rules.blocks(name))
-        .collect())
+        .collect();
+
+    if is_partial && names.is_empty() {
+        return Err("Prometheus returned warnings or a partial result, so alerts may be missing \
+                    (check its data sources)"
+            .to_owned());
+    }
+    Ok(names)
 }
 
 #[cfg(test)]
 mod tests {
+    use kubernetes_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;
-    use crate::controller::http_client::tests::serve_responses;
+    use crate::controller::http_client::tests::{put_secret, serve_responses};
 
     fn rules(url: &str) -> BlockingAlerts {
         serde_json::from_value(
@@ -114,6 +135,54 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_partial_result_is_never_quiet() {
+        kubernetes::install_tls_provider();
+        let client = FakeApi::default().client();
+        let down = json!({ "result": [{ "metric": { "alertname": "KubeDown" } }] });
+        let none = json!({ "result": [] });
+
+        for (response, expected) in [
+            (json!({ "data": none, "warnings": ["s3cret"] }), "Unknown"),
+            (json!({ "data": none, "isPartial": true }), "Unknown"),
+            (json!({ "data": down, "warnings": ["s3cret"] }), "Firing"),
+            (json!({ "data": none, "warnings": [], "infos": ["a"] }), "Quiet"),
+        ] {
+            let (url, _) = serve_responses(vec![(200, response.to_string())]).await;
+            let state = format!("{:?}", firing_alerts(&client, None, &rules(&url)).await);
+            assert!(state.starts_with(expected), "{response}: {state}");
+            assert!(!state.contains("s3cret"), "{state}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_headers_come_from_the_secret_and_never_appear_in_errors() {
+        kubernetes::install_tls_provider();
+        let quiet = json!({ "data": { "result": [] } }).to_string();
+        let (url, requests) = serve_responses(vec![(401, String::new()), (200, quiet)]).await;
+        let api = FakeApi::default();
+        let (client, rules) = (api.client(), rules(&url));
+        let query = async || format!("{:?}", firing_alerts(&client, None, &rules).await);
+
+        put_secret(&api, "smartup-monitoring", "alertmanager", "X-Other: other");
+        let state = query().await;
+        assert!(state.contains("401") && state.contains("smartup-monitoring"), "{state}");
+
+        put_secret(&api, "smartup-monitoring", "prometheus", "Bearer s3cret");
+        let state = query().await;
+        assert!(state.contains("HTTP header") && !state.contains("s3cret"), "{state}");
+
+        let headers = "Authorization: Bearer s3cret\r\n\nX-Scope-OrgID:a\n";
+        put_secret(&api, "smartup-monitoring", "prometheus", headers);
+        assert_eq!(query().await, "Quiet");
+
+        let requests = requests.lock().unwrap();
+        assert!(!requests[0].contains("x-other"), "{requests:?}");
+        for header in ["authorization: Bearer s3cret\r\n", "x-scope-orgid: a\r\n"] {
+            assert!(requests[1].contains(header), "{requests:?}");
+        }
+    }
+
+    #[tokio::test]
     async fn only_firing_alerts_that_match_block() {
         let series = |names: &[&str]| {
             let all: Vec<_> =
@@ -135,7 +204,8 @@ mod tests {
         .await;
         kubernetes::install_tls_provider();
         let rules = rules(&format!("{url}/prom/t0ken/"));
-        let query = async || firing_alerts(None, &rules).await;
+        let client = FakeApi::default().client();
+        let query = async || firing_alerts(&client, None, &rules).await;
         assert_eq!(
             query().await,
             AlertState::Firing(vec!["KubeApi".into(), "KubeDown".into()])

@@ -171,7 +171,7 @@ impl Executor {
             let ca_bundle = spec.and_then(|s| s.ca_bundle.as_ref());
             self.alerts = Some((
                 Instant::now(),
-                alerts::firing_alerts(ca_bundle, rules).await,
+                alerts::firing_alerts(&self.clients.request_client, ca_bundle, rules).await,
             ));
         }
 

@@ -368,11 +368,7 @@ impl NodeDecisions {
 }
 
 fn set_notify_url(api: &FakeApi, url: &str) {
-    let value = serde_json::to_value(k8s_openapi::ByteString(url.as_bytes().to_vec())).unwrap();
-    api.put(
-        "/api/v1/namespaces/vz-maintenance-operator/secrets/smartup-notify",
-        json!({ "data": { "url": value } }),
-    );
+    http_client::tests::put_secret(api, "smartup-notify", "url", url);
 }
 
 fn needs_action() -> updates_api::api::UpdateManagerStatus {

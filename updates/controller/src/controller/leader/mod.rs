@@ -149,7 +149,7 @@ impl LeadingController {
             managers,
             slots,
             changed,
-            silences: SilenceKeeper::start(clients.clock.clone()),
+            silences: SilenceKeeper::start(clients.request_client.clone(), clients.clock.clone()),
             node_updates: Api::namespaced(clients.request_client.clone(), names::NAMESPACE),
             client: clients.request_client.clone(),
             clock: clients.clock.clone(),
