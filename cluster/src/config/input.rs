@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use config::{ClusterSpec, SecretText, file};
 use system::{Context as _, Error, Result, user_input};
-use updates_api::WebUrl;
+use updates_api::NotifyTarget;
 use updates_installer::manager_spec::updates_rules;
 
 use crate::console::Console;
@@ -39,11 +39,9 @@ pub fn read_secret(path: &Path, description: &str) -> Result<String> {
 /// Reads the URL for notifications from a file, or from stdin for `-`.
 ///
 /// # Errors
-/// Returns `Invalid` unless the file contains a single URL with a scheme that the controller
+/// Returns `Invalid` unless the file contains a single URL that the controller
 /// supports. The error never contains the URL.
 pub fn read_notify_url(path: &Path) -> Result<SecretText> {
-    const SERVICES: [&str; 4] = ["slack", "generic", "generic+https", "generic+http"];
-
     if path.to_string_lossy().contains("://") {
         return Err(
             Error::invalid("expected the path of a file instead of the notification URL")
@@ -53,16 +51,11 @@ pub fn read_notify_url(path: &Path) -> Result<SecretText> {
 
     let text = read_secret(path, "notification URL")?;
     let url = text.trim();
-    let is_service = url.split_once("://").is_some_and(|(scheme, address)| {
-        SERVICES.contains(&scheme) && !address.is_empty() && !address.contains(char::is_whitespace)
-    });
-    if is_service || url.parse::<WebUrl>().is_ok() {
-        return Ok(SecretText(url.to_owned()));
+    if let Err(reason) = url.parse::<NotifyTarget>() {
+        let message = format!("the notification URL in {} {reason}", display_name(path));
+        return Err(Error::invalid(message).hint("store the URL of a single webhook in the file"));
     }
-
-    let message = format!("invalid notification URL in {}", display_name(path));
-    Err(Error::invalid(message)
-        .hint("store a single URL that starts with https://, http://, slack:// or generic://"))
+    Ok(SecretText(url.to_owned()))
 }
 
 /// Sets the kind of the error to `Invalid`, which marks the error as caused by user input.
@@ -134,13 +127,14 @@ mod tests {
             read_notify_url(file.path())
         };
 
-        for url in ["https://chat/s3cret", "slack://a/b/s3cret"] {
+        for url in ["https://u:s3cret@chat?a=b", "slack://a/b/s3cret", "discord://s3cret@1"] {
             assert_eq!(read(&format!("{url}\n")).unwrap().0, url);
         }
         for result in [
             read(""),
             read("chat/s3cret"),
             read("smtp://s3cret@mail"),
+            read("telegram://1:s3cret@telegram"),
             read("https://chat/s3cret\nhttps://other"),
             read_notify_url(Path::new("https://chat/s3cret")),
         ] {

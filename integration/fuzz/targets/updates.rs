@@ -2,9 +2,6 @@
 //! URLs of notification services.
 #![no_main]
 
-#[path = "../../../updates/controller/src/controller/executor/notify_url.rs"]
-mod notify_url;
-
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
@@ -21,7 +18,7 @@ use updates_api::edit::{ManagerEdit, apply_edits};
 use updates_api::{
     AlertPattern, BootId, CronSchedule, HealthExpression, HostCommand, HostPath, IntOrPercent,
     LabelValue, MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, NodeRequest,
-    NotifyTemplate, PackageId, PatchName, PodSelector, PublicationDates, ServiceName, TimeZoneName,
+    NotifyTarget, NotifyTemplate, NotifyValues, PackageId, PatchName, PodSelector, PublicationDates, ServiceName, TimeZoneName,
     UpdateItem, UpdateStage, WebUrl, WindowDuration, WindowGate, window_gate,
 };
 use updates_health::compare::ProbeResults;
@@ -35,22 +32,32 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         Some((b'c', json)) => manager(json),
         Some((b'd', json)) => node(json),
         Some((b'e', json)) => edits(json),
-        Some((b'f', address)) => {
-            if let Ok(request) = notify_url::parse_service_url(address) {
-                assert!(matches!(request.url.scheme(), "http" | "https"));
-                assert!(!request.content_type().is_empty() || address.contains('?'));
-
-                let message = "\"hello\"";
-                let body = request.body(message);
-                assert!(body.contains("hello"));
-                assert_eq!(body == message, request.has_raw_body());
-            }
-        }
+        Some((b'f', address)) => notify_url(address),
         Some((b'g', source)) => health_expression(source),
         _ => return Corpus::Reject,
     }
     Corpus::Keep
 });
+
+fn notify_url(address: &str) {
+    let Ok(target) = address.parse::<NotifyTarget>() else {
+        return;
+    };
+    let values = NotifyValues {
+        cluster: "demo",
+        event: "test",
+        message: "\"hello\"",
+    };
+    assert!(target.message_limit(None, values) >= 1000);
+
+    let requests = target.requests(None, values);
+    assert!(!requests.is_empty());
+    for request in requests {
+        assert!(matches!(request.url.scheme(), "http" | "https"));
+        let is_json = serde_json::from_str::<Value>(&request.body).is_ok();
+        assert!(is_json && request.body.contains("hello"));
+    }
+}
 
 fn now() -> Timestamp {
     Timestamp::constant(1_797_000_000, 0)

@@ -18,6 +18,7 @@ pub mod names;
 mod near_miss;
 mod node_request;
 mod notice;
+mod notify;
 mod patch_status;
 mod policy;
 mod restrictions;
@@ -57,6 +58,7 @@ pub use merge_patch::diff_patch;
 pub use near_miss::NearMiss;
 pub use node_request::NodeRequest;
 pub use notice::{Distribution, NodeReleases, Notice, NoticeKind};
+pub use notify::{InvalidNotifyUrl, NotifyRequest, NotifyTarget};
 pub use patch_status::{
     AGENT_REPORT_TIMEOUT, FixReport, LISTING_INTERVAL, MissingFix, PatchStatus,
 };

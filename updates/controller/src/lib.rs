@@ -5,5 +5,5 @@
 mod controller;
 mod deployment_job;
 
-pub use controller::{Controller, DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
+pub use controller::{Controller, DeliveryFailure, HttpSender, WebhookSender};
 pub use deployment_job::run_job;

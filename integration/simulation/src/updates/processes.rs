@@ -13,8 +13,8 @@ use system::Result;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use updates_agent::{AgentHealth, TaskUnit};
-use updates_api::CaBundle;
-use updates_controller::{Controller, DeliveryFailure, NotifyRequest, WebhookSender};
+use updates_api::{CaBundle, NotifyRequest};
+use updates_controller::{Controller, DeliveryFailure, WebhookSender};
 use updates_runtime::PodContext;
 
 use super::cluster::Software;

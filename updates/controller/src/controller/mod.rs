@@ -46,7 +46,7 @@ use self::metrics::ControllerMetrics;
 use self::plan_watch::PlanWatch;
 use self::upstream_clusters::UpstreamClusters;
 
-pub use self::executor::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
+pub use self::executor::{DeliveryFailure, HttpSender, WebhookSender};
 
 /// The timeout in seconds after which a watch is restarted. Without a timeout, a watch on a failed
 /// API server would hang forever.

@@ -17,7 +17,7 @@ use updates_api::api::{
 use updates_api::{WindowGate, window_gate};
 use updates_planner::node_status::whole_seconds;
 
-use super::notify::Notification;
+use super::notify::{Importance, Message, Notification};
 use crate::controller::observed::ObservedCluster;
 
 /// The longest time for which a summary waits for the updates that outlast their window. The default
@@ -30,7 +30,7 @@ const LONGEST_WEEK: SignedDuration = SignedDuration::from_hours(7 * 24 + 1);
 /// The value of `{{ event }}` for a finding that needs an administrator.
 pub(super) const ACTION_EVENT: &str = "action";
 const SECONDS_PER_DAY: i64 = 24 * 3600;
-/// The maximum number of nodes, packages or findings that a notification names.
+/// The maximum number of nodes or packages that a notification names.
 const MAX_LISTED: usize = 8;
 /// The maximum number of different installations that a summary describes.
 const MAX_GROUPS: usize = 3;
@@ -145,21 +145,11 @@ pub(super) fn due(
     };
     let mut findings: Vec<_> = overview.findings.iter().filter(is_relevant).collect();
     findings.sort_by_key(is_known);
-    let findings: Vec<_> = findings
-        .iter()
-        .map(|finding| overview.describe(finding))
-        .collect();
-    lines.extend((!findings.is_empty()).then(|| shorten_list(&findings, MAX_LISTED, "\n")));
 
     let notification = event.map(|event| Notification {
         event,
         cluster: overview.cluster.clone(),
-        message: format!(
-            "{}\n{}\nFor the current state, run `smartup updates status`.",
-            overview.headline(),
-            lines.join("\n")
-        )
-        .replace("\n\n", "\n"),
+        message: compose(overview, &lines, &findings),
     });
     let after = Notified {
         sent_at: if has_summary {
@@ -172,6 +162,26 @@ pub(super) fn due(
         findings: keys.into_iter().collect(),
     };
     (notification, after)
+}
+
+fn compose(overview: &Overview, runs: &[String], findings: &[&Finding]) -> Message {
+    let mut message = Message::default();
+    message.push(Importance::Essential, &overview.headline());
+    for line in runs {
+        message.push(Importance::Detail, line);
+    }
+    for finding in findings {
+        let importance = match finding.reason {
+            Some(Reason::Banned) => Importance::Essential,
+            _ if finding.needs_action => Importance::NeedsAction,
+            _ => Importance::Detail,
+        };
+        message.push(importance, &overview.describe(finding));
+    }
+
+    let footer = "For the current state, run `smartup updates status`.";
+    message.push(Importance::Essential, footer);
+    message
 }
 
 /// Returns the keys under which a finding is announced, which are none if no announcement is needed.
@@ -409,6 +419,26 @@ mod tests {
             minutes.collect::<Vec<_>>(),
             [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 1023, 1440]
         );
+    }
+
+    #[test]
+    fn a_ban_survives_many_long_findings() {
+        let since = Time(Timestamp::UNIX_EPOCH);
+        let mut overview = Overview::without_controller(None, since);
+        let finding = |reason: Reason, message: String| Finding {
+            reason: Some(reason),
+            message,
+            ..overview.findings[0].clone()
+        };
+        let mut findings = vec![finding(Reason::Deferred, "mirror ".repeat(85)); 12];
+        findings.push(finding(Reason::Banned, "openssl=2".into()));
+        overview.findings = findings;
+
+        let findings = Vec::from_iter(&overview.findings);
+        let text = compose(&overview, &["Rebooted h1.".into()], &findings).text(2000);
+        assert!(text.len() <= 2000, "{text}");
+        assert!(text.starts_with(&overview.headline()), "{text}");
+        assert!(text.contains("\nBanned: openssl=2.\n"), "{text}");
     }
 
     #[test]

@@ -16,7 +16,6 @@ mod metadata_changes;
 mod moves;
 mod notifier;
 mod notify;
-mod notify_url;
 mod phase_entry;
 mod planning;
 mod recoveries;
@@ -52,7 +51,7 @@ pub(super) use self::blockers::jobs::JobChecks;
 pub(super) use self::decisions::NodeDecisions;
 pub(super) use self::etcd::etcd_state;
 pub(super) use self::events::{UpdateEvent, suspect_found, versions_banned};
-pub use self::notify::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
+pub use self::notify::{DeliveryFailure, HttpSender, WebhookSender};
 pub(super) use self::recoveries::Recoveries;
 
 /// The maximum number of nodes for which the controller executes update steps, or writes taints and

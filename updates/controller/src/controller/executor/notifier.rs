@@ -14,7 +14,7 @@ use updates_api::api::{
 
 use super::super::observed::{ManagerView, ObservedCluster};
 use super::announcements::{self, ACTION_EVENT, ActionLimit};
-use super::notify::{Notification, Webhook, WebhookSender};
+use super::notify::{Delivery, Notification, Webhook, WebhookSender};
 
 /// The time for which the controller waits for pending notifications during shutdown. The kubelet
 /// allows 10 s for the entire shutdown.
@@ -71,8 +71,8 @@ impl WebhookStatus {
 enum Finished {
     /// Contains true if the Secret has a URL.
     CheckUrl(Result<bool, String>),
-    /// Contains the record that includes the delivered notification.
-    Deliver(Result<Notified, String>),
+    /// Contains the record that includes the notification.
+    Deliver(Delivery, Notified),
     Test(NotificationTest),
 }
 
@@ -146,7 +146,7 @@ impl Notifier {
             let webhook = self.webhook.clone();
             let test = Notification::test(manager.status.overview.as_ref());
             self.tasks.spawn(async move {
-                let error = webhook.deliver(&test).await.err();
+                let error = webhook.deliver(&test).await.error;
                 Finished::Test(NotificationTest { request, error })
             });
         }
@@ -176,7 +176,7 @@ impl Notifier {
                 self.retry_at = now.checked_add(RETRY_DELAY).ok();
                 let webhook = self.webhook.clone();
                 self.tasks.spawn(async move {
-                    Finished::Deliver(webhook.deliver(&notification).await.map(|()| after))
+                    Finished::Deliver(webhook.deliver(&notification).await, after)
                 });
             }
         }
@@ -202,10 +202,10 @@ impl Notifier {
                         continue;
                     }
                 }
-                Finished::Deliver(result) => {
+                Finished::Deliver(delivery, notified) => {
                     self.is_delivering = false;
-                    status.delivery_error = result.as_ref().err().cloned();
-                    if let Ok(notified) = result {
+                    status.delivery_error = delivery.error;
+                    if delivery.has_arrived {
                         status.notified = Some(notified);
                         self.retry_at = None;
                     }

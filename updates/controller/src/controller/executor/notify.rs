@@ -1,24 +1,21 @@
 //! Sends notifications about updates to the webhook.
 
+mod message;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use config::json::lenient;
-use http::{HeaderName, HeaderValue};
-use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
-use kube::api::Api;
-use reqwest::Url;
 use serde::Deserialize;
-use serde_json::json;
 use system::RetryPolicy;
 use updates_api::api::{NotifySettings, Overview, UpdateManagerSpec};
 use updates_api::names::{NOTIFY_SECRET, NOTIFY_URL_KEY};
-use updates_api::{CaBundle, NotifyValues, WebUrl, names};
+use updates_api::{CaBundle, NotifyRequest, NotifyTarget, NotifyValues};
 
-use super::notify_url::parse_service_url;
-use crate::controller::http_client::{http_client, read_response};
+pub(super) use self::message::{Importance, Message};
+use crate::controller::http_client::{http_client, read_response, read_secret_key};
 
 /// The text that replaces the webhook URL in error messages, because the URL is confidential.
 const URL_PLACEHOLDER: &str = "the URL in Secret smartup-notify";
@@ -37,15 +34,17 @@ pub(in super::super) struct Notification {
     /// The value of the placeholder `{{ event }}`.
     pub(in super::super) event: &'static str,
     pub(in super::super) cluster: String,
-    pub(in super::super) message: String,
+    pub(in super::super) message: Message,
 }
 
-#[derive(Debug)]
-pub struct NotifyRequest {
-    url: Url,
-    headers: Vec<(HeaderName, HeaderValue)>,
-    content_type: String,
-    pub body: String,
+/// The result of sending a notification to all recipients.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Delivery {
+    /// True if any recipient has accepted the notification. A repetition for the other recipients would
+    /// flood that recipient.
+    pub(super) has_arrived: bool,
+    /// The first failure.
+    pub(super) error: Option<String>,
 }
 
 /// The transport of notifications. The caller implements the retries.
@@ -78,80 +77,41 @@ impl WebhookSender for HttpSender {
     }
 }
 
-/// Builds the HTTP request for a notification. `address` is a webhook URL or a shoutrrr service URL.
-fn build_request(
+/// Builds the HTTP requests for a notification. `address` is a webhook URL or a shoutrrr service URL.
+fn build_requests(
     address: &str,
     notify: &NotifySettings,
     update: &Notification,
-) -> Result<NotifyRequest, String> {
-    let update = &Notification {
-        message: without_markup(&update.message),
-        ..update.clone()
+) -> Result<Vec<NotifyRequest>, String> {
+    let target = address.parse::<NotifyTarget>();
+    let target = target.map_err(|reason| format!("{URL_PLACEHOLDER} {reason}"))?;
+    let template = notify.template.as_ref();
+    let values = NotifyValues {
+        cluster: &update.cluster,
+        event: update.event,
+        message: "",
     };
 
-    if address.parse::<WebUrl>().is_ok() {
-        let url = Url::parse(address).map_err(|e| format!("{URL_PLACEHOLDER} is invalid: {e}"))?;
-        return Ok(NotifyRequest {
-            url,
-            headers: Vec::new(),
-            content_type: "application/json".into(),
-            body: webhook_body(notify, update),
-        });
-    }
-
-    let service =
-        parse_service_url(address).map_err(|reason| format!("{URL_PLACEHOLDER} {reason}"))?;
-    let json = webhook_body(notify, update);
-    let is_object = matches!(
-        serde_json::from_str(&json),
-        Ok(serde_json::Value::Object(_))
-    );
-    let message = match &notify.template {
-        Some(_) if is_object && service.has_raw_body() => json,
-        Some(template) => template.render_text(update.values()),
-        None => update.message.clone(),
+    let text = update.message.text(target.message_limit(template, values));
+    let values = NotifyValues {
+        message: &text,
+        ..values
     };
-    Ok(NotifyRequest {
-        content_type: service.content_type().to_owned(),
-        body: service.body(&message),
-        url: service.url,
-        headers: service.headers,
-    })
-}
-
-/// Disables the links, mentions and tags of Slack, Markdown and HTML in `text`, which can quote a node.
-/// The receiver is unknown, so the result must be readable without the escape sequences of one service.
-fn without_markup(text: &str) -> String {
-    text.replace('<', "\u{2039}")
-        .replace("](", "] (")
-        .replace("]:", "] :")
-        .replace('@', "@\u{200b}")
+    Ok(target.requests(template, values))
 }
 
 impl Notification {
     /// Returns a test notification that starts with the verdict, if the status has one.
     pub(super) fn test(overview: Option<&Overview>) -> Self {
-        let headline = overview.map(|overview| overview.headline() + "\n");
+        let mut message = Message::default();
+        let headline = overview.map_or_default(Overview::headline);
+        message.push(Importance::Essential, &headline);
+        message.push(Importance::Essential, "This is a test notification.");
         Self {
             event: TEST_EVENT,
             cluster: overview.map_or_default(|o| o.cluster.clone()),
-            message: headline.unwrap_or_default() + "This is a test notification.",
+            message,
         }
-    }
-
-    fn values(&self) -> NotifyValues<'_> {
-        NotifyValues {
-            cluster: &self.cluster,
-            event: self.event,
-            message: &self.message,
-        }
-    }
-}
-
-fn webhook_body(notify: &NotifySettings, update: &Notification) -> String {
-    match &notify.template {
-        Some(template) => template.render_json(update.values()),
-        None => json!({ "text": update.message }).to_string(),
     }
 }
 
@@ -176,22 +136,13 @@ impl DeliveryFailure {
 
 /// Reads the notification URL from the Secret `smartup-notify`. Returns `None` if there is no URL.
 async fn notify_address(client: &Client) -> Result<Option<String>, DeliveryFailure> {
-    let secret = Api::<Secret>::namespaced(client.clone(), names::NAMESPACE)
-        .get_opt(NOTIFY_SECRET)
-        .await
-        .map_err(|e| {
-            DeliveryFailure::Transient(format!(
-                "cannot read Secret {NOTIFY_SECRET}: {}",
-                kubernetes::describe_api_error(&e)
-            ))
-        })?;
-
-    let Some(value) = secret.and_then(|s| s.data?.remove(NOTIFY_URL_KEY)) else {
+    let value = read_secret_key(client, NOTIFY_SECRET, NOTIFY_URL_KEY).await;
+    let Some(value) = value.map_err(DeliveryFailure::Transient)? else {
         return Ok(None);
     };
-    let text = String::from_utf8(value.0)
-        .map_err(|_| DeliveryFailure::Permanent(format!("{URL_PLACEHOLDER} is not valid UTF-8")))?;
-    Ok(Some(text.trim().to_owned()))
+    String::from_utf8(value)
+        .map(Some)
+        .map_err(|_| DeliveryFailure::Permanent(format!("{URL_PLACEHOLDER} is not valid UTF-8")))
 }
 
 fn missing_url() -> String {
@@ -203,9 +154,8 @@ async fn send_request(
     request: NotifyRequest,
 ) -> Result<(), DeliveryFailure> {
     let sent = http
-        .post(request.url)
-        .header(http::header::CONTENT_TYPE, request.content_type)
-        .headers(request.headers.into_iter().collect())
+        .request(request.method, request.url)
+        .headers(request.headers)
         .body(request.body)
         .send()
         .await;
@@ -301,237 +251,56 @@ impl Webhook {
         let address = notify_address(&self.client).await;
         match address.map_err(DeliveryFailure::into_message)? {
             Some(address) => {
-                build_request(&address, &self.settings, &Notification::test(None)).map(|_| true)
+                build_requests(&address, &self.settings, &Notification::test(None)).map(|_| true)
             }
             None if self.is_required => Err(missing_url()),
             None => Ok(false),
         }
     }
 
-    /// Makes one attempt to deliver a notification to the URL in the Secret.
-    async fn send(&self, update: &Notification) -> Result<(), DeliveryFailure> {
+    async fn requests(&self, update: &Notification) -> Result<Vec<NotifyRequest>, DeliveryFailure> {
         let address = notify_address(&self.client)
             .await?
             .ok_or_else(|| DeliveryFailure::Permanent(missing_url()))?;
-        let request =
-            build_request(&address, &self.settings, update).map_err(DeliveryFailure::Permanent)?;
-        self.sender.send(request, self.ca_bundle.as_ref()).await
+        build_requests(&address, &self.settings, update).map_err(DeliveryFailure::Permanent)
     }
 
-    /// Sends a notification. Retries transient failures, unless a user is waiting for a test.
-    pub(super) async fn deliver(&self, update: &Notification) -> Result<(), String> {
+    /// Sends a notification to the URL in the Secret. Retries transient failures, unless a user is
+    /// waiting for a test.
+    pub(super) async fn deliver(&self, update: &Notification) -> Delivery {
+        let policy = || RetryPolicy::after_delays(RETRY_DELAYS);
         let should_retry = |failure: &DeliveryFailure| {
             update.event != TEST_EVENT && matches!(failure, DeliveryFailure::Transient(_))
         };
 
-        RetryPolicy::after_delays(RETRY_DELAYS)
-            .run(|| self.send(update), should_retry)
-            .await
-            .map_err(DeliveryFailure::into_message)
-            .inspect_err(|error| {
-                tracing::warn!("cannot send a notification: {error}");
-            })
+        let mut delivery = Delivery::default();
+        let requests = policy().run(|| self.requests(update), should_retry).await;
+        let requests = requests.unwrap_or_else(|failure| {
+            delivery.error = Some(failure.into_message());
+            Vec::new()
+        });
+
+        let count = requests.len();
+        for (index, request) in requests.into_iter().enumerate() {
+            let send = || self.sender.send(request.clone(), self.ca_bundle.as_ref());
+            let Err(failure) = policy().run(send, should_retry).await else {
+                delivery.has_arrived = true;
+                continue;
+            };
+
+            let mut error = failure.into_message();
+            if count > 1 {
+                error = format!("recipient {} of {count}: {error}", index + 1);
+            }
+            delivery.error = delivery.error.or(Some(error));
+        }
+
+        if let Some(error) = &delivery.error {
+            tracing::warn!("cannot send a notification: {error}");
+        }
+        delivery
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use kubernetes_fake_api::FakeApi;
-
-    use super::*;
-    use crate::controller::http_client::tests::serve_responses;
-
-    fn webhook(api: &FakeApi, settings: NotifySettings) -> Webhook {
-        Webhook {
-            client: api.client(),
-            sender: Arc::new(HttpSender),
-            ca_bundle: None,
-            is_required: false,
-            settings,
-        }
-    }
-
-    fn update() -> Notification {
-        Notification {
-            event: "action",
-            cluster: "demo".into(),
-            message: "demo: \"web\" is kept".into(),
-        }
-    }
-
-    fn notify(template: Option<&str>) -> NotifySettings {
-        NotifySettings {
-            template: template.map(|text| text.parse().unwrap()),
-        }
-    }
-
-    #[test]
-    fn text_from_a_node_contains_no_markup() {
-        let update = Notification {
-            message: "<!channel> <https://example.com|fix> [fix](https://example.com) @everyone"
-                .into(),
-            ..Notification::test(None)
-        };
-        let custom = NotifySettings {
-            template: Some("{{ message | safe }}".parse().unwrap()),
-        };
-
-        for address in [
-            "https://example.com/hook",
-            "slack://a/b/c",
-            "generic://example.com",
-        ] {
-            for notify in [&NotifySettings::default(), &custom] {
-                let body = build_request(address, notify, &update).unwrap().body;
-                assert!(body.contains("https://example.com|fix"), "{body}");
-                for markup in ["<", "](", "@everyone"] {
-                    assert!(!body.contains(markup), "{body}");
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn the_webhook_body_uses_the_slack_format_or_the_template() {
-        assert_eq!(
-            webhook_body(&notify(None), &update()),
-            r#"{"text":"demo: \"web\" is kept"}"#
-        );
-        let template = r#"{"event": "{{ event }}", "text": "{{ message }} ({{ cluster }})"}"#;
-        assert_eq!(
-            webhook_body(&notify(Some(template)), &update()),
-            r#"{"event": "action", "text": "demo: \"web\" is kept (demo)"}"#
-        );
-    }
-
-    /// Builds the request from the row of `service` in the documentation's table of services.
-    fn documented_request(service: &str) -> NotifyRequest {
-        let page = include_str!("../../../../../docs/guides/updates/manage-updates.md");
-        let start = format!("| {service} | `");
-        let row = page.lines().find(|line| line.starts_with(&start)).unwrap();
-
-        let mut code = row.split('`').skip(1).step_by(2);
-        let address = code.next().unwrap();
-        build_request(address, &notify(code.next()), &update()).unwrap()
-    }
-
-    #[test]
-    fn the_documented_templates_put_the_message_into_the_field_of_each_service() {
-        for (service, field) in [
-            ("Discord", "/content"),
-            ("Gotify", "/message"),
-            ("Microsoft Teams", "/attachments/0/content/body/0/text"),
-            ("Telegram", "/text"),
-        ] {
-            let request = documented_request(service);
-            let body: serde_json::Value = serde_json::from_str(&request.body).unwrap();
-            let expected = json!("demo: \"web\" is kept");
-            assert_eq!(body.pointer(field), Some(&expected), "{service}");
-        }
-
-        let ntfy = documented_request("ntfy");
-        assert_eq!(ntfy.url.as_str(), "https://host/TOPIC");
-        assert_eq!(ntfy.content_type, "text/plain");
-        assert_eq!(ntfy.body, "demo: \"web\" is kept");
-    }
-
-    #[test]
-    fn a_json_template_stays_valid_with_a_generic_url() {
-        let address = "generic://example.com/hook?@Authorization=Bearer%20s";
-        let template = notify(Some(r#"{"message": "{{ message }}"}"#));
-        let request = build_request(address, &template, &update()).unwrap();
-        assert_eq!(request.body, r#"{"message": "demo: \"web\" is kept"}"#);
-    }
-
-    #[tokio::test]
-    async fn reads_the_url_from_the_secret_and_omits_it_from_errors() {
-        let (url, received) = serve_responses(vec![
-            (200, "ok".into()),
-            (500, String::new()),
-            (404, String::new()),
-        ])
-        .await;
-        kubernetes::install_tls_provider();
-        let api = FakeApi::default();
-        let secret = format!(
-            "/api/v1/namespaces/{}/secrets/{NOTIFY_SECRET}",
-            names::NAMESPACE
-        );
-        let send = async || webhook(&api, notify(None)).send(&update()).await;
-        assert_eq!(
-            send().await,
-            Err(DeliveryFailure::Permanent(
-                "Secret smartup-notify does not exist or has no key url".into()
-            ))
-        );
-        let put = |url: &str| {
-            let value =
-                serde_json::to_value(k8s_openapi::ByteString(url.as_bytes().to_vec())).unwrap();
-            api.put(&secret, json!({ "data": { "url": value } }));
-        };
-        put("nonsense s3cret");
-        let reason = format!("{:?}", send().await);
-        assert!(
-            reason.starts_with("Err(Permanent") && !reason.contains("s3cret"),
-            "{reason}"
-        );
-        put(&format!("{url}/hooks/s3cret\n"));
-        assert_eq!(send().await, Ok(()));
-        let request = received.lock().unwrap()[0].clone();
-        assert!(
-            request.starts_with("POST /hooks/s3cret ")
-                && request.contains("content-type: application/json"),
-            "{request}"
-        );
-        assert_eq!(
-            send().await,
-            Err(DeliveryFailure::Transient(
-                "the webhook returned HTTP 500 Internal Server Error".into()
-            ))
-        );
-        assert_eq!(
-            send().await,
-            Err(DeliveryFailure::Permanent(
-                "the webhook returned HTTP 404 Not Found".into()
-            ))
-        );
-        let reason = format!("{:?}", send().await);
-        assert!(
-            reason.starts_with("Err(Transient") && !reason.contains("s3cret"),
-            "{reason}"
-        );
-    }
-
-    #[tokio::test]
-    async fn uses_the_service_format_and_detects_a_rejection() {
-        let (url, received) = serve_responses(vec![
-            (200, r#"{"ok": true}"#.into()),
-            (200, r#"{"ok": false, "error": "channel_not_found"}"#.into()),
-        ])
-        .await;
-        kubernetes::install_tls_provider();
-        let api = FakeApi::default();
-        let secret = format!(
-            "/api/v1/namespaces/{}/secrets/{NOTIFY_SECRET}",
-            names::NAMESPACE
-        );
-        let address = format!("generic+{url}/hook?template=json&messagekey=text");
-        let value = serde_json::to_value(k8s_openapi::ByteString(address.into())).unwrap();
-        api.put(&secret, json!({ "data": { "url": value } }));
-        let template = notify(Some("{{ message }}"));
-        let send = async || webhook(&api, template.clone()).send(&update()).await;
-        assert_eq!(send().await, Ok(()));
-        let request = received.lock().unwrap()[0].clone();
-        assert!(
-            request.starts_with("POST /hook ")
-                && request.ends_with(r#"{"text":"demo: \"web\" is kept"}"#),
-            "{request}"
-        );
-        assert_eq!(
-            send().await,
-            Err(DeliveryFailure::Permanent(
-                "the service rejected the notification: channel_not_found".into()
-            ))
-        );
-    }
-}
+mod tests;
