@@ -172,6 +172,10 @@ impl ClusterUpgrade {
         let mut hosts = runner.survey(remote.all()).await?;
         let unlisted_nodes = nodes.map(|nodes| unlisted_nodes(nodes, &hosts));
         hosts.retain(|host| leg.agents || host.role() == Role::Server);
+        hosts.retain(|host| {
+            host.node()
+                .is_none_or(|node| leg.skipped_nodes.iter().all(|skipped| node != skipped))
+        });
 
         let names = hosts.iter().map(|host| host.name().to_owned()).collect();
         let progress =

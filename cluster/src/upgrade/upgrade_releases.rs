@@ -78,7 +78,7 @@ impl OfferedReleases {
             let newest = channels
                 .newest(text)
                 .ok_or_else(|| invalid("the channel has no release"))?;
-            (newest, channels.releases(), Intermediates::Known)
+            (newest, channels.upgrade_steps(), Intermediates::Known)
         } else {
             let version = text
                 .parse::<ReleaseReference>()
@@ -200,6 +200,7 @@ impl OfferedReleases {
                 return Ok(vec![UpgradeLeg {
                     version: self.target.clone(),
                     agents: true,
+                    skipped_nodes: Vec::new(),
                 }]);
             }
         };
@@ -218,7 +219,7 @@ impl OfferedReleases {
         };
 
         match ReleaseChannels::of_mirror(self.mirror.as_deref()).await {
-            Ok(channels) => self.add(channels.releases()),
+            Ok(channels) => self.add(channels.upgrade_steps()),
             Err(e) => return Err(refused.because(e)),
         }
         self.plan_with_known(nodes)

@@ -1,10 +1,13 @@
 //! Plans the intermediate releases of a cluster upgrade. All servers run each release in the path.
 //! No minor version is skipped, and etcd requires certain patch releases. This module does no I/O.
 
+use std::cmp::Reverse;
+
 use config::{K3sVersion, Role, shorten_list};
 use system::{Error, Result};
 
-use crate::upgrade::skew::{RunningNode, may_keep_agent, needed_before};
+use crate::upgrade::etcd_rules::EtcdRule;
+use crate::upgrade::skew::{RunningNode, may_keep_agent};
 
 /// One step of an upgrade path. All servers change to the release, and the agent nodes follow in
 /// the same step or in a later step.
@@ -15,11 +18,13 @@ pub struct UpgradeLeg {
     /// True if the agent nodes are also upgraded in this step. If false, the agent nodes stay
     /// within the supported version skew, so their pods are evicted less often.
     pub agents: bool,
+    /// The names of the nodes that already run a later release of the path.
+    pub skipped_nodes: Vec<String>,
 }
 
 /// Plans the upgrade path from the current node versions to `target`. For each intermediate minor
-/// version, the path uses the newest release in `available`. After a partial upgrade, the function
-/// returns the remaining steps.
+/// version, the path uses the newest release in `available`. A release that prepares etcd precedes
+/// each new minor version of etcd. After a partial upgrade, the function returns the remaining steps.
 ///
 /// # Errors
 /// Returns `Refused` if a required release is not available.
@@ -33,27 +38,28 @@ pub fn plan_upgrade_path(
         .ok_or_else(|| Error::failed("the cluster has no server nodes"))?
         .clone();
     let mut path: Vec<UpgradeLeg> = Vec::new();
+    let leg_to = |version: &K3sVersion, agents: bool| UpgradeLeg {
+        version: version.clone(),
+        agents,
+        skipped_nodes: nodes
+            .iter()
+            .filter(|node| node.version > *version && node.version <= *target)
+            .map(|node| node.name.clone())
+            .collect(),
+    };
 
     while server < *target {
-        let next = next_release(&server, target, available)?;
-        if let Some(old) = agent.take_if(|old| !may_keep_agent(&next, old)) {
+        let wanted = next_release(&server, target, available)?;
+        let next = prepare_etcd(nodes, &server, wanted, available)?;
+        if let Some(old) = agent.take_if(|old| !may_keep_agent(next, old)) {
             // The agent nodes must catch up first, or the next release would exceed the version
             // skew.
             if path.is_empty() {
-                path.push(UpgradeLeg {
-                    version: newest_of(server.minor(), available)
-                        .filter(|newest| **newest >= server)
-                        .ok_or_else(|| {
-                            missing_release_error(
-                                &server,
-                                "to upgrade the agent nodes from",
-                                &old,
-                                available,
-                            )
-                        })?
-                        .clone(),
-                    agents: false,
-                });
+                let newest = newest_of(server.minor(), available)
+                    .filter(|newest| **newest >= server)
+                    .ok_or_else(|| no_release_for_agents_error(&server, &old, available))?;
+                let version = prepare_etcd(nodes, &server, newest, available)?;
+                path.push(leg_to(version, false));
             }
             if let Some(leg) = path.last_mut() {
                 leg.agents = true;
@@ -63,19 +69,13 @@ pub fn plan_upgrade_path(
             continue;
         }
 
-        path.push(UpgradeLeg {
-            version: next.clone(),
-            agents: false,
-        });
-        server = next;
+        path.push(leg_to(next, false));
+        server = next.clone();
     }
 
     match path.last_mut() {
         Some(last) => last.agents = true,
-        None => path.push(UpgradeLeg {
-            version: target.clone(),
-            agents: true,
-        }),
+        None => path.push(leg_to(target, true)),
     }
     Ok(path)
 }
@@ -88,54 +88,76 @@ fn oldest_version(nodes: &[RunningNode], role: Role) -> Option<&K3sVersion> {
         .min()
 }
 
-/// Returns the release that follows `current` on the path to `target`.
-fn next_release(
+/// Returns the release that follows `current` on the path to `target`, regardless of etcd.
+fn next_release<'a>(
     current: &K3sVersion,
-    target: &K3sVersion,
-    available: &[K3sVersion],
-) -> Result<K3sVersion> {
-    if current.minor() == target.minor() {
-        return Ok(target.clone());
-    }
-
+    target: &'a K3sVersion,
+    available: &'a [K3sVersion],
+) -> Result<&'a K3sVersion> {
     let (major, minor) = current.minor();
     let next = (major, minor + 1);
-    // The last patch releases of a minor version prepare etcd for the next minor version.
-    if let Some(needed) = needed_before(next.1).filter(|needed| current < needed) {
-        return newest_of(current.minor(), available)
-            .filter(|newest| *newest >= &needed)
-            .cloned()
-            .ok_or_else(|| {
-                missing_release_error(
-                    current,
-                    "to bring the servers to at least",
-                    &needed,
-                    available,
-                )
-            });
+    if [current.minor(), next].contains(&target.minor()) {
+        return Ok(target);
     }
 
-    if next == target.minor() {
-        return Ok(target.clone());
-    }
-    newest_of(next, available).cloned().ok_or_else(|| {
+    newest_of(next, available).ok_or_else(|| {
         let description = format!("no k3s v{}.{} release is available", next.0, next.1);
         unavailable_error(&description, available)
     })
+}
+
+/// Returns `wanted` if the etcd of all servers allows that release. Otherwise, returns the release
+/// that prepares etcd. The earlier steps have upgraded all servers to at least `reached`.
+fn prepare_etcd<'a>(
+    nodes: &[RunningNode],
+    reached: &K3sVersion,
+    wanted: &'a K3sVersion,
+    available: &'a [K3sVersion],
+) -> Result<&'a K3sVersion> {
+    let Some(rule) = EtcdRule::of_target(wanted) else {
+        return Ok(wanted);
+    };
+    // A server with a newer k3s can have an older etcd.
+    let unprepared = nodes
+        .iter()
+        .filter(|node| node.role == Role::Server)
+        .map(|node| Ord::max(&node.version, reached))
+        .filter(|version| !rule.is_met_by(version))
+        .max();
+    let Some(unprepared) = unprepared else {
+        return Ok(wanted);
+    };
+
+    available
+        .iter()
+        .filter(|step| *step > unprepared && rule.is_met_by(step) && !rule.applies_to(step))
+        // A patch upgrade needs no drain.
+        .min_by_key(|step| (step.minor(), Reverse(*step)))
+        .ok_or_else(|| {
+            let step = rule.recommended_step;
+            let description = format!(
+                "the etcd of k3s {unprepared} is too old for k3s {wanted}, and the intermediate \
+                 release {step} is not available"
+            );
+            unavailable_error(&description, available).hint(format!(
+                "upgrade to {step} first, or add that release to the directory of --k3s-binary"
+            ))
+        })
 }
 
 fn newest_of(minor: (u64, u64), available: &[K3sVersion]) -> Option<&K3sVersion> {
     available.iter().filter(|v| v.minor() == minor).max()
 }
 
-fn missing_release_error(
-    current: &K3sVersion,
-    purpose: &str,
-    other: &K3sVersion,
+fn no_release_for_agents_error(
+    server: &K3sVersion,
+    agent: &K3sVersion,
     available: &[K3sVersion],
 ) -> Error {
-    let (major, minor) = current.minor();
-    let description = format!("no k3s v{major}.{minor} release is available {purpose} {other}");
+    let (major, minor) = server.minor();
+    let description = format!(
+        "no k3s v{major}.{minor} release is available to upgrade the agent nodes from {agent}"
+    );
     unavailable_error(&description, available)
 }
 
@@ -150,6 +172,9 @@ fn unavailable_error(description: &str, available: &[K3sVersion]) -> Error {
          minor version",
     )
 }
+
+#[cfg(test)]
+mod release_tests;
 
 #[cfg(test)]
 mod tests {

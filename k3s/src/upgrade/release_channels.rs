@@ -10,6 +10,7 @@ use serde::Deserialize;
 use system::{Context as _, Error, Result};
 
 use crate::K3sHost;
+use crate::upgrade::etcd_rules::recommended_steps;
 
 /// The timeout for a host's query of the release channels. The timeout is short, because it delays
 /// each report behind a firewall that drops the request.
@@ -123,8 +124,25 @@ impl ReleaseChannels {
             .ok()
     }
 
+    /// Returns the releases that an upgrade can go through: the newest release of each minor
+    /// version, and the earlier releases that prepare etcd.
+    pub fn upgrade_steps(&self) -> Vec<ReleaseReference> {
+        let newest = self.releases();
+        // A mirror whose channel ends before a step does not have that release.
+        let is_published = |step: &ReleaseReference| {
+            let step = step.version();
+            newest
+                .iter()
+                .map(ReleaseReference::version)
+                .any(|latest| latest.minor() == step.minor() && latest > step)
+        };
+
+        let earlier: Vec<ReleaseReference> = recommended_steps().filter(is_published).collect();
+        [earlier, newest].concat()
+    }
+
     /// Returns the newest release of each minor version.
-    pub fn releases(&self) -> Vec<ReleaseReference> {
+    fn releases(&self) -> Vec<ReleaseReference> {
         self.data
             .iter()
             .filter(|c| c.is_minor_version())
@@ -132,7 +150,7 @@ impl ReleaseChannels {
             .collect()
     }
 
-    /// Returns the versions of [`Self::releases`].
+    /// Returns the version of the newest release of each minor version.
     pub fn latest_patches(&self) -> Vec<K3sVersion> {
         self.releases()
             .iter()
@@ -165,6 +183,7 @@ mod tests {
             .map(ToString::to_string)
             .collect();
         assert_eq!(releases, ["v1.36.5+k3s1"]);
+        assert_eq!(channels.upgrade_steps(), channels.releases());
     }
 
     #[tokio::test]

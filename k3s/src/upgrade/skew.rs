@@ -11,6 +11,8 @@ use config::{K3sVersion, Role};
 use kubernetes::{MemberState, NodeInfo};
 use system::{Error, HostOption, OptionSyntax, Result};
 
+use crate::upgrade::etcd_rules::EtcdRule;
+
 /// The number of minor versions by which a kubelet may be older than an API server.
 const MAX_KUBELET_SKEW: u64 = 3;
 
@@ -143,40 +145,9 @@ pub fn may_join(
     )))
 }
 
-/// A minimum etcd version that all members must run before an upgrade to a k3s release.
-struct EtcdRule {
-    /// The first target minor version of Kubernetes that requires this minimum etcd version, for
-    /// example 34 for 1.34.
-    from: u64,
-    /// The minimum etcd version that all members must run before the upgrade.
-    oldest: [u64; 3],
-    /// The k3s release that ships the minimum etcd version.
-    required_release: &'static str,
-    /// The consequence of upgrading while an etcd member is older than the minimum version, for the
-    /// error message.
-    reason: &'static str,
-}
-
-/// The minimum etcd versions, from the release notes of k3s 1.34 (k3s#13271, k3s#13493) and the
-/// upgrade guide for etcd 3.7.
-const ETCD_RULES: [EtcdRule; 2] = [
-    EtcdRule {
-        from: 34,
-        oldest: [3, 5, 26],
-        required_release: "v1.33.7+k3s3",
-        reason: "previously removed etcd members could reappear",
-    },
-    EtcdRule {
-        from: 37,
-        oldest: [3, 6, 11],
-        required_release: "v1.36.2+k3s1",
-        reason: "etcd 3.7 is incompatible with older members",
-    },
-];
-
 /// Parses the major, minor and patch numbers of an etcd version. For example, `3.5.21-k3s1` yields
 /// `[3, 5, 21]`.
-fn parse_etcd_version(text: &str) -> Option<[u64; 3]> {
+pub(super) fn parse_etcd_version(text: &str) -> Option<[u64; 3]> {
     let (numbers, _) = text.split_once('-').unwrap_or((text, ""));
     let numbers: Option<Vec<u64>> = numbers.split('.').map(|n| n.parse().ok()).collect();
     numbers?.try_into().ok()
@@ -189,11 +160,7 @@ fn parse_etcd_version(text: &str) -> Option<[u64; 3]> {
 /// Returns `Refused` if the etcd version of a member is too old. Fails if a member does not report
 /// a version.
 pub fn may_change_etcd(to: &K3sVersion, members: &[MemberState]) -> Result<()> {
-    let Some(rule) = ETCD_RULES
-        .iter()
-        .rev()
-        .find(|rule| to.minor_number() >= rule.from)
-    else {
+    let Some(rule) = EtcdRule::of_target(to) else {
         return Ok(());
     };
 
@@ -209,8 +176,8 @@ pub fn may_change_etcd(to: &K3sVersion, members: &[MemberState]) -> Result<()> {
                  version on all servers"
             )));
         };
-        if parse_etcd_version(version).is_none_or(|parsed| parsed < rule.oldest) {
-            let [major, minor, patch] = rule.oldest;
+        if parse_etcd_version(version).is_none_or(|parsed| parsed < rule.minimum_etcd) {
+            let [major, minor, patch] = rule.minimum_etcd;
             return Err(Error::refused(format!(
                 "cannot upgrade to k3s {to}: {name} runs etcd {version}, but all servers must \
                  first run etcd {major}.{minor}.{patch} or later, because {}",
@@ -218,23 +185,12 @@ pub fn may_change_etcd(to: &K3sVersion, members: &[MemberState]) -> Result<()> {
             ))
             .hint(format!(
                 "upgrade all servers to {} first",
-                rule.required_release
+                rule.recommended_step
             )));
         }
     }
 
     Ok(())
-}
-
-/// Returns the minimum k3s release that etcd requires on all servers before an upgrade to the
-/// Kubernetes minor version `minor`. Returns `None` if there is no such requirement.
-pub(crate) fn needed_before(minor: u64) -> Option<K3sVersion> {
-    ETCD_RULES
-        .iter()
-        .find(|rule| rule.from == minor)?
-        .required_release
-        .parse()
-        .ok()
 }
 
 /// Returns true if a server may upgrade to the version `server` while an agent node runs the
@@ -270,4 +226,4 @@ pub fn may_change_agent(
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

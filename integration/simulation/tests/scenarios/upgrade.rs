@@ -377,3 +377,30 @@ fn an_upgrade_across_two_minor_versions_resumes_after_a_kill() {
     check_version(&world.state(), target).unwrap();
     world.assert_safe();
 }
+
+#[test]
+fn an_intermediate_release_skips_a_server_that_is_ahead() {
+    let world = World::empty();
+    let offer = |path: &str, version: &str| {
+        world
+            .workstation()
+            .write_executable(path, k3s_binary(version));
+    };
+    offer("k3s", "v1.36.1+k3s1");
+    world.run(World::apply).unwrap();
+    world.wait(60);
+    offer("k3s", NEXT_MINOR);
+    world.run(upgrade_locally).unwrap();
+    world.wait(60);
+
+    offer("releases/step", K3S_VERSION);
+    offer("releases/target", NEXT_MINOR);
+    let upgrade_to_newest = async |w: &World| {
+        let directory = w.workstation().path("releases");
+        let releases = OfferedReleases::of_path(&w.machine(WORKSTATION), &directory).await?;
+        upgrade_on(&w.deployment(Goal::Hosts)?, releases).await
+    };
+    world.run(upgrade_to_newest).unwrap();
+
+    check_version(&world.state(), NEXT_MINOR).unwrap();
+}

@@ -55,7 +55,7 @@ fn a_refusal_names_the_violated_skew_rule() {
     assert!(may_change_agent("h4", &v("v1.29.0+k3s2"), &v("v1.29.0+k3s1"), None).is_err());
 }
 
-fn member(name: &str, version: Option<&str>) -> MemberState {
+pub(crate) fn member(name: &str, version: Option<&str>) -> MemberState {
     let id = MemberId(7);
     MemberState {
         id,
@@ -104,9 +104,9 @@ fn an_upgrade_requires_the_minimum_etcd_version_on_all_members() {
     };
     may_change_etcd(&v("v1.33.7+k3s3"), &members(Some("3.5.21"))).unwrap();
     may_change_etcd(&v("v1.34.3+k3s1"), &members(Some("3.6.7"))).unwrap();
-    insta::assert_snapshot!(error_message("v1.34.3+k3s1", Some("3.5.21-k3s1")), @"cannot upgrade to k3s v1.34.3+k3s1: h2 runs etcd 3.5.21-k3s1, but all servers must first run etcd 3.5.26 or later, because previously removed etcd members could reappear; upgrade all servers to v1.33.7+k3s3 first");
+    insta::assert_snapshot!(error_message("v1.34.3+k3s1", Some("3.5.21-k3s1")), @"cannot upgrade to k3s v1.34.3+k3s1: h2 runs etcd 3.5.21-k3s1, but all servers must first run etcd 3.5.26 or later, because previously removed etcd members could reappear; upgrade all servers to v1.33.10+k3s1 first");
     insta::assert_snapshot!(error_message("v1.34.3+k3s1", None), @"cannot determine the etcd version of h2 because the member is unhealthy: connection timed out; repair or remove the etcd member first, because k3s v1.34.3+k3s1 requires a minimum etcd version on all servers");
-    insta::assert_snapshot!(error_message("v1.37.1+k3s1", Some("3.6.12")), @"cannot upgrade to k3s v1.37.1+k3s1: h1 runs etcd 3.5.26, but all servers must first run etcd 3.6.11 or later, because etcd 3.7 is incompatible with older members; upgrade all servers to v1.36.2+k3s1 first");
+    insta::assert_snapshot!(error_message("v1.37.1+k3s1", Some("3.6.12")), @"cannot upgrade to k3s v1.37.1+k3s1: h1 runs etcd 3.5.26, but all servers must first run etcd 3.6.11 or later, because etcd 3.7 is incompatible with older members; upgrade all servers to v1.36.8+k3s1 first");
 }
 
 fn satisfies_policy(nodes: &[RunningNode]) -> bool {

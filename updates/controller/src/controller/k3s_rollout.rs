@@ -202,8 +202,11 @@ fn next_releases(
         return Ok(BTreeMap::new());
     }
 
-    let mut offered = channels.latest_patches();
-    offered.push(target.clone());
+    let mut offered = vec![target.clone()];
+    if let KnownChannels::Known(channels) = channels {
+        let steps = channels.upgrade_steps();
+        offered.extend(steps.iter().map(|step| step.version().clone()));
+    }
     let path = plan_upgrade_path(nodes, target, &offered).map_err(|e| match channels {
         KnownChannels::Unknown(reason) => e.because(reason.clone()),
         KnownChannels::Pending | KnownChannels::Known(_) => e,
@@ -268,6 +271,7 @@ mod tests {
         let channel = |id: &str, latest: &str| json!({ "id": id, "latest": latest });
         let data = json!({ "data": [
             channel("stable", "v1.36.3+k3s1"), channel("latest", "v1.37.1+k3s1"),
+            channel("v1.33", "v1.33.13+k3s2"),
             channel("v1.35", "v1.35.6+k3s1"), channel("v1.36", "v1.36.5+k3s1"), channel("v1.37", "v1.37.1+k3s1"),
         ] });
         KnownChannels::Known(serde_json::from_value(data).unwrap())
@@ -302,6 +306,12 @@ mod tests {
         // A channel that lags behind does not downgrade any node.
         insta::assert_snapshot!(next("stable", &[("s1", new), ("a1", old)]), @"v1.36.3+k3s1: ");
         insta::assert_snapshot!(next("v1.36.2+k3s1", &[("s1", old), ("a1", old)]), @"v1.36.2+k3s1: s1=v1.36.2+k3s1");
+    }
+
+    #[test]
+    fn a_patch_upgrade_prepares_etcd_for_its_next_minor_version() {
+        insta::assert_snapshot!(next("patch", &[("s1", "v1.33.5+k3s1")]), @"v1.33.13+k3s2: s1=v1.33.10+k3s1");
+        insta::assert_snapshot!(next("patch", &[("s1", "v1.33.10+k3s1")]), @"v1.33.13+k3s2: s1=v1.33.13+k3s2");
     }
 
     #[test]
