@@ -1,6 +1,7 @@
 //! Upgrades k3s on a host, and selects the releases that an upgrade can use.
 
 pub(crate) mod etcd_rules;
+pub(crate) mod feature_gates;
 pub(crate) mod host_upgrade;
 pub(crate) mod path;
 pub(crate) mod release_channels;

@@ -5,6 +5,19 @@
 use config::K3sVersion;
 
 use crate::K3sFlags;
+use crate::upgrade::feature_gates::is_rejected_gate;
+
+/// The k3s flags that pass arguments to a component of Kubernetes.
+const COMPONENT_FLAGS: [&str; 8] = [
+    "--kubelet-arg",
+    "--kube-proxy-arg",
+    "--kube-apiserver-arg",
+    "--kube-scheduler-arg",
+    "--kube-controller-manager-arg",
+    "--kube-controller-arg",
+    "--kube-cloud-controller-manager-arg",
+    "--kube-cloud-controller-arg",
+];
 
 /// The arguments of a Kubernetes component or of etcd that were removed in one minor version of
 /// Kubernetes.
@@ -20,7 +33,7 @@ struct RemovedArguments {
 /// The removed arguments, from the release notes in kubernetes/sig-release. The cAdvisor arguments
 /// are listed in `cmd/kubelet/app/options/globalflags_linux.go` of Kubernetes 1.36. etcd 3.7, which
 /// ships with 1.37, has no experimental arguments.
-const REMOVED: [RemovedArguments; 5] = [
+const REMOVED: [RemovedArguments; 8] = [
     RemovedArguments {
         from: (1, 31),
         flag: "--kubelet-arg",
@@ -29,6 +42,26 @@ const REMOVED: [RemovedArguments; 5] = [
             "iptables-masquerade-bit",
             "iptables-drop-bit",
         ],
+    },
+    RemovedArguments {
+        from: (1, 31),
+        flag: "--kube-proxy-arg",
+        names: &["proxy-port-range"],
+    },
+    RemovedArguments {
+        from: (1, 31),
+        flag: "--kube-controller-manager-arg",
+        names: &[
+            "horizontal-pod-autoscaler-downscale-delay",
+            "horizontal-pod-autoscaler-upscale-delay",
+            "volume-host-allow-local-loopback",
+            "volume-host-cidr-denylist",
+        ],
+    },
+    RemovedArguments {
+        from: (1, 33),
+        flag: "--kube-apiserver-arg",
+        names: &["cloud-config", "cloud-provider"],
     },
     RemovedArguments {
         from: (1, 34),
@@ -48,6 +81,7 @@ const REMOVED: [RemovedArguments; 5] = [
             "boot-id-file",
             "container-hints",
             "containerd",
+            "containerd-namespace",
             "enable-load-reader",
             "event-storage-",
             "global-housekeeping-interval",
@@ -63,9 +97,10 @@ const REMOVED: [RemovedArguments; 5] = [
     },
 ];
 
-/// Returns the `flags` that pass an argument which the components of `version` reject.
+/// Returns the `flags` that pass an argument which the components of `version` reject. Of a list
+/// of feature gates, the result has only the rejected gates.
 pub(crate) fn removed_arguments(version: &K3sVersion, flags: &K3sFlags) -> K3sFlags {
-    REMOVED
+    let mut rejected: Vec<String> = REMOVED
         .iter()
         .filter(|r| version.minor() >= r.from)
         .flat_map(|removed| {
@@ -74,18 +109,31 @@ pub(crate) fn removed_arguments(version: &K3sVersion, flags: &K3sFlags) -> K3sFl
                 .filter(|argument| removed.has(argument))
                 .map(|argument| format!("{}={argument}", removed.flag))
         })
-        .collect()
+        .collect();
+
+    for flag in COMPONENT_FLAGS {
+        let gates = flags
+            .values(flag)
+            .map(split_argument)
+            .filter(|(name, _)| name == "feature-gates")
+            .flat_map(|(_, gates)| gates.split(','))
+            .filter(|gate| is_rejected_gate(version.minor(), gate));
+        rejected.extend(gates.map(|gate| format!("{flag}=feature-gates={}", gate.trim())));
+    }
+    rejected.into_iter().collect()
+}
+
+/// Splits the argument of a component into its name and its value. k3s accepts `--` before the
+/// name, and `+` or `-` after the name. The components treat `_` in a name as `-`.
+fn split_argument(argument: &str) -> (String, &str) {
+    let (name, value) = argument.split_once('=').unwrap_or((argument, ""));
+    (name.trim_matches(['-', '+']).replace('_', "-"), value)
 }
 
 impl RemovedArguments {
-    /// Returns true if `argument`, in the form `name=value` or `name`, was removed. The kubelet
-    /// treats `_` in a name as `-`.
+    /// Returns true if `argument`, in the form `name=value` or `name`, was removed.
     fn has(&self, argument: &str) -> bool {
-        let name = argument
-            .split('=')
-            .next()
-            .unwrap_or_default()
-            .replace('_', "-");
+        let (name, _) = split_argument(argument);
         self.names.iter().any(|removed| {
             name == *removed || (removed.ends_with('-') && name.starts_with(removed))
         })
@@ -113,6 +161,37 @@ mod tests {
             removed("v1.37.1+k3s1"),
             "--kubelet-arg=register-schedulable=false --kubelet-arg=containerd=/run/x \
              --kubelet-arg=storage_driver_db=a --etcd-arg=experimental-initial-corrupt-check=true"
+        );
+    }
+
+    #[test]
+    fn reports_removed_and_locked_feature_gates_in_every_notation() {
+        for (flag, last_accepted) in [
+            ("--kubelet-arg=--containerd-namespace=a", 36),
+            ("--kubelet-arg=feature-gates=NodeSwap=true", 37),
+            ("--kubelet-arg=--feature-gates=NodeSwap=false", 33),
+            ("--kube-proxy-arg=feature-gates+=NFTablesProxyMode=1", 37),
+            ("--kube-apiserver-arg=feature_gates=SidecarContainers=True", 36),
+            ("--kubelet-arg=feature-gates=GitRepoVolumeDriver=true", 35),
+        ] {
+            let flags = K3sFlags::parse(flag);
+            for minor in 30..=38 {
+                let version: K3sVersion = format!("v1.{minor}.1+k3s1").parse().unwrap();
+                let is_accepted = removed_arguments(&version, &flags).is_empty();
+                assert_eq!(is_accepted, minor <= last_accepted, "{flag} in {version}");
+            }
+        }
+    }
+
+    #[test]
+    fn reports_only_the_rejected_gates_of_a_list() {
+        let flags = K3sFlags::parse(
+            "'--kubelet-arg=feature-gates=ImageVolume=true, NodeSwap=true,' \
+             --kubelet-arg=node-labels=NodeSwap=true",
+        );
+        assert_eq!(
+            removed_arguments(&"v1.38.0+k3s1".parse().unwrap(), &flags).to_string(),
+            "--kubelet-arg=feature-gates=NodeSwap=true"
         );
     }
 }
