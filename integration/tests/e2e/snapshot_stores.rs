@@ -1,12 +1,13 @@
-//! Tests backups to a real S3 server, and a restore from such a backup.
+//! Tests backups to a real S3 server and to an SSH server, and restores from such backups.
 
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
+use serde_json::Value;
 
 use crate::common;
-use crate::common::snapshot_store::{IDENTITY, RECIPIENT, run_schedule};
+use crate::common::snapshot_store::{IDENTITY, RECIPIENT, create_backup_target, run_schedule, stored};
 use crate::common::{Control, FILE, create_secret, ensure_secret_readable, smartup, smartup_ok};
 
 /// Restores the backup `name` by running smartup on `host`, with the age identity that decrypts the
@@ -46,6 +47,49 @@ fn start_s3(host: &Host) -> Result<String> {
     Ok(format!(
         "{{url: \"s3+http://{address}:7070/backups/office\", keyFile: s3.key}}"
     ))
+}
+
+/// The settings of a cluster that uses the S3 backups of k3s. Nothing listens on the endpoint.
+const K3S_BACKUP_SETTINGS: &str = "etcd-snapshot-compress: true
+etcd-s3: true
+etcd-s3-endpoint: 127.0.0.1:9
+etcd-s3-bucket: snapshots
+etcd-s3-access-key: lab-access
+etcd-s3-secret-key: lab-secret
+";
+
+#[test]
+fn snapshots_do_not_depend_on_the_backup_settings_of_k3s() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let (server, workstation) = (lab.host("h1")?, lab.host("h2")?);
+    let top = format!(
+        "ignore: [clock]\nsnapshots: {{recipients: [{RECIPIENT}], targets: [{}]}}",
+        create_backup_target(workstation)?
+    );
+    Control::on(&lab, "h2", &common::yaml(&top, &["h1, role: server"]))?.apply_ok(&[])?;
+
+    let drop_in = "/etc/rancher/k3s/config.yaml.d/backups.yaml";
+    server.write(drop_in, 0o600, K3S_BACKUP_SETTINGS)?;
+    server.sh("systemctl restart k3s-server")?;
+    common::wait_for_healthy_cluster(&[server], &[])?;
+    let own = server.exec(["k3s", "etcd-snapshot", "save"])?;
+    ensure!(own.code != 0, "k3s saves a snapshot without its bucket");
+    create_secret(server, "kept")?;
+
+    let saved = smartup_ok(workstation, &["snapshot", "save", "-f", FILE, "-o", "json"])?;
+    let saved: Value = serde_json::from_str(&saved)?;
+    let snapshot = saved[0]["name"].as_str().context("no snapshot")?;
+
+    smartup_ok(workstation, &["snapshot", "save", "--upload", "-f", FILE])?;
+    let file = stored(workstation)?.pop().context("no backup")?;
+    ensure!(!file.contains("_unverified"), "{file}");
+
+    for name in [snapshot, file.trim_end_matches(".tar.age")] {
+        server.sh("k3s kubectl delete secret kept")?;
+        restore(workstation, name)?;
+        ensure_secret_readable(server, "kept")?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -175,18 +175,13 @@ pub async fn save_snapshot(
     let binary = host_binary(k3s)?;
     let binary = binary.to_string_lossy();
 
-    let mut args = vec![
-        "etcd-snapshot".to_owned(),
-        "save".to_owned(),
-        format!("--name={}", name.0),
-        // The server's flags may enable compression, but a restore rejects compressed snapshots.
-        "--snapshot-compress=false".to_owned(),
-        format!("--etcd-server=https://127.0.0.1:{port}"),
-    ];
-    args.extend(location_arguments(
+    let settings = effective_settings(k3s, Role::Server)?;
+    let args = save_arguments(
+        name,
+        port,
         &paths::data(k3s),
-        &paths::config_file(k3s),
-    ));
+        settings.value("etcd-snapshot-dir"),
+    );
 
     let directory = snapshot_directory(k3s)?;
     let before = list_snapshots(k3s)?;
@@ -216,13 +211,30 @@ pub async fn save_snapshot(
     })
 }
 
-/// Returns the flags that point a k3s subcommand to this host's installation. A subcommand does not
-/// inherit the environment or the command line of the unit.
-fn location_arguments(data_dir: &Path, config_file: &Path) -> Vec<String> {
-    let mut args = vec![format!("--data-dir={}", data_dir.display())];
-    if config_file != Path::new(paths::DEFAULT_CONFIG) {
-        args.push(format!("--config={}", config_file.display()));
-    }
+/// Returns the arguments that save an uncompressed local snapshot, whatever the settings of k3s.
+fn save_arguments(
+    name: &SnapshotName,
+    port: TcpPort,
+    data_dir: &Path,
+    snapshot_dir: Option<&str>,
+) -> Vec<String> {
+    let mut args = vec![
+        "etcd-snapshot".to_owned(),
+        "save".to_owned(),
+        // The command would otherwise add the keys of the config files to its flags.
+        "--config=".to_owned(),
+        format!("--data-dir={}", data_dir.display()),
+        format!("--name={}", name.0),
+        // `K3S_CONFIG_FILE` overrides `--config`, and k3s refuses two spellings of one flag. These
+        // flags therefore have the spelling of the config keys.
+        "--etcd-s3=false".to_owned(),
+        // The server's setting would apply, but a restore rejects compressed snapshots.
+        "--etcd-snapshot-compress=false".to_owned(),
+        // The long name changed in k3s 1.30.3.
+        format!("-s=https://127.0.0.1:{port}"),
+    ];
+    // A server does not apply its own directory in older releases, or with `etcd-disable-snapshots`.
+    args.extend(snapshot_dir.map(|directory| format!("--etcd-snapshot-dir={directory}")));
     args
 }
 
@@ -263,15 +275,5 @@ mod tests {
         for name in ["copy", "copy-2", "copy-20261222", "copy-production"] {
             assert_eq!(created(name), 1_800_000_000, "{name}");
         }
-    }
-
-    #[test]
-    fn only_a_custom_config_file_is_passed() {
-        let args = |config: &str| location_arguments(Path::new("/srv/k3s"), Path::new(config));
-        assert_eq!(args(paths::DEFAULT_CONFIG), ["--data-dir=/srv/k3s"]);
-        assert_eq!(
-            args("/etc/k3s.yaml"),
-            ["--data-dir=/srv/k3s", "--config=/etc/k3s.yaml"]
-        );
     }
 }

@@ -10,7 +10,7 @@ use kube::api::{Api, DeleteParams, ListParams};
 use kubernetes::describe_api_error;
 use system::{Error, Result};
 
-use crate::{K3sHost, host_binary};
+use crate::{K3sHost, host_binary, paths};
 
 /// Description that identifies the bootstrap tokens that smartup creates.
 const DESCRIPTION: &str = "smartup token create";
@@ -29,9 +29,14 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 pub async fn create_bootstrap_token(k3s: &K3sHost) -> Result<JoinToken> {
     let binary = host_binary(k3s)?;
 
+    // The command would otherwise follow `$KUBECONFIG`, which can name another cluster.
+    let kubeconfig = format!("--kubeconfig={}", paths::KUBECONFIG);
+    let data_dir = format!("--data-dir={}", paths::data(k3s).display());
     let args = [
         "token",
         "create",
+        kubeconfig.as_str(),
+        data_dir.as_str(),
         "--ttl",
         LIFETIME,
         "--description",

@@ -33,6 +33,13 @@ pub async fn command(verb: &str, flags: &Parsed) -> Result<()> {
                 flags.one("etcd-token"),
             )
             .await?;
+            // k3s connects to the bucket before it saves the snapshot.
+            if flags.is("s3") {
+                bail!("failed to initialize S3 client: the stand-in has no S3 client");
+            }
+            if flags.is("snapshot-compress") {
+                bail!("the stand-in cannot compress a snapshot");
+            }
             save(
                 &layout,
                 &dir,

@@ -143,7 +143,10 @@ const SERVER: &[Flag] = &[
     flag("kube-controller-manager-arg", Kind::Many),
     flag("kube-scheduler-arg", Kind::Many),
     flag("etcd-arg", Kind::Many),
+    flag("etcd-snapshot-compress", Kind::Bool),
     flag("etcd-s3", Kind::Bool),
+    flag("etcd-s3-endpoint", Kind::One),
+    flag("etcd-s3-bucket", Kind::One),
     env("etcd-s3-access-key", Kind::One, "AWS_ACCESS_KEY_ID"),
     env("etcd-s3-secret-key", Kind::One, "AWS_SECRET_ACCESS_KEY"),
     flag("disable", Kind::Many),
@@ -182,7 +185,20 @@ const SNAPSHOT: &[Flag] = &[
         value: "",
     },
     default("name", "on-demand"),
-    flag("snapshot-compress", Kind::Bool),
+    Flag {
+        name: "snapshot-compress",
+        alias: "etcd-snapshot-compress",
+        kind: Kind::Bool,
+        env: "",
+        value: "",
+    },
+    Flag {
+        name: "s3",
+        alias: "etcd-s3",
+        kind: Kind::Bool,
+        env: "",
+        value: "",
+    },
     Flag {
         name: "dir",
         alias: "etcd-snapshot-dir",
@@ -486,6 +502,10 @@ mod tests {
     fn a_flag_has_only_one_spelling_per_command_line() {
         assert!(parse(&["-t=a", "--token=b"]).is_err());
         assert!(parse(&["-token=a", "--token=b"]).is_ok());
+
+        let args = ["--etcd-snapshot-compress=true", "--snapshot-compress=false"].map(String::from);
+        let error = Parsed::parse(Command::Snapshot, &args, |_| None).unwrap_err();
+        assert!(error.starts_with("Cannot use two forms"), "{error}");
     }
 
     #[test]

@@ -11,7 +11,8 @@ const NODE_FLAGS: &str = "token token-file server data-dir node-name node-ip nod
     flannel-iface kubelet-arg kube-proxy-arg debug";
 const SERVER_FLAGS: &str = "cluster-init tls-san https-listen-port agent-token agent-token-file disable \
     etcd-arg kube-apiserver-arg secrets-encryption cluster-cidr service-cidr flannel-backend embedded-registry \
-    disable-network-policy etcd-snapshot-dir etcd-snapshot-retention etcd-s3 cluster-reset cluster-reset-restore-path \
+    disable-network-policy etcd-snapshot-dir etcd-snapshot-retention etcd-snapshot-compress etcd-s3 \
+    cluster-reset cluster-reset-restore-path \
     disable-apiserver disable-controller-manager disable-scheduler kube-cloud-controller-manager-arg";
 
 /// The flags of the embedded components. k3s passes these flags on without checking them.
@@ -76,7 +77,10 @@ impl State {
             [role @ ("server" | "agent"), flags @ .., "--help"] => {
                 check_flags(role, flags.iter().copied()).map(|()| String::new())
             }
-            ["token", "create", "--ttl", _, "--description", description] => {
+            // Without the flag, k3s would follow `$KUBECONFIG`.
+            ["token", "create", flags @ .., "--description", description]
+                if flags.contains(&"--kubeconfig=/etc/rancher/k3s/k3s.yaml") =>
+            {
                 self.create_bootstrap_token(host, description)
             }
             _ => Err(self.unmodeled(format!("k3s {}", args.join(" ")))),

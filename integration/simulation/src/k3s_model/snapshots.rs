@@ -1,6 +1,7 @@
 //! `k3s etcd-snapshot save` and `k3s server --cluster-reset` (pkg/etcd/snapshot.go and
 //! pkg/etcd/etcd.go).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -20,17 +21,70 @@ const MAGIC: &[u8] = b"\xed\xda\x0c\xed\x02\0\0\0";
 const HEADER_BYTES: usize = 16;
 const SALT: &str = "salt";
 
+/// The config keys that `k3s etcd-snapshot` also accepts under a second name.
+const SHORT_NAMES: [(&str, &str); 3] = [
+    ("etcd-s3", "s3"),
+    ("etcd-snapshot-compress", "snapshot-compress"),
+    ("etcd-snapshot-dir", "dir"),
+];
+
 impl State {
+    /// Returns the settings of `k3s etcd-snapshot` by their config keys. The command adds the keys of
+    /// the config files to its flags, unless `--config` is empty (pkg/configfilearg).
+    fn snapshot_settings(
+        &self,
+        host: HostId,
+        flags: &[&str],
+    ) -> Result<BTreeMap<&'static str, String>, String> {
+        let files = if flags.contains(&"--config=") {
+            EffectiveSettings::default()
+        } else {
+            let argv = ["k3s", "server"].map(str::to_owned);
+            self.read_settings(host, &argv, &BTreeMap::new())?
+        };
+        let flag = |name: &str| {
+            let prefix = format!("--{name}=");
+            flags
+                .iter()
+                .find_map(|flag| flag.strip_prefix(prefix.as_str()))
+                .map(str::to_owned)
+        };
+
+        let mut settings = BTreeMap::new();
+        for (key, short) in SHORT_NAMES {
+            let value = flag(key).or_else(|| files.value(key).map(str::to_owned));
+            if value.is_some() && flag(short).is_some() {
+                return Err(format!(
+                    "Cannot use two forms of the same flag: {key} {short}"
+                ));
+            }
+            settings.extend(value.or_else(|| flag(short)).map(|value| (key, value)));
+        }
+        Ok(settings)
+    }
+
     pub(super) fn save_snapshot(&mut self, host: HostId, flags: &[&str]) -> Result<String, String> {
         let Some(name) = flags.iter().find_map(|flag| flag.strip_prefix("--name=")) else {
             return Err("the snapshot has no name".into());
         };
+        let settings = self.snapshot_settings(host, flags)?;
         if !self.serves_api(host) {
             return Err("connection refused".into());
+        }
+        // The model has no bucket, and the server connects before it saves (snapshot_handler.go).
+        if settings.get("etcd-s3").is_some_and(|value| value == "true") {
+            return Err("failed to initialize S3 client".into());
         }
         let (cluster, _) = self.running_member(host).ok_or("connection refused")?;
         let cluster = &self.clusters[cluster];
         let process = self.hosts[host].k3s.as_ref().unwrap();
+        let compresses = settings.get("etcd-snapshot-compress").map_or_else(
+            || process.settings.is_true("etcd-snapshot-compress"),
+            |value| value == "true",
+        );
+        if compresses {
+            return Err("the model cannot compress a snapshot".into());
+        }
 
         let mut file = format!("{:0HEADER_BYTES$}", self.snapshots.len()).into_bytes();
         file.extend(MAGIC);
@@ -42,9 +96,12 @@ impl State {
         file.extend(Sha256::digest(&file));
 
         let name = format!("{name}-{}-{}", process.node_name, self.now.as_second());
-        self.hosts[host]
-            .disk
-            .write(format!("{DATA}/server/db/snapshots/{name}"), file);
+        // As in k3s 1.30, the server does not apply its own directory.
+        let path = match settings.get("etcd-snapshot-dir") {
+            Some(directory) => format!("{directory}/{name}"),
+            None => format!("{DATA}/server/db/snapshots/{name}"),
+        };
+        self.hosts[host].disk.write(path, file);
         self.snapshots.push(Arc::new(cluster.clone()));
         Ok(String::new())
     }
@@ -62,6 +119,10 @@ impl State {
         }
         if settings.value("server").is_some_and(|url| !url.is_empty()) {
             return Err("cannot perform cluster-reset while server URL is set".into());
+        }
+
+        if settings.is_true("etcd-s3") {
+            return Err("failed to initialize S3 client".into());
         }
 
         let disk = self.hosts[host].disk.clone();

@@ -34,7 +34,10 @@ fn save_snapshot(world: &World, host: HostId) -> PathBuf {
 
 /// Returns a cluster whose data was damaged after `host` saved a snapshot.
 pub(crate) fn damaged_cluster(host: HostId) -> World {
-    let world = World::cluster();
+    save_and_damage(World::cluster(), host)
+}
+
+fn save_and_damage(world: World, host: HostId) -> World {
     std::fs::copy(save_snapshot(&world, host), world.disk(host).path(SNAPSHOT)).unwrap();
 
     // The node daemon, which saves the node filter, does not run in the simulation.
@@ -120,6 +123,23 @@ fn check_restored(state: &State, hosts: &[HostId]) -> Result<(), String> {
 pub(crate) fn assert_restored(world: &World) {
     check_restored(&world.state(), &NODES).unwrap();
     world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
+fn a_snapshot_and_its_restore_do_not_depend_on_the_snapshot_settings_of_k3s() {
+    let world = World::cluster();
+    let settings = "etcd-snapshot-compress: true\netcd-s3: true\netcd-snapshot-dir: /srv/etcd\n";
+    world
+        .disk(S2)
+        .write("/etc/rancher/k3s/config.yaml.d/backups.yaml", settings);
+    world.execute(S2, "systemctl restart k3s-server").unwrap();
+    world.wait(60);
+
+    let world = save_and_damage(world, S2);
+    assert_eq!(world.disk(S2).list("/srv/etcd").len(), 1);
+
+    world.run(restore).unwrap();
+    check_restored(&world.state(), &NODES).unwrap();
 }
 
 #[test]
