@@ -1,4 +1,4 @@
-//! Encryption in the age format (age-encryption.org/v1) for X25519 recipients.
+//! Encryption in the age format (age-encryption.org/v1) for post-quantum and classic recipients.
 //!
 //! This module never formats an error of the `age` crate. In a debug build, that crate loads its
 //! messages from its source directory, which does not exist on other hosts.
@@ -7,13 +7,13 @@ use std::fmt;
 use std::io::{self, BufRead, Read, Write};
 
 use age::stream::StreamReader;
-use age::{DecryptError, Decryptor, Encryptor, Identity, Recipient, x25519};
+use age::{DecryptError, Decryptor, Encryptor, Identity, Recipient, pq, x25519};
 use config::AgeRecipient;
 use curve25519_dalek::MontgomeryPoint;
 use system::{Context as _, Error, Result};
 
-/// An age private key (`AGE-SECRET-KEY-1…`).
-pub struct AgeIdentity(x25519::Identity);
+/// An age private key (`AGE-SECRET-KEY-PQ-1…` or `AGE-SECRET-KEY-1…`).
+pub struct AgeIdentity(Box<dyn Identity + Send + Sync>);
 
 impl fmt::Debug for AgeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -31,21 +31,30 @@ impl AgeIdentity {
             .lines()
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
-            .map(|line| line.parse().ok().map(Self))
+            .map(Self::parse)
             .collect();
         all.filter(|all| !all.is_empty()).ok_or_else(|| {
             Error::invalid(
-                "invalid identity file: expected one age private key (AGE-SECRET-KEY-1…) per line",
+                "invalid identity file: expected one age private key (AGE-SECRET-KEY-…) per line",
             )
             .hint("use the file that `age-keygen` generated")
         })
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        if let Ok(key) = line.parse::<pq::Identity>() {
+            return Some(Self(Box::new(key)));
+        }
+        let key = line.parse::<x25519::Identity>().ok()?;
+        Some(Self(Box::new(key)))
     }
 }
 
 /// Encrypts `plaintext` for the recipients.
 ///
 /// # Errors
-/// Returns `Invalid` if there is no recipient or a recipient is not a valid public key.
+/// Returns `Invalid` if there is no recipient, if a recipient is not a valid public key, or if the
+/// types of the keys differ.
 pub fn encrypt(plaintext: &[u8], recipients: &[AgeRecipient]) -> Result<Vec<u8>> {
     let mut encrypted = Vec::new();
     encrypt_stream(plaintext, &mut encrypted, recipients)?;
@@ -59,11 +68,12 @@ pub(crate) fn encrypt_stream(
     recipients: &[AgeRecipient],
 ) -> Result<()> {
     const WRITE_FAILED: &str = "cannot write the encrypted data";
+    AgeRecipient::check_same_type(recipients)?;
     let keys = recipients
         .iter()
         .map(public_key)
         .collect::<Result<Vec<_>>>()?;
-    let encryptor = Encryptor::with_recipients(keys.iter().map(|key| key as &dyn Recipient))
+    let encryptor = Encryptor::with_recipients(keys.iter().map(|key| &**key as &dyn Recipient))
         .map_err(|_| {
             Error::invalid("cannot encrypt without a recipient")
                 .hint("add an age public key to snapshots.recipients in cluster.yaml")
@@ -74,21 +84,28 @@ pub(crate) fn encrypt_stream(
     output.flush().context(WRITE_FAILED)
 }
 
-#[expect(deprecated, reason = "age-keygen generates X25519 keys by default")]
-fn public_key(recipient: &AgeRecipient) -> Result<impl Recipient + use<>> {
+#[expect(deprecated, reason = "existing clusters have classic keys")]
+fn public_key(recipient: &AgeRecipient) -> Result<Box<dyn Recipient>> {
     let invalid = || {
         Error::invalid(format!("{recipient} is not a valid age public key"))
             .hint("use the public key that `age-keygen` printed")
     };
-    // The shared secret with a low-order point is always zero, so such a key protects nothing.
-    let shared = MontgomeryPoint(*recipient.public_key()).mul_clamped([1; 32]);
-    if shared.0 == [0; 32] {
-        return Err(invalid());
+    let text = recipient.to_string();
+
+    match recipient {
+        AgeRecipient::PostQuantum(_) => {
+            let key = text.parse::<pq::Recipient>().map_err(|_| invalid())?;
+            Ok(Box::new(key))
+        }
+        AgeRecipient::Classic(point) => {
+            // The shared secret with a low-order point is always zero, so such a key protects nothing.
+            if MontgomeryPoint(*point).mul_clamped([1; 32]).0 == [0; 32] {
+                return Err(invalid());
+            }
+            let key = text.parse::<x25519::Recipient>().map_err(|_| invalid())?;
+            Ok(Box::new(key))
+        }
     }
-    recipient
-        .to_string()
-        .parse::<x25519::Recipient>()
-        .map_err(|_| invalid())
 }
 
 /// Decrypts the output of [`encrypt`] or of the `age` binary.
@@ -109,7 +126,7 @@ pub(crate) fn decrypt_stream<R: BufRead>(
     identities: &[AgeIdentity],
 ) -> Result<StreamReader<R>> {
     let decryptor = Decryptor::new_buffered(input).map_err(|_| corrupt())?;
-    match decryptor.decrypt(identities.iter().map(|key| &key.0 as &dyn Identity)) {
+    match decryptor.decrypt(identities.iter().map(|key| &*key.0 as &dyn Identity)) {
         Ok(reader) => Ok(reader),
         Err(DecryptError::NoMatchingKeys) => Err(Error::invalid(
             "cannot decrypt: the data was encrypted for a different age key",
@@ -129,6 +146,8 @@ fn corrupt() -> Error {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use age::secrecy::ExposeSecret as _;
+
     use super::*;
 
     /// The private key of a key pair that was generated for tests.
@@ -153,8 +172,27 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn an_identity_file_can_have_both_types_of_keys_but_the_recipients_cannot() {
+        let key = pq::Identity::generate();
+        let file = format!("{IDENTITY}\n{}\n", key.to_string().expose_secret());
+        let identities = AgeIdentity::parse_all(&file).unwrap();
+        let recipients: [AgeRecipient; 2] = [
+            key.to_public().to_string().parse().unwrap(),
+            RECIPIENT.parse().unwrap(),
+        ];
+
+        for recipient in recipients.chunks(1) {
+            let encrypted = encrypt(b"s3cret", recipient).unwrap();
+            assert_eq!(decrypt(&encrypted, &identities).unwrap(), b"s3cret");
+        }
+
+        let error = encrypt(b"s3cret", &recipients).unwrap_err();
+        assert!(error.message.contains("post-quantum"), "{error}");
+    }
+
+    #[test]
     fn encryption_requires_a_valid_recipient() {
-        let error = encrypt(b"s3cret", &[AgeRecipient::from_public_key([0; 32])]).unwrap_err();
+        let error = encrypt(b"s3cret", &[AgeRecipient::Classic([0; 32])]).unwrap_err();
         assert!(
             error.message.contains("not a valid age public key"),
             "{error}"

@@ -375,7 +375,7 @@ mod tests {
             networks: vec!["10.42.0.0/16".parse().unwrap()],
             services: BTreeSet::new(),
             vrrp: Some(VrrpWire::from_settings(&vrrp)),
-            snapshot_recipients: vec![AgeRecipient::from_public_key([9; 32])],
+            snapshot_recipients: vec![AgeRecipient::Classic([9; 32])],
         };
         assert_eq!(membership.api_unit(), Some(keepalived::paths::UNIT));
         membership.check_address(Some(membership.node_ip)).unwrap();

@@ -65,6 +65,7 @@ pub fn read_recipients(path: &Path) -> Result<Vec<AgeRecipient>> {
 /// # Errors
 /// Fails if a server belongs to another cluster, or if a local run or a dry run fails.
 pub async fn save_snapshots(hosts: &dyn HostSet, mut job: SaveSnapshot) -> Result<SnapshotList> {
+    AgeRecipient::check_same_type(&job.recipients)?;
     hosts.survey(hosts.servers()).await?;
     if job.recipients.is_empty()
         && let Some(config) = hosts.config()

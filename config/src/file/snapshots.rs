@@ -18,8 +18,8 @@ config_keys! {
     /// The keys of `snapshots`.
     struct SnapshotKeys {
         /// Public age keys (age1…) that encrypt uploaded snapshots and the server token saved with each
-        /// snapshot. Required with targets. If unset, the token is saved unencrypted in a file that
-        /// only root can read.
+        /// snapshot. The keys must be all post-quantum or all classic. Required with targets. If unset,
+        /// the token is saved unencrypted in a file that only root can read.
         recipients: Vec<AgeRecipient> = optional("recipients"),
         /// Interval between uploads to the backup targets. Defaults to 12h.
         every: Option<Located<Timeout>> = optional("every"),
@@ -67,6 +67,10 @@ impl ConfigValue for Snapshots {
             keep,
             targets,
         } = read_mapping::<SnapshotKeys>(reader, node, key, example)?;
+
+        if let Err(e) = AgeRecipient::check_same_type(&recipients) {
+            reader.report_problem(at, e.to_string());
+        }
 
         if targets.is_empty() {
             if let Some(at) = every.map(|e| e.at).or(keep.map(|k| k.at)) {

@@ -1095,3 +1095,18 @@ fn a_witness_is_a_server_without_an_api() {
     let error = file(&["witness", "witness"]).unwrap_err().to_string();
     assert!(error.contains("no host has the role server"), "{error}");
 }
+
+#[test]
+fn snapshots_accept_post_quantum_keys_but_no_mix_of_keys() {
+    let post_quantum = crate::AgeRecipient::PostQuantum(Box::new([7; 1216]));
+    let classic = crate::AgeRecipient::Classic([9; 32]);
+    let with = |keys: String| {
+        parse(&format!(
+            "vip: 10.0.0.100\nhosts: [{{host: h1, role: server}}]\nsnapshots: {{recipients: [{keys}]}}"
+        ))
+    };
+
+    with(post_quantum.to_string()).unwrap();
+    let problems = with(format!("{post_quantum}, {classic}")).unwrap_err();
+    assert!(problems.to_string().contains("post-quantum"), "{problems}");
+}
