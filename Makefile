@@ -117,7 +117,7 @@ e2e-list: $(TOOLS)/cargo-nextest
 
 e2e-setup: root lab
 	integration/scripts/setup e2e
-	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
+	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee age age-keygen minio)
 	integration/scripts/build-earlier-releases
 	integration/scripts/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 

@@ -1,7 +1,11 @@
 //! Lists, uploads, downloads and deletes snapshots in backup targets (SSH or S3).
 
 #[cfg(test)]
+mod external;
+#[cfg(test)]
 pub(super) mod fake_s3;
+mod s3_listing;
+mod s3_retry;
 mod s3_store;
 mod ssh_store;
 mod stored_name;
@@ -89,11 +93,11 @@ impl OpenStore {
     pub async fn put(&self, machine: &Machine, name: &StoredName, file: &Path) -> Result<()> {
         let context = format!("cannot read {}", file.display());
         let expected = machine.fs.hash(file).context(&context)?;
-        let source = machine.fs.open(file).context(&context)?;
-        let size = source.metadata().context(&context)?.len();
+        let open = || machine.fs.open(file).context(&context);
+        let size = open()?.metadata().context(&context)?.len();
         match self {
-            Self::Ssh(store) => store.put(name, source.into(), size).await?,
-            Self::S3(store) => store.put(&name.to_string(), source.into(), size).await?,
+            Self::Ssh(store) => store.put(name, open()?.into(), size).await?,
+            Self::S3(store) => store.put(&name.to_string(), open, size).await?,
         }
 
         let mut hash = Sha256::new();
@@ -185,15 +189,68 @@ pub async fn fetch_snapshot(
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::time::Duration;
 
-    use super::fake_s3::FakeS3;
+    use super::fake_s3::{FakeS3, Fault};
     use super::*;
     use crate::age::tests::IDENTITY;
     use crate::snapshot::sealed_archive::tests::sealed;
 
+    const NAME: &str = "3f9a0c1b7d2e4a60-20261222T183342Z-h1";
+
+    #[tokio::test]
+    async fn every_request_is_repeated_after_a_temporary_failure() {
+        let name: StoredName = NAME.parse().unwrap();
+        let archive = sealed(b"data");
+        let bucket = FakeS3::start();
+        let store = bucket.open();
+
+        bucket.inject(&[Fault::SlowDown, Fault::Disconnect]);
+        store
+            .put(&Machine::at("/"), &name, archive.path())
+            .await
+            .unwrap();
+        bucket.inject(&[Fault::SlowDown]);
+        assert_eq!(store.list().await.unwrap()[0].name, name);
+        bucket.inject(&[Fault::SlowDown]);
+        store.get(&name, &mut tokio::io::sink()).await.unwrap();
+        bucket.inject(&[Fault::Disconnect]);
+        store.remove(&name).await.unwrap();
+        assert!(bucket.names().is_empty());
+
+        bucket.inject(&[Fault::SlowDown; 4]);
+        let error = store.list().await.unwrap_err().chain();
+        assert!(error.contains("SlowDown"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn every_request_to_a_silent_endpoint_times_out() {
+        let name: StoredName = NAME.parse().unwrap();
+        let archive = sealed(b"data");
+        let bucket = FakeS3::start();
+        let mut store = bucket.open();
+        if let OpenStore::S3(store) = &mut store {
+            store.stall_timeout = Duration::from_millis(250);
+        }
+        let check = |result: Result<()>| {
+            let error = result.unwrap_err().chain();
+            assert!(error.contains("timed out"), "{error}");
+        };
+
+        bucket.inject(&[Fault::Silence; 4]);
+        check(store.list().await.map(drop));
+        check(store.put(&Machine::at("/"), &name, archive.path()).await);
+        check(store.get(&name, &mut tokio::io::sink()).await);
+        check(store.remove(&name).await);
+
+        bucket.inject(&[Fault::StalledBody; 2]);
+        check(store.list().await.map(drop));
+        check(store.get(&name, &mut tokio::io::sink()).await);
+    }
+
     #[tokio::test]
     async fn a_corrupt_or_missing_copy_falls_back_to_the_next_location() {
-        let name: StoredName = "3f9a0c1b7d2e4a60-20261222T183342Z-h1".parse().unwrap();
+        let name: StoredName = NAME.parse().unwrap();
         let archive = fs::read(sealed(b"data").path()).unwrap();
         let buckets = [FakeS3::start(), FakeS3::start(), FakeS3::start()];
         buckets[0].insert(&name, &archive[..archive.len() - 1]);

@@ -1,18 +1,22 @@
 //! The backup target for S3-compatible buckets.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use config::{BackupTarget, BackupUrl};
 use kubernetes::BoundedBody;
 use kubernetes::http_client::{HttpProxy, for_object_storage};
-use reqwest::{Method, Response, Url};
-use rusty_s3::actions::ListObjectsV2;
+use reqwest::{Method, RequestBuilder, Response, Url};
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use system::{Context as _, Error, Machine, Result};
 use tokio::fs::File;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
-use tokio_util::io::ReaderStream;
+use tokio_util::io::{InspectReader, ReaderStream};
+
+use super::s3_listing::ObjectPage;
+use super::s3_retry::{StallTimeout, send_with_retries};
 
 /// The S3 region that is used if the backup target specifies no region. S3 services without regions
 /// accept this value.
@@ -20,6 +24,13 @@ const DEFAULT_REGION: &str = "us-east-1";
 /// The validity period of a presigned S3 request, which is also the request timeout. The period
 /// allows for the transfer of a large snapshot over a slow connection.
 const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
+/// The time limit of a listing or a deletion, and of a pause in a download.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// An upload may pause this many times longer, because its progress ends at the send buffer of the
+/// socket, and the service stores the object before it responds.
+const UPLOAD_STALL_FACTOR: u32 = 4;
+/// The checksum header that most S3 services support. A bucket with Object Lock requires a checksum.
+const CONTENT_MD5: &str = "content-md5";
 /// The maximum size of an object that S3 accepts in a single PUT request, in bytes.
 const MAX_OBJECT_SIZE: u64 = 5 << 30;
 
@@ -32,6 +43,7 @@ pub struct S3Store {
     prefix: String,
     credentials: Credentials,
     http: reqwest::Client,
+    pub(super) stall_timeout: Duration,
 }
 
 impl S3Store {
@@ -82,6 +94,7 @@ impl S3Store {
             credentials: Credentials::new(id, secret),
             http: for_object_storage(SIGNATURE_TTL, proxy)
                 .context("cannot create an HTTP client")?,
+            stall_timeout: STALL_TIMEOUT,
         })
     }
 
@@ -93,35 +106,43 @@ impl S3Store {
 
         loop {
             let mut list = self.bucket.list_objects_v2(Some(&self.credentials));
+            // XML can represent the names of backups, so no service has to encode the keys.
+            list.query_mut().remove("encoding-type");
             list.with_prefix(self.prefix.as_str());
             if let Some(token) = &continuation_token {
                 list.with_continuation_token(token.as_str());
             }
 
-            let request = self.http.get(list.sign(SIGNATURE_TTL));
-            let text = BoundedBody::of(self.send_request(request).await?)
+            let request = || self.http.get(list.sign(SIGNATURE_TTL));
+            let text = BoundedBody::of(self.send_short_request(request).await?)
                 .text()
                 .await
                 .context("cannot read the object list");
             let page =
-                ListObjectsV2::parse_response(&text.map_err(|e| e.within(self.url.to_string()))?)
-                    .context("cannot parse the object list");
+                ObjectPage::parse(&text.map_err(|e| e.within(self.url.to_string()))?)
+                    .map_err(|e| e.within("cannot parse the object list"));
             let page = page.map_err(|e| e.within(self.url.to_string()))?;
 
-            for object in page.contents {
-                if let Some(name) = object.key.strip_prefix(&self.prefix) {
-                    found.push((name.to_owned(), object.size.unwrap_or_default()));
+            for (key, size) in page.objects {
+                if let Some(name) = key.strip_prefix(&self.prefix) {
+                    found.push((name.to_owned(), size));
                 }
             }
 
-            continuation_token = page.next_continuation_token;
+            continuation_token = page.next;
             if continuation_token.is_none() {
                 return Ok(found);
             }
         }
     }
 
-    pub(super) async fn put(&self, name: &str, source: File, size: u64) -> Result<()> {
+    /// Uploads a file. Each attempt calls `open` to read the file from its start.
+    pub(super) async fn put(
+        &self,
+        name: &str,
+        open: impl Fn() -> Result<std::fs::File>,
+        size: u64,
+    ) -> Result<()> {
         if size > MAX_OBJECT_SIZE {
             return Err(Error::refused(format!(
                 "cannot upload to {}: the snapshot ({} MiB) exceeds the S3 upload limit of 5 GiB",
@@ -134,14 +155,28 @@ impl S3Store {
             ));
         }
 
+        let mut digest = md5::Context::new();
+        io::copy(&mut open()?, &mut digest).context("cannot read the snapshot archive")?;
+        let checksum = BASE64_STANDARD.encode(digest.finalize().0);
+
         let key = self.key(name);
-        let put = self.bucket.put_object(Some(&self.credentials), &key);
-        let request = self
-            .http
-            .request(Method::PUT, put.sign(SIGNATURE_TTL))
-            .header(http::header::CONTENT_LENGTH, size)
-            .body(reqwest::Body::wrap_stream(ReaderStream::new(source)));
-        self.send_request(request).await.map(drop)
+        let mut put = self.bucket.put_object(Some(&self.credentials), &key);
+        put.headers_mut().insert(CONTENT_MD5, checksum.as_str());
+
+        let stall = StallTimeout::new(self.stall_timeout * UPLOAD_STALL_FACTOR);
+        let request = || -> Result<RequestBuilder> {
+            let stall = stall.clone();
+            let source = InspectReader::new(File::from_std(open()?), move |_: &[u8]| {
+                stall.report_progress();
+            });
+            Ok(self
+                .http
+                .request(Method::PUT, put.sign(SIGNATURE_TTL))
+                .header(http::header::CONTENT_LENGTH, size)
+                .header(CONTENT_MD5, checksum.as_str())
+                .body(reqwest::Body::wrap_stream(ReaderStream::new(source))))
+        };
+        self.send_request(request, &stall).await.map(drop)
     }
 
     pub(super) async fn get(
@@ -151,13 +186,20 @@ impl S3Store {
     ) -> Result<()> {
         let key = self.key(name);
         let get = self.bucket.get_object(Some(&self.credentials), &key);
+        let stall = StallTimeout::new(self.stall_timeout);
         let response = self
-            .send_request(self.http.get(get.sign(SIGNATURE_TTL)))
+            .send_request(|| Ok(self.http.get(get.sign(SIGNATURE_TTL))), &stall)
             .await?;
         let mut response = BoundedBody::new(reqwest::Body::from(response), MAX_OBJECT_SIZE);
+
         let context = "cannot write the downloaded data";
         let interrupted = format!("{}: the download was interrupted", self.url);
-        while let Some(chunk) = response.chunk().await.context(&interrupted)? {
+        while let Some(chunk) = stall
+            .run(response.chunk())
+            .await
+            .map_err(|e| e.within(&interrupted))?
+            .context(&interrupted)?
+        {
             target.write_all(&chunk).await.context(context)?;
         }
         target.flush().await.context(context)
@@ -166,23 +208,31 @@ impl S3Store {
     pub(super) async fn remove(&self, name: &str) -> Result<()> {
         let key = self.key(name);
         let delete = self.bucket.delete_object(Some(&self.credentials), &key);
-        let request = self.http.delete(delete.sign(SIGNATURE_TTL));
-        self.send_request(request).await.map(drop)
+        let request = || self.http.delete(delete.sign(SIGNATURE_TTL));
+        self.send_short_request(request).await.map(drop)
     }
 
     fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
+    /// Sends a request whose time limit includes the body of the response.
+    async fn send_short_request(&self, build: impl Fn() -> RequestBuilder) -> Result<Response> {
+        let stall = StallTimeout::new(self.stall_timeout);
+        self.send_request(|| Ok(build().timeout(self.stall_timeout)), &stall)
+            .await
+    }
+
     /// Sends a request, and returns the response if the status is successful. Otherwise fails with
-    /// the S3 error code and message. Errors omit the request URL, because the URL contains a
-    /// signature.
-    async fn send_request(&self, request: reqwest::RequestBuilder) -> Result<Response> {
-        let response = request.send().await.map_err(|e| {
-            Error::failed("request failed")
-                .because(e.without_url())
-                .within(self.url.to_string())
-        })?;
+    /// the S3 error code and message.
+    async fn send_request(
+        &self,
+        build: impl Fn() -> Result<RequestBuilder>,
+        stall: &StallTimeout,
+    ) -> Result<Response> {
+        let response = send_with_retries(build, stall)
+            .await
+            .map_err(|e| e.within(self.url.to_string()))?;
 
         let status = response.status();
         if status.is_success() {
