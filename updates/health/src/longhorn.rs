@@ -30,6 +30,8 @@ pub(crate) struct Replicas {
     /// The `numberOfReplicas`, or the number of nodes if the cluster has fewer nodes.
     pub(crate) desired: usize,
     pub(crate) is_rebuilding: bool,
+    /// A sharded volume counts as one replica, which is healthy if no shard is missing.
+    pub(crate) is_sharded: bool,
 }
 
 /// Returns the volumes by the name of their check. An intact volume that is detached has `None`, because
@@ -62,12 +64,17 @@ pub(crate) async fn volumes(client: &Client) -> Result<Vec<(String, Option<Repli
         let is_idle = status["state"] == "detached" && status["robustness"] != "faulted";
 
         let desired = volume.data["spec"]["numberOfReplicas"].as_u64();
-        let replicas = Replicas {
+        let mut replicas = Replicas {
             desired: desired
                 .and_then(|n| usize::try_from(n).ok())
                 .map_or(nodes, |n| n.min(nodes)),
             ..engines.get(&volume.name_any()).copied().unwrap_or_default()
         };
+        // The engine does not report shards, and Longhorn's PDBs do not protect them.
+        if volume.data["spec"]["dataLayout"]["type"] == "sharded" {
+            replicas.is_sharded = true;
+            replicas.healthy = usize::from(status["robustness"] == "healthy");
+        }
         volumes.push((object_check(CHECK, volume), (!is_idle).then_some(replicas)));
     };
     visit_objects(client, VOLUMES, ListParams::default(), visit)

@@ -111,6 +111,9 @@ impl Measurement {
             Self::Volume(replicas) if replicas.is_rebuilding => {
                 Err("a replica is rebuilding".into())
             }
+            Self::Volume(replicas) if replicas.is_sharded && replicas.healthy < required.min(1) => {
+                Err("a shard has failed or is rebuilding".into())
+            }
             Self::Volume(Replicas {
                 healthy, desired, ..
             }) if healthy < required.min(desired) => Err(format!(

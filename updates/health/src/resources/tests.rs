@@ -228,3 +228,30 @@ async fn a_measurement_of_format_1_requires_all_objects_except_its_faults() {
         "db/ns/new: the health check expression is false"
     );
 }
+
+#[tokio::test]
+async fn a_sharded_volume_must_be_healthy_again() {
+    let api = FakeApi::default();
+    let path = |resource| format!("/apis/longhorn.io/v1beta2/namespaces/ns/{resource}/a");
+    api.put(CRD, json!({}));
+    api.put("/api/v1/nodes/h1", json!({}));
+    api.put(
+        &path("engines"),
+        json!({ "spec": { "volumeName": "a" }, "status": { "replicaModeMap": { "r": "RW" } } }),
+    );
+
+    for (robustness, before, may_drain) in [
+        ("healthy", 1, true),
+        ("degraded", 1, false),
+        ("unknown", 1, false),
+        ("degraded", 0, true),
+    ] {
+        let spec = json!({ "numberOfReplicas": 1, "dataLayout": { "type": "sharded" } });
+        let status = json!({ "state": "attached", "robustness": robustness });
+        api.put(&path("volumes"), json!({ "spec": spec, "status": status }));
+
+        let found = Resources::query(&api.client(), &UpdateManagerSpec::default()).await;
+        let health = found.recovered_from(&[("longhorn/ns/a".into(), before)].into());
+        assert_eq!(health.is_ok(), may_drain, "{robustness}: {health:?}");
+    }
+}
