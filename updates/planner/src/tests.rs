@@ -3,6 +3,7 @@
 
 mod cases;
 mod groups;
+mod growth;
 mod large_cluster;
 
 use updates_api::PackageId;

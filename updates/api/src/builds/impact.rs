@@ -193,7 +193,7 @@ fn matches_any(patterns: &[&str], package: &str) -> bool {
 
 /// Returns true if a package contains the kernel. Returns false for related packages such as
 /// headers, tools and macros.
-fn is_kernel(package: &str) -> bool {
+pub(super) fn is_kernel(package: &str) -> bool {
     KERNEL_STEMS.iter().any(|stem| is_flavour_of(package, stem))
         || KERNEL_PACKAGES.contains(&package)
         || package.starts_with("linux-generic")

@@ -66,7 +66,7 @@ pub(super) const RPM_ARCHES: [&str; 22] = [
 
 impl PackageId {
     pub fn is_kernel(&self) -> bool {
-        crate::UpdateImpact::of_package(self.name()) == Some(crate::UpdateImpact::Kernel)
+        super::impact::is_kernel(self.name())
     }
 
     /// Returns the package name without the version and the architecture, e.g. `bash`.

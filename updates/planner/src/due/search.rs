@@ -100,11 +100,7 @@ pub(crate) fn is_indivisible(
     packages: &[PackageId],
     diagnosis: &Diagnosis,
 ) -> bool {
-    let builds: Vec<_> = node
-        .listed_packages()
-        .iter()
-        .filter(|build| packages.contains(&build.name))
-        .collect();
+    let builds = node.builds_of(packages);
     let mut sets = package_sets::ordered(&builds);
     merge_inseparable(&mut sets, diagnosis);
 

@@ -45,12 +45,7 @@ pub(crate) fn fixes_after_wait(
     }
 
     let is_unclassified = status.packages.as_ref().is_some_and(|own| own.unclassified);
-    let builds: Vec<_> = node
-        .listed_packages()
-        .iter()
-        .filter(|build| packages.contains(&build.name))
-        .collect();
-    package_sets::ordered(&builds)
+    package_sets::ordered(&node.builds_of(packages))
         .into_iter()
         .filter(|set| set.is_fix || is_unclassified)
         .flat_map(|set| set.packages)

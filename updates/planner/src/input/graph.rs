@@ -1,5 +1,7 @@
 //! The dependencies between the builds of a listing. A build is identified by its position.
 
+use std::collections::BTreeSet;
+
 /// For each build, the builds that are installed together with that build.
 pub(crate) struct Graph(pub(crate) Vec<Vec<usize>>);
 
@@ -25,6 +27,18 @@ impl Graph {
             }
         }
         values
+    }
+
+    /// Returns `root`, and the builds that `root` requires directly or indirectly.
+    pub(crate) fn reached_from(&self, root: usize) -> BTreeSet<usize> {
+        let mut reached = BTreeSet::new();
+        let mut pending = vec![root];
+        while let Some(at) = pending.pop() {
+            if reached.insert(at) {
+                pending.extend(self.edges(at));
+            }
+        }
+        reached
     }
 
     /// Returns the graph that leads from each build to its dependents.

@@ -10,6 +10,8 @@ pub(crate) mod rank;
 pub(crate) mod software;
 pub(crate) mod versions;
 
+use std::collections::HashSet;
+
 use config::Role;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::Watch;
@@ -207,6 +209,15 @@ impl<'a> NodeInput<'a> {
 
     pub(super) fn listed_packages(&self) -> &'a [AvailableUpdate<PackageId>] {
         listed_updates(self.status().and_then(|status| status.packages.as_ref()))
+    }
+
+    /// Returns the listed builds among `packages`, in the order of the listing.
+    pub(super) fn builds_of(&self, packages: &[PackageId]) -> Vec<&'a AvailableUpdate<PackageId>> {
+        let packages: HashSet<_> = packages.iter().collect();
+        self.listed_packages()
+            .iter()
+            .filter(|build| packages.contains(&build.name))
+            .collect()
     }
 
     /// Returns true if the last check for updates has succeeded.

@@ -26,12 +26,7 @@ pub(crate) fn ordered(builds: &[&Build]) -> Vec<PackageSet> {
     // The members of a set reach the same builds, and a dependency reaches fewer builds.
     let mut sets = BTreeMap::<_, Vec<_>>::new();
     for (at, (build, fix)) in builds.iter().zip(fixes).enumerate() {
-        let reached: Vec<_> = graph
-            .spread([(at, ())])
-            .into_iter()
-            .enumerate()
-            .filter_map(|(to, is)| is.map(|()| to))
-            .collect();
+        let reached = graph.reached_from(at);
         let key = (fix.is_none(), reached.len(), reached);
         sets.entry(key).or_default().push(build.name.clone());
     }

@@ -3,7 +3,8 @@
 //! The age is kept for the installed version and for the fix. Neither a newer fix nor the installation of
 //! an older one therefore restarts it. The clocks of the hosts only show that all checks were missed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use config::{pluralize, shorten_list};
 use jiff::{RoundMode, SignedDuration, Timestamp, TimestampRound, Unit};
@@ -52,16 +53,13 @@ struct Lack<'a> {
     is_acknowledged: bool,
 }
 
-/// Returns true if the fix of an installed package among `listed` requires `build`.
-pub(super) fn is_required_by_fix(
-    build: &AvailableUpdate<PackageId>,
-    listed: &[AvailableUpdate<PackageId>],
-) -> bool {
-    listed.iter().any(|other| {
-        other.installed.is_some()
-            && other.security.is_some()
-            && other.requires.contains(&build.name)
-    })
+/// Returns the builds that the fixes of installed packages among `listed` require.
+pub(super) fn required_by_fixes(listed: &[AvailableUpdate<PackageId>]) -> HashSet<&PackageId> {
+    listed
+        .iter()
+        .filter(|build| build.installed.is_some() && build.security.is_some())
+        .flat_map(|build| &build.requires)
+        .collect()
 }
 
 /// Lists the fixes that `node` lacks. `refused` has only the administrator's own bans.
@@ -114,6 +112,13 @@ fn lacks<'a>(
         })
     };
 
+    let mut fixes_by_package = HashMap::<_, Vec<&AvailableUpdate<PackageId>>>::new();
+    for build in listed.iter().filter(|build| build.security.is_some()) {
+        let package = build.name.package();
+        fixes_by_package.entry(package).or_default().push(build);
+    }
+    let required = LazyCell::new(|| required_by_fixes(node.listed_packages()));
+
     let mut found = Vec::new();
     for (build, is_installed) in builds {
         let Some(fix) = &build.security else {
@@ -121,20 +126,19 @@ fn lacks<'a>(
         };
 
         // The installation of an even older fix has changed the installed version.
-        let older = listed.iter().filter(|other| {
-            other.name.is_same_package(&build.name)
-                && other.name != build.name
-                && other.security.is_some()
-                && !is_installed
-                && !is_acknowledged(other)
-        });
+        let older = fixes_by_package
+            .get(&build.name.package())
+            .into_iter()
+            .flatten()
+            .copied()
+            .filter(|other| other.name != build.name && !is_installed && !is_acknowledged(other));
         let mut versions: Vec<_> = older
             .chain([build])
             .map(|fixed| format!("before {}", fixed.name.version()))
             .collect();
         match &build.installed {
             Some(installed) if !is_installed => versions.push(installed.version()),
-            None if !is_installed && is_required_by_fix(build, node.listed_packages()) => continue,
+            None if !is_installed && required.contains(&build.name) => continue,
             _ if build.name.is_kernel() => {
                 // Debian can fix a kernel without changing the release, so only the build identifies it.
                 let (release, id) = (&status.kernel, &status.kernel_build);
@@ -268,10 +272,15 @@ fn exposures(input: &PlanInput<'_>, now: Timestamp) -> Vec<Exposure> {
     let found = checked.map_or(stamp.0, |at| later(at.0, LISTING_INTERVAL).min(stamp.0));
     for (source, version) in current {
         // The installation of a kernel ends no exposure, because the old kernel still runs.
-        let continued = before.iter().filter(|old| {
-            version.starts_with(RUNNING) && old.source == source && old.until.is_none()
-        });
-        let since = continued.map(|old| old.since.0).fold(found, Ord::min);
+        let since = if version.starts_with(RUNNING) {
+            before
+                .iter()
+                .filter(|old| old.source == source && old.until.is_none())
+                .map(|old| old.since.0)
+                .fold(found, Ord::min)
+        } else {
+            found
+        };
         all.push(Exposure {
             source: source.to_owned(),
             version,

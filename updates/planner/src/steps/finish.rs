@@ -268,10 +268,11 @@ impl ActiveUpdate<'_, '_> {
             return None;
         }
 
-        let listed = listed_updates(status.packages.as_ref());
+        let listed = listed_updates(status.packages.as_ref()).iter();
+        let listed: BTreeSet<_> = listed.map(|item| &item.name).collect();
         self.installable_packages()
             .into_iter()
-            .find(|p| !p.is_k3s_update() && listed.iter().any(|item| item.name == *p))
+            .find(|p| !p.is_k3s_update() && listed.contains(p))
     }
 
     fn is_recorded(&self) -> bool {

@@ -4,6 +4,7 @@
 //! If the pod fails there, it first returns to its old node. The failure counts unless the pod fails there too.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -57,10 +58,8 @@ impl<'i> ActiveUpdate<'i, '_> {
         let has_rebooted_others = !elsewhere.is_empty()
             && t.reboot != updates_api::api::Reboots::Never
             && elsewhere.iter().all(|Layer { period, .. }| {
-                period.booted
-                    && period
-                        .packages()
-                        .all(|package| t.packages.contains(package))
+                let packages: HashSet<_> = t.packages.iter().collect();
+                period.booted && period.packages().all(|package| packages.contains(package))
             });
 
         (t.will_drain() || has_rebooted_others)

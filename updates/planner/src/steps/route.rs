@@ -192,8 +192,7 @@ impl TransactionBuilder<'_> {
             return self.transaction(Work::Reboot, Route::reboot(DrainMode::Planned));
         }
 
-        let listed = self.node.listed_packages().iter();
-        let builds = listed.filter(|build| packages.contains(&build.name));
+        let builds = self.node.builds_of(&packages);
         let Disruption {
             drains_first,
             reboot,

@@ -1,5 +1,7 @@
 //! Decides which watch follows a transaction, and how long the other nodes wait for that watch.
 
+use std::collections::HashSet;
+
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
@@ -292,6 +294,7 @@ fn fixes_with_default_delay<'a>(
         return Vec::new();
     }
 
+    let packages: HashSet<_> = t.packages.iter().collect();
     let others = ctx
         .input
         .nodes
@@ -299,7 +302,7 @@ fn fixes_with_default_delay<'a>(
         .filter(|node| node.name() != canary.name());
     others
         .flat_map(NodeInput::listed_packages)
-        .filter(|build| build.has_security_delay() && t.packages.contains(&build.name))
+        .filter(|build| build.has_security_delay() && packages.contains(&build.name))
         .collect()
 }
 

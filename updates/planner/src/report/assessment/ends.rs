@@ -10,7 +10,7 @@ use super::{Assessor, PackageBuilds};
 use crate::due::permission::Permission;
 use crate::node_status::{Cause, FixStatus, LastWait, NodeAssessment, Schedule, Start};
 use crate::plan::NextStep;
-use crate::report::overdue::{LIVE_PATCH, is_required_by_fix};
+use crate::report::overdue::{LIVE_PATCH, required_by_fixes};
 use crate::start::gates::next_start;
 use crate::start::gates::versions::wait_for;
 use crate::wait::{End, Holds, OPERATION_GRACE_PERIOD, Wait};
@@ -103,12 +103,13 @@ impl Assessor<'_> {
         // Most packages share their refusals.
         let mut known = BTreeMap::new();
         let listed = self.listing().map_or(&[][..], |listing| &listing.available);
+        let required = required_by_fixes(listed);
         for package in packages {
             // A new package, such as a kernel, counts under the package that requires it.
             let build = package
                 .builds
                 .last()
-                .filter(|b| b.installed.is_some() || !is_required_by_fix(b, listed));
+                .filter(|b| b.installed.is_some() || !required.contains(&b.name));
             let (Some(permission), Some(build)) = (package.fix, build) else {
                 continue;
             };
