@@ -22,6 +22,7 @@ mod notify;
 mod patch_status;
 mod policy;
 mod restrictions;
+mod rollout_estimate;
 mod schema;
 mod slot;
 mod stage_assignment;
@@ -64,6 +65,7 @@ pub use patch_status::{
 };
 pub use policy::{NodePolicy, UpdateStage};
 pub use restrictions::{Restrictions, Suspension};
+pub use rollout_estimate::{MIN_OVERDUE_AGE, QueuedUpdate, RolloutEstimate, overdue_at};
 pub use slot::{SlotLease, UpdateSlot};
 pub use stage_assignment::{StageRequest, assign_stages};
 pub use stored_spec::StoredSpec;

@@ -1,19 +1,20 @@
 //! Decides which objects an installation of the operator applies, and previews the changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use config::SecretText;
 use config::json::{lenient, read_or_default, spec_of};
 use k8s_openapi::api::core::v1::Node;
-use kube::Client;
 use kube::api::{Api, DynamicObject, ListParams};
+use kube::{Client, ResourceExt as _};
 use kubernetes::NodeInfo;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use system::version::{Build, refuse_downgrade};
 use system::{ChangeKind, Clock, Error, Machine, Result, StateChange, Waiter};
 use updates_api::{
-    K3S_VERSION_WITHOUT_K3S, MaintenanceWindow, ObjectName, PlanNamespace, TimeZoneName, names,
+    K3S_VERSION_WITHOUT_K3S, MaintenanceWindow, ObjectName, PlanNamespace, RolloutEstimate,
+    StoredSpec, TimeZoneName, names,
 };
 use updates_health::drain_check::describe_kept_pods;
 
@@ -140,6 +141,8 @@ pub(super) struct Installation {
     pub is_installed: bool,
     /// True if the nodes run another distribution than k3s.
     is_other_distribution: bool,
+    /// The labels of all nodes, by node name.
+    node_labels: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 impl Installation {
@@ -253,6 +256,11 @@ impl Installation {
 
         let notify_url = request.notify_url.as_ref();
         Ok(Self {
+            node_labels: listed
+                .items
+                .iter()
+                .map(|node| (node.name_any(), node.labels().clone()))
+                .collect(),
             manifest,
             options,
             manager,
@@ -450,6 +458,7 @@ pub(super) async fn compare_with_cluster(
         let read = async || kubernetes::describe_outside_api_servers(&objects.client).await;
         let outside = objects.retry_request("listing the API servers", read);
         warnings.extend(Box::pin(outside).await?);
+        warnings.extend(capacity_warning(&spec, &installation.node_labels));
     }
 
     if installation.is_other_distribution && spec["k3sVersion"].is_string() {
@@ -465,6 +474,17 @@ pub(super) async fn compare_with_cluster(
         updates_crd,
         has_custom_operator: has_custom_operator(objects, &installation.manifest).await?,
     })
+}
+
+fn capacity_warning(
+    spec: &Value,
+    node_labels: &BTreeMap<String, BTreeMap<String, String>>,
+) -> Option<String> {
+    let spec = StoredSpec::parse(spec).valid;
+    let nodes = node_labels
+        .iter()
+        .map(|(name, labels)| (name.as_str(), labels));
+    RolloutEstimate::new(&spec, nodes).capacity_warning(None, Clock::default().now())
 }
 
 /// Returns true if `manifest` would overwrite an object that came from a custom manifest or from

@@ -14,8 +14,8 @@ use updates_api::api::{
     UpdateManagerSpec, Version, Work,
 };
 use updates_api::{
-    BannedPackages, Blackout, LISTING_INTERVAL, MaintenanceWindow, PackageId, WindowGate,
-    advisory_name, window_gate,
+    BannedPackages, LISTING_INTERVAL, MIN_OVERDUE_AGE, MaintenanceWindow, PackageId, WindowGate,
+    advisory_name, overdue_at, window_gate,
 };
 
 use crate::due::filter::UpdateFilter;
@@ -27,8 +27,6 @@ use crate::node_status::{Cause, whole_seconds};
 pub(super) const LIVE_PATCH: &str = "live patch";
 /// The start of an [`Exposure::version`] that names a kernel whose fix is installed, but has not booted.
 const RUNNING: &str = "running";
-const MISSED_WINDOWS: usize = 2;
-const MIN_AGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The time for which a rollback continues an exposure that has ended.
 const RETENTION: SignedDuration = SignedDuration::from_hours(35 * 24);
 /// Limits the size of the status, because a node can report any number of fixes.
@@ -349,23 +347,6 @@ fn fair_share(
         .collect()
 }
 
-/// Returns the time from which a fix that has been due since `due` is overdue.
-fn deadline(windows: &[MaintenanceWindow], blackouts: &[Blackout], due: Timestamp) -> Timestamp {
-    let closing = |at| match window_gate(windows, blackouts, at) {
-        WindowGate::Open(closes) => closes,
-        WindowGate::Closed(_) | WindowGate::Always => at,
-    };
-
-    // The rest of a window that is already open does not count.
-    let mut at = closing(due);
-    for _ in 0..MISSED_WINDOWS {
-        if let WindowGate::Closed(Some(opens)) = window_gate(windows, blackouts, at) {
-            at = closing(opens);
-        }
-    }
-    at.max(later(due, MIN_AGE))
-}
-
 /// Returns the end of the first window in which the order of the groups lets `own` install a fix. Each
 /// earlier wave waits for a window before its soak time starts. `due` includes the soak times.
 fn end_of_turn(spec: &UpdateManagerSpec, own: &GroupRules<'_>, due: Timestamp) -> Timestamp {
@@ -416,7 +397,7 @@ pub(super) fn find<'a>(
         .rollout_statuses
         .exposures
         .iter()
-        .filter(|exposure| later(exposure.since.0, MIN_AGE) <= now)
+        .filter(|exposure| later(exposure.since.0, MIN_OVERDUE_AGE) <= now)
         .map(|exposure| {
             (
                 (exposure.source.as_str(), exposure.version.as_str()),
@@ -454,7 +435,7 @@ pub(super) fn find<'a>(
             let since = joined.map_or(since, |Time(joined)| since.max(*joined));
             let due = later(since, rules.fix_delay(scope, lack.fix));
             let end = deadlines.entry((group, due)).or_insert_with(|| {
-                deadline(scope.group.windows, &spec.blackouts, due).max(end_of_turn(
+                overdue_at(scope.group.windows, &spec.blackouts, due).max(end_of_turn(
                     spec,
                     scope.group,
                     due,
