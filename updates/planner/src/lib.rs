@@ -128,6 +128,7 @@ fn run_pass<'a, T>(
         .collect();
     let plan = UpdatePlan {
         job_checks,
+        queue: queue.order,
         outages: ctx.outages.describe(),
         is_calm: report::is_calm(&ctx, &queue.steps),
         nodes: names().zip(queue.steps).collect(),

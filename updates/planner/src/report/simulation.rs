@@ -1,14 +1,16 @@
 //! Forecasts upcoming updates by running the planner's decisions in memory, on simulated hosts
 //! where every step succeeds. The simulation has no side effects.
 
+mod clock;
+mod extrapolation;
 mod forecast;
+mod routine;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::WatchStep;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::HealthResult;
 use updates_api::api::Baseline;
 use updates_api::api::{
     AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, PlannedReboot,
@@ -16,9 +18,14 @@ use updates_api::api::{
     UpdateTransaction,
 };
 use updates_api::{DrainObservation, FixReport, NodeCordon, PackageId, UpdateSlot};
-use updates_api::{MoveObservation, Sample, SampleResult};
+use updates_api::{HealthResult, IntOrPercent, MoveObservation, Sample, SampleResult};
 
-pub use self::forecast::{PassedOver, PlannedUpdate, SimulatedNode, UpdateForecast};
+use self::clock::work_end;
+pub use self::forecast::{
+    Extrapolation, LaterUpdate, PassedOver, PlannedUpdate, SimulatedNode, UpdateForecast,
+};
+use self::routine::Routine;
+use crate::due::group_rules::later;
 use crate::node_status;
 use crate::report::assessment::report_fixes;
 use crate::start::download::DownloadLimit;
@@ -35,9 +42,6 @@ const FORECAST_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Duration that the simulation assumes for an update if no node has a successful update in its
 /// history.
 const DEFAULT_DURATION: SignedDuration = SignedDuration::from_hours(1);
-/// Interval by which the simulated time advances during an installation, a reboot or the
-/// finalization.
-const STEP_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 /// Maximum number of planner passes, which guarantees that the simulation terminates.
 const MAX_ROUNDS: usize = 200_000;
 
@@ -54,7 +58,8 @@ struct Simulation<'a> {
     planned: Vec<PlannedUpdate>,
 }
 
-/// Simulates the updates of the next seven days, starting at `now`. A pause of the drains lasts for that time.
+/// Simulates the updates of the next seven days, starting at `now`, and extrapolates the updates of the
+/// remaining nodes. A pause of the drains lasts for that time.
 pub fn simulate_updates(
     spec: &UpdateManagerSpec,
     stored: UpdateManagerStatus,
@@ -71,8 +76,14 @@ pub fn simulate_updates(
         .max()
         .unwrap_or(DEFAULT_DURATION);
 
+    // A pass over some of the nodes must have the slots of the whole cluster. No simulated pod needs a taint.
+    let mut spec = spec.clone();
+    let slots = spec.max_unavailable.count_of(nodes.len());
+    spec.max_unavailable = IntOrPercent::Nodes(u32::try_from(slots).unwrap_or(u32::MAX));
+    spec.drain.prefer_no_schedule_taint = false;
+
     let mut simulation = Simulation {
-        spec,
+        spec: &spec,
         drain_pause: DrainPause::stored(&stored),
         rollout_statuses: stored.rollout_statuses,
         nodes,
@@ -84,18 +95,16 @@ pub fn simulate_updates(
         planned: Vec::new(),
     };
 
-    let horizon = now
-        .saturating_add(FORECAST_PERIOD)
-        .unwrap_or(Timestamp::MAX);
-    let (first, more) = simulation.run_until(horizon);
+    let (first, last) = simulation.run_until(later(now, FORECAST_PERIOD));
     let waiting = first
         .into_iter()
         .filter(|waiting| !simulation.planned.iter().any(|p| p.node == waiting.node))
         .collect();
     UpdateForecast {
+        more: simulation.exceeds_limit(&last),
+        extrapolation: simulation.extrapolate(&last),
         planned: simulation.planned,
         waiting,
-        more,
     }
 }
 
@@ -166,9 +175,11 @@ pub fn current_fixes(
 }
 
 /// An owned copy of the planner's decision, so that the simulated state can be mutated while the
-/// decision is applied.
+/// decision is applied. Each number is the position of a node in the simulation.
 struct SimulatedDecision {
     acts: Vec<(usize, PlanAction)>,
+    waits: Vec<(usize, Wait)>,
+    queue: Vec<usize>,
     watches: BTreeMap<String, WatchStep>,
     waiting: Vec<PassedOver>,
     unlock: Vec<u32>,
@@ -176,10 +187,10 @@ struct SimulatedDecision {
 }
 
 impl SimulatedDecision {
-    fn from_plan(decision: UpdatePlan<'_>) -> Self {
-        let mut acts = Vec::new();
-        let mut waiting = Vec::new();
-        for (at, (name, next)) in decision.nodes.into_iter().enumerate() {
+    /// `selected` has the position of each node of the `decision`.
+    fn from_plan(decision: UpdatePlan<'_>, selected: &[usize]) -> Self {
+        let (mut acts, mut waits, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+        for (&at, (name, next)) in selected.iter().zip(decision.nodes) {
             let passed_over = |reason, until| PassedOver {
                 node: name.to_owned(),
                 reason,
@@ -191,12 +202,19 @@ impl SimulatedDecision {
                 NextStep::Act(action) => acts.push((at, action)),
                 NextStep::Wait(wait) => {
                     waiting.push(passed_over(wait.reason.clone(), wait.end_time()));
+                    waits.push((at, wait));
                 }
                 NextStep::Banned => waiting.push(passed_over(Reason::Banned, None)),
             }
         }
         Self {
             acts,
+            waits,
+            queue: decision
+                .queue
+                .iter()
+                .filter_map(|at| selected.get(*at).copied())
+                .collect(),
             waiting,
             watches: decision
                 .watches
@@ -217,46 +235,60 @@ impl SimulatedDecision {
 }
 
 impl Simulation<'_> {
-    /// Runs the updates until `horizon`. Returns the initial wait reasons of the nodes, and whether
-    /// the simulation ended at [`MAX_PLANNED_UPDATES`].
-    fn run_until(&mut self, horizon: Timestamp) -> (Vec<PassedOver>, bool) {
+    /// Runs the updates until `horizon`, or until [`MAX_PLANNED_UPDATES`]. Returns the initial wait reasons
+    /// of the nodes, and the last decision.
+    fn run_until(&mut self, horizon: Timestamp) -> (Vec<PassedOver>, SimulatedDecision) {
         let mut first = None;
-        let mut more = false;
-        for _ in 0..MAX_ROUNDS {
+        let mut rounds = 0..MAX_ROUNDS;
+        let last = loop {
             let decided = self.decide_next();
+            if rounds.next().is_none() {
+                break decided;
+            }
 
             if self.complete_downloads(&decided) {
                 continue;
             }
             first.get_or_insert_with(|| decided.waiting.clone());
-
-            if self.planned.len() >= MAX_PLANNED_UPDATES && decided.starts_updates() {
-                more = true;
-                break;
+            if self.exceeds_limit(&decided) {
+                break decided;
             }
 
             let observed = self.observe_groups(&decided);
             let acted = self.apply_actions(&decided) | self.run_hosts();
             if acted | observed {
+                self.run_routine(Routine::instant_steps(), &mut rounds);
                 continue;
             }
 
-            match self.next_time(&decided).filter(|at| *at <= horizon) {
-                Some(at) => self.advance_to(at),
-                None => break,
-            }
-        }
+            let Some(at) = self.next_time(&decided).filter(|at| *at <= horizon) else {
+                break decided;
+            };
+            let routine = self.routine_after(&decided, horizon);
+            self.advance_to(at);
+            self.run_routine(routine, &mut rounds);
+        };
 
-        (first.unwrap_or_default(), more)
+        (first.unwrap_or_default(), last)
+    }
+
+    fn exceeds_limit(&self, decided: &SimulatedDecision) -> bool {
+        self.planned.len() >= MAX_PLANNED_UPDATES && decided.starts_updates()
     }
 
     fn decide_next(&self) -> SimulatedDecision {
+        let all: Vec<_> = (0..self.nodes.len()).collect();
+        self.decide_for(&all, &self.rollout_statuses)
+    }
+
+    /// Runs one pass of the planner over the nodes at the positions in `selected`.
+    fn decide_for(&self, selected: &[usize], statuses: &RolloutStatuses) -> SimulatedDecision {
         let baseline = Baseline::empty(self.now);
         let moves = MoveObservation::Chosen(Vec::new());
         let sample = passing_sample(self.now);
-        let nodes: Vec<_> = self
-            .nodes
+        let nodes: Vec<_> = selected
             .iter()
+            .filter_map(|at| self.nodes.get(*at))
             .map(|n| NodeInput {
                 drain_observation: self.drain_observations.get(&n.name),
                 baseline: Some(&baseline),
@@ -272,7 +304,7 @@ impl Simulation<'_> {
         let input = PlanInput {
             spec: Some(self.spec),
             is_stopped: self.spec.is_stopped(),
-            rollout_statuses: &self.rollout_statuses,
+            rollout_statuses: statuses,
             cluster_reports: &[],
             nodes: &nodes,
             locks: &locks,
@@ -281,7 +313,7 @@ impl Simulation<'_> {
             alerts: &AlertState::Quiet,
             drain_pause: self.drain_pause.as_ref(),
         };
-        SimulatedDecision::from_plan(plan_with_instant_downloads(&input, self.now))
+        SimulatedDecision::from_plan(plan_with_instant_downloads(&input, self.now), selected)
     }
 
     /// Applies only the download actions of the planner's decision, and finishes all simulated
@@ -332,6 +364,8 @@ impl Simulation<'_> {
     }
 
     fn apply_action(&mut self, at: usize, action: &PlanAction) {
+        let update = self.nodes.get(at).and_then(|node| node.update.as_ref());
+        let duration = update.map_or_default(|update| self.duration_of(update));
         let Some(node) = self.nodes.get_mut(at) else {
             return;
         };
@@ -367,6 +401,8 @@ impl Simulation<'_> {
                         .spec
                         .set_transaction(Some(transaction.as_ref().clone()));
                     let mut planned = planned_update(&node.name, update, transaction, self.now);
+                    // The simulation can end before this update does.
+                    planned.end_time = later(self.now, duration);
                     if is_paused && !transaction.has_rollback() {
                         planned.reboot = PlannedReboot::No;
                     }
@@ -417,14 +453,17 @@ impl Simulation<'_> {
 
     /// Simulates the update agents of all hosts. Returns true if any host made progress.
     fn run_hosts(&mut self) -> bool {
-        let now = self.now;
-        let default_duration = self.default_duration;
-        self.nodes
-            .iter_mut()
-            .filter_map(|n| n.update.as_mut())
-            .fold(false, |changed, update| {
-                simulate_host(update, now, default_duration) | changed
-            })
+        self.run_hosts_at(0..self.nodes.len())
+    }
+
+    fn run_hosts_at(&mut self, positions: impl Iterator<Item = usize>) -> bool {
+        let mut changed = false;
+        for at in positions {
+            if let Some(update) = self.nodes.get_mut(at).and_then(|n| n.update.as_mut()) {
+                changed |= simulate_host(update, self.now, self.default_duration);
+            }
+        }
+        changed
     }
 
     /// Advances the simulated time to `at`. Update agents that were reporting continue to report.
@@ -439,33 +478,6 @@ impl Simulation<'_> {
                 status.reported_at = Time(at);
             }
         }
-    }
-
-    /// Returns the next simulated time at which the planner's decision can change, or `None` if
-    /// there is no such time.
-    fn next_time(&self, decided: &SimulatedDecision) -> Option<Timestamp> {
-        let mut transactions = self
-            .nodes
-            .iter()
-            .filter_map(|n| n.update.as_ref()?.spec.transaction.as_ref());
-        // These phases complete as time passes. In all other phases, the host has finished its
-        // work, and the update waits for a deadline or another event.
-        if transactions.any(|t| {
-            matches!(
-                t.phase(),
-                Phase::Installing | Phase::Rebooting | Phase::Finalizing
-            )
-        }) {
-            return self.now.checked_add(STEP_INTERVAL).ok();
-        }
-
-        let waits = decided.waiting.iter().filter_map(|waiting| waiting.until);
-        let openings = self
-            .spec
-            .all_windows()
-            .flat_map(|w| w.openings_outside(&self.spec.blackouts, self.now).take(1))
-            .map(|o| o.from);
-        waits.chain(openings).filter(|at| *at > self.now).min()
     }
 }
 
@@ -485,11 +497,10 @@ fn planned_update(
         !transaction.packages.is_empty(),
         needed || transaction.has_step(Phase::Rebooting),
     );
+    let packages: HashSet<_> = transaction.packages.iter().collect();
     let listed =
         crate::input::listed_updates(update.status.as_ref().and_then(|s| s.packages.as_ref()));
-    let builds = listed
-        .iter()
-        .filter(|build| transaction.packages.contains(&build.name));
+    let builds = listed.iter().filter(|build| packages.contains(&build.name));
 
     PlannedUpdate {
         node: node.to_owned(),
@@ -554,21 +565,11 @@ fn simulate_host(
         return false;
     }
 
-    // The entire estimated duration is spent in the installation or the reboot.
-    let busy = now.duration_since(transaction.started_at.0) < duration;
-    let is_near_deadline = transaction
-        .deadline
-        .as_ref()
-        .is_some_and(|deadline| deadline.0.duration_since(now) <= STEP_INTERVAL);
-    match transaction.phase() {
-        Phase::Installing if busy => {
+    if work_end(transaction, duration).is_some_and(|end| now < end) {
+        if transaction.phase() == Phase::Installing {
             status.progress = Some(agent_progress(transaction, Outcome::Running, now));
-            return false;
         }
-        Phase::Rebooting if busy && !transaction.host_modified() && !is_near_deadline => {
-            return false;
-        }
-        _ => {}
+        return false;
     }
 
     match transaction.phase() {
@@ -614,9 +615,10 @@ fn simulate_host(
 
 /// Predicts the available builds after the installation of `packages`.
 fn remove_installed(available: &mut Vec<AvailableUpdate<PackageId>>, packages: &[PackageId]) {
+    let packages: HashMap<_, _> = packages.iter().map(|p| (p.package(), p)).collect();
     let mut unneeded = BTreeSet::new();
     available.retain_mut(|item| {
-        let Some(installed) = packages.iter().find(|p| p.is_same_package(&item.name)) else {
+        let Some(installed) = packages.get(&item.name.package()).copied() else {
             return true;
         };
         if item.name.cmp_version(installed).is_le() {
@@ -667,6 +669,8 @@ const SIMULATED_BOOT_IDS: [&str; 2] = [
     "00000000-0000-0000-0000-000000000002",
 ];
 
+#[cfg(test)]
+mod large_cluster_tests;
 #[cfg(test)]
 mod release_tests;
 

@@ -58,6 +58,7 @@ impl NodeDecisions {
             avoided,
             job_checks,
             watches,
+            queue: _,
         } = decision;
         updates_planner::track_exposures(&mut rollout_statuses, input, now);
 

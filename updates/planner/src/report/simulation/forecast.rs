@@ -98,4 +98,21 @@ pub struct UpdateForecast {
     pub waiting: Vec<PassedOver>,
     /// True if the forecast was truncated, and more updates would follow.
     pub more: bool,
+    pub extrapolation: Extrapolation,
+}
+
+/// The updates that follow the predicted ones.
+#[derive(Debug, Default)]
+pub struct Extrapolation {
+    /// The next update of each remaining node.
+    pub updates: Vec<LaterUpdate>,
+    /// The number of nodes that may lack an update, and whose wait has no known end.
+    pub undated: usize,
+}
+
+#[derive(Debug)]
+pub struct LaterUpdate {
+    pub node: String,
+    pub start_time: Timestamp,
+    pub end_time: Timestamp,
 }

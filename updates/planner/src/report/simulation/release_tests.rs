@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use updates_api::api::{NodeUpdateStatus, Reason, SecurityFix};
 use updates_api::{FoundUpdate, PatchStatus, SeenUpdates};
 
+use super::clock::STEP_INTERVAL;
 use super::*;
 use crate::plan_and_assess;
 

@@ -36,6 +36,8 @@ pub(crate) struct ScheduleResult {
     pub(crate) turns: Vec<Option<Wait>>,
     /// The positions of the queued nodes whose work requires a drain.
     pub(crate) awaiting_drain: BTreeSet<usize>,
+    /// The value of `UpdatePlan::queue`.
+    pub(crate) order: Vec<usize>,
 }
 
 /// Decides which of the nodes without a transaction start an update, and why the others wait.
@@ -114,6 +116,11 @@ pub(crate) fn schedule_updates<'c>(
 
     ScheduleResult {
         awaiting_drain: nodes_awaiting_drain(queued, goals, &steps, ctx),
+        order: candidates
+            .iter()
+            .filter(|candidate| candidate.order_hold.is_none())
+            .map(|candidate| candidate.at)
+            .collect(),
         steps,
         turns,
     }
