@@ -1,13 +1,14 @@
 //! Computes, formats and approves the plan of the upcoming updates.
 
 pub(super) mod blockers;
+mod completion;
 mod recovery;
 pub mod run_preview;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use config::{Role, compact_table, format_table};
-use jiff::{Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, Zoned};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::api::ListParams;
@@ -15,7 +16,7 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use system::{Error, Result};
 use updates_api::api::{
-    Approval, NodeUpdate, PlannedReboot, UpdateManagerSpec, UpdateManagerStatus,
+    Approval, NodeUpdate, PlannedReboot, Reason, UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates_api::edit::ManagerEdit;
 use updates_api::{
@@ -25,10 +26,11 @@ use updates_api::{
 use updates_health::drain_check::{describe_kept_pods, drain_rules};
 use updates_installer::takeovers::{Takeover, describe_takeovers};
 use updates_planner::simulation::{
-    PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
+    PassedOver, PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
 
 use self::blockers::{Blocker, Disruption, describe_pauses, find_blockers};
+use self::completion::{Completion, capacity_warning};
 use self::recovery::{NodeRecovery, format_recovery, predict_recovery};
 use super::edits::patch_manager;
 use super::objects::{UpdateObjects, api_error};
@@ -73,6 +75,8 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
         .warnings
         .extend(describe_pauses(&sources.status, |_| true));
     shown.warnings.extend(outside_api_servers(&client).await?);
+    let capacity = capacity_warning(&sources.spec, &sources.nodes, sources.now);
+    shown.warnings.extend(capacity);
     Ok(shown)
 }
 
@@ -235,6 +239,8 @@ pub struct ShownPlan {
     needs_approval: bool,
     updates: Vec<PlannedUpdate>,
     waiting: Vec<WaitingNode>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    completion: Option<Completion>,
     /// The current obstacles to the planned updates, and to the drains and reboots that may follow.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     blockers: Vec<Blocker>,
@@ -245,7 +251,8 @@ pub struct ShownPlan {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     losses: Vec<kubernetes::Loss>,
     /// The disruptions that the operator accepts although a `PodDisruptionBudget` forbids them, the causes
-    /// that pause drains and reboots, and the API servers that the operator cannot patch.
+    /// that pause drains and reboots, the API servers that the operator cannot patch, and a `maxUnavailable`
+    /// that is too low.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
     /// Whether each node can undo its planned updates.
@@ -272,6 +279,26 @@ struct WaitingNode {
 }
 
 impl WaitingNode {
+    /// `next_update` is the earliest start in the node's status, and `turn` is the extrapolated start.
+    fn new(wait: PassedOver, next_update: Option<Timestamp>, turn: Option<Timestamp>) -> Self {
+        // The end of a delay is not the time of the update, which also needs a window.
+        let until = next_update.max(wait.until);
+        let is_queued = turn.is_some_and(|turn| {
+            until.is_some_and(|at| turn.duration_since(at) >= SignedDuration::from_hours(24))
+        });
+
+        let (reason, until) = if is_queued {
+            (Reason::Queued, turn)
+        } else {
+            (wait.reason, until.or(turn))
+        };
+        Self {
+            node: wait.node,
+            reason: reason.to_string(),
+            until,
+        }
+    }
+
     fn table_cells(&self, now: &Zoned) -> Vec<String> {
         vec![
             self.node.clone(),
@@ -299,6 +326,7 @@ impl ShownPlan {
             planned,
             waiting,
             more,
+            extrapolation,
         } = simulate_updates(
             &spec,
             sources.status.clone(),
@@ -307,13 +335,16 @@ impl ShownPlan {
             now,
         );
 
-        let waiting = waiting.into_iter().map(|wait| WaitingNode {
-            // The end of a delay is not the time of the update, which also needs a window.
-            until: (sources.status.node(&wait.node))
-                .and_then(|n| Some(n.next_update.as_ref()?.0))
-                .max(wait.until),
-            reason: wait.reason.to_string(),
-            node: wait.node,
+        let next_updates: BTreeMap<_, _> = (sources.status.nodes.iter())
+            .filter_map(|node| Some((&node.id, node.next_update.as_ref()?.0)))
+            .collect();
+        let turns: BTreeMap<_, _> = (extrapolation.updates.iter())
+            .map(|update| (&update.node, update.start_time))
+            .collect();
+        let waiting = waiting.into_iter().map(|wait| {
+            let next_update = next_updates.get(&wait.node).copied();
+            let turn = turns.get(&wait.node).copied();
+            WaitingNode::new(wait, next_update, turn)
         });
 
         let windows = sources.nodes.iter().map(|node| {
@@ -338,6 +369,7 @@ impl ShownPlan {
             plan: String::new(),
             needs_approval: false,
             recovery: predict_recovery(&sources.nodes, &planned, spec.host.rollback),
+            completion: Completion::of(&planned, &extrapolation),
             updates: planned,
             waiting: waiting.collect(),
             blockers: Vec::new(),
@@ -398,7 +430,8 @@ fn lacks_approval(
     let packages = &update.packages;
     let patches = &update.patches;
     let boot = &update.boot_id;
-    let is_approved = packages.iter().all(|p| spec.approved.packages.contains(p))
+    let approved: HashSet<_> = spec.approved.packages.iter().collect();
+    let is_approved = packages.iter().all(|p| approved.contains(p))
         && patches.iter().all(|p| spec.approved.patches.contains(p))
         && boot.iter().all(|b| spec.approved.reboots.contains(b));
     approval == Approval::Manual && !is_approved
@@ -447,24 +480,20 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
             rows,
         ));
 
-        let last = shown.updates.iter().max_by_key(|u| u.end_time);
         let condition = if shown.blockers.is_empty() {
             ""
         } else {
             " if the blockers below are resolved"
         };
-        text.extend(last.map(|last| {
-            let now = shown.in_window_zone(now, &last.node, Some(last.start_time));
-            format!(
+        if let Some(completion) = &shown.completion {
+            let (node, start) = &completion.last;
+            let now = shown.in_window_zone(now, node, Some(*start));
+            text.push(format!(
                 "\nEstimated completion{condition}: {}",
-                time_format::in_zone(last.end_time, now.time_zone())
-            )
-        }));
-        text.extend(
-            shown
-                .truncated
-                .then(|| "Only the first 100 updates are shown.".to_owned()),
-        );
+                time_format::in_zone(completion.time, now.time_zone())
+            ));
+            text.extend(completion.caveats());
+        }
     }
 
     if !shown.waiting.is_empty() {
@@ -568,6 +597,7 @@ fn plan_row(planned: &PlannedUpdate, now: &Zoned) -> Vec<String> {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
+    use updates_planner::simulation::{Extrapolation, LaterUpdate};
 
     fn shown(updates: &Value, needs_approval: bool) -> ShownPlan {
         let parse_update = |v: &Value| PlannedUpdate {
@@ -585,7 +615,7 @@ mod tests {
             },
             boot_id: serde_json::from_value(v["bootId"].clone()).unwrap(),
         };
-        let updates = updates
+        let updates: Vec<_> = updates
             .as_array()
             .unwrap()
             .iter()
@@ -602,6 +632,7 @@ mod tests {
             windows: BTreeMap::new(),
             plan: String::new(),
             needs_approval,
+            completion: Completion::of(&updates, &Extrapolation::default()),
             updates,
             waiting,
             blockers: Vec::new(),
@@ -635,6 +666,41 @@ mod tests {
         assert!(!lacks_approval(&manual_group, &ungrouped, update));
         manual_group.approved.packages = serde_json::from_str(r#"["bash-5-1.noarch"]"#).unwrap();
         assert!(!lacks_approval(&manual_group, &grouped, update));
+    }
+
+    #[test]
+    fn the_completion_and_the_waits_cover_the_updates_that_are_not_listed() {
+        let at = |time: &str| time.parse::<Timestamp>().unwrap();
+        let updates = json!([
+            { "node": "h1", "stage": "fast", "startTime": "2026-11-22T01:00:00Z", "endTime": "2026-11-22T01:10:00Z", "packages": [], "patches": [] },
+        ]);
+        let turn = at("2027-01-03T03:20:00Z");
+        let later = Extrapolation {
+            updates: vec![LaterUpdate {
+                node: "h2".into(),
+                start_time: turn,
+                end_time: at("2027-01-03T03:30:00Z"),
+            }],
+            undated: 2,
+        };
+        let wait = PassedOver {
+            node: "h2".into(),
+            reason: Reason::WindowClosed,
+            until: Some(at("2026-11-22T01:00:00Z")),
+        };
+        let mut plan = shown(&updates, false);
+        plan.completion = Completion::of(&plan.updates, &later);
+        plan.waiting = vec![WaitingNode::new(wait, None, Some(turn))];
+
+        let text = format_plan(&plan, &"2026-11-21T12:00:00Z[UTC]".parse().unwrap());
+        let parts: Vec<_> = text.split("\n\n").collect();
+        insta::assert_snapshot!(parts[1..3].join("\n"), @"
+        Estimated completion: Sun 2027-01-03 03:30 UTC
+        The date is extrapolated for 1 further update.
+        The date does not cover 2 nodes whose wait has no known end.
+        WAITING NODE   REASON   UNTIL
+        h2             Queued   Sun 2027-01-03 03:20 UTC
+        ");
     }
 
     #[test]
