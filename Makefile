@@ -191,7 +191,7 @@ site: $(TOOLS)/mdbook $(TOOLS)/lychee
 # The benchmark `applications` runs only if selected, and needs a real k3s in SMARTUP_LAB_K3S.
 ## Measure: Compare smartup with other tools (as root; takes hours)
 bench: root lab all
-	integration/scripts/prepare-lab debian12 debian13 images coredns kubernetes kine
+	integration/scripts/prepare-lab $(if $(findstring --only commands ,$(ARGS) ),$(CORE_TREES),debian12 debian13 images coredns kubernetes kine)
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)
 

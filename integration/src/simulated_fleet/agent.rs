@@ -12,7 +12,7 @@ use super::package;
 /// object by phase. For example, `{"Rebooting": {"outcome": "Running"}}` holds a node in that phase.
 pub const PROGRESS_ANNOTATION: &str = "simulated-progress";
 
-const KERNEL: &str = "kernel-core-5.14.0-503.2.1.el9.x86_64";
+pub(super) const KERNEL: &str = "kernel-core-5.14.0-503.2.1.el9.x86_64";
 /// The number of package updates in addition to the kernel.
 const OTHER_PACKAGES: usize = 4;
 
@@ -111,7 +111,7 @@ impl Agent {
     }
 }
 
-fn first_report(check: &Value, is_outdated: bool, now: Timestamp) -> Value {
+pub(super) fn first_report(check: &Value, is_outdated: bool, now: Timestamp) -> Value {
     let available: Vec<_> = if is_outdated {
         (0..OTHER_PACKAGES)
             .map(package)

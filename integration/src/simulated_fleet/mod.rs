@@ -1,6 +1,7 @@
 //! A real API server and a real controller with simulated nodes, pods and update agents.
 
 mod agent;
+mod listings;
 mod objects;
 mod server;
 mod simulator;
@@ -11,9 +12,10 @@ use anyhow::Result;
 use kube::api::{ApiResource, GroupVersionKind};
 
 pub use agent::PROGRESS_ANNOTATION;
+pub use listings::Reporters;
 pub use objects::{NODE_LABEL, PODS_PER_NODE};
 pub use server::{Memory, Server};
-pub use simulator::{Simulator, add_nodes};
+pub use simulator::{Simulator, add_nodes, add_small_nodes};
 
 /// The maximum number of concurrent API requests. The limit keeps thousands of simulated update
 /// agents from overloading the small machine.

@@ -97,9 +97,9 @@ pub fn namespaces(node: usize) -> [Write; 2] {
         .map(|name| Write::create("/api/v1/namespaces".into(), name, json!({})))
 }
 
-/// Returns a Node with its pods, of which `evicted` belong to Deployments. The first node of a
+/// Returns a Node with `pods` pods, of which `evicted` belong to Deployments. The first node of a
 /// namespace also returns the Deployments. `version` is the version of the kubelet.
-pub fn node_with_pods(node: usize, evicted: usize, version: &str) -> Vec<Write> {
+pub fn node_with_pods(node: usize, pods: usize, evicted: usize, version: &str) -> Vec<Write> {
     let (name, namespace) = (name(node), namespace_of(node));
     let object = json!({
         "metadata": { "labels": {
@@ -138,7 +138,7 @@ pub fn node_with_pods(node: usize, evicted: usize, version: &str) -> Vec<Write> 
     });
     let static_pod =
         |index| ready_pod(&namespace, &format!("static-{index}-{node}"), node, &mirror);
-    writes.extend((evicted + 1..PODS_PER_NODE).map(static_pod));
+    writes.extend((evicted + 1..pods).map(static_pod));
     writes
 }
 
@@ -225,7 +225,8 @@ mod tests {
     #[test]
     fn every_node_has_thirty_distinct_pods() {
         for evicted in [1, 29] {
-            let writes = (0..20).flat_map(|node| node_with_pods(node, evicted, "v1.37.0"));
+            let writes =
+                (0..20).flat_map(|node| node_with_pods(node, PODS_PER_NODE, evicted, "v1.37.0"));
             let pods: std::collections::BTreeSet<_> = writes
                 .filter(|write| write.path.ends_with("/pods"))
                 .map(|write| (write.path, write.name))

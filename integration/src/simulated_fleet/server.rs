@@ -78,10 +78,14 @@ impl<'a> Server<'a> {
     }
 
     pub async fn config(&self) -> Result<Config> {
-        let address = self.0.ipv4().to_string();
-        let text = self.0.read(KUBECONFIG)?.replace("127.0.0.1", &address);
-        let kubeconfig = Kubeconfig::from_yaml(&text)?;
+        let kubeconfig = Kubeconfig::from_yaml(&self.kubeconfig()?)?;
         Ok(Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?)
+    }
+
+    /// Returns an administrator's kubeconfig, which works only on the lab's network.
+    pub fn kubeconfig(&self) -> Result<String> {
+        let address = self.0.ipv4().to_string();
+        Ok(self.0.read(KUBECONFIG)?.replace("127.0.0.1", &address))
     }
 
     /// Applies the operator's manifest, and starts the controller with the credentials that its pod
@@ -128,6 +132,10 @@ impl<'a> Server<'a> {
         self.0.sh(&command).map(drop)
     }
 
+    pub fn stop_controller(&self) -> Result<()> {
+        self.0.sh("systemctl stop fleet-controller").map(drop)
+    }
+
     /// Kills the controller, which leaves its leader Lease behind.
     pub fn kill_controller(&self) -> Result<()> {
         self.0
@@ -154,19 +162,41 @@ impl<'a> Server<'a> {
 
     /// Starts the rollout.
     pub fn resume_updates(&self) -> Result<()> {
-        let patch = r#"{"spec":{"suspend":false}}"#;
+        self.patch_spec(&serde_json::json!({ "suspend": false }))
+    }
+
+    /// Merges `spec` into the spec of the `UpdateManager`. The values must not contain a `'`.
+    pub fn patch_spec(&self, spec: &serde_json::Value) -> Result<()> {
+        let patch = serde_json::json!({ "spec": spec });
         let command = format!("patch updatemanager default --type=merge -p '{patch}'");
         self.0
             .sh(&format!("k3s kubectl -n {NAMESPACE} {command}"))
             .map(drop)
     }
 
+    /// Returns the content of `/proc/PID/stat` for the controller.
+    pub fn controller_stat(&self) -> Result<String> {
+        self.read_controller_file("stat")
+    }
+
+    fn read_controller_file(&self, name: &str) -> Result<String> {
+        let pid = "$(systemctl show --value --property=MainPID fleet-controller)";
+        self.0
+            .sh(&format!("cat /proc/{pid}/{name}"))
+            .context("the controller has exited")
+    }
+
+    /// Requests a page of the controller `count` times, on the loopback address of the lab host.
+    pub fn request_page(&self, port: u16, path: &str, count: u32) -> Result<()> {
+        let request = format!("curl -fsS --noproxy '*' -o /dev/null http://127.0.0.1:{port}/{path}");
+        self.0
+            .sh(&format!("for _ in $(seq {count}); do {request}; done"))
+            .map(drop)
+    }
+
     /// Raises `peak` to the controller's current memory use. Fails if the controller has exited.
     pub fn sample_memory(&self, peak: &mut Memory) -> Result<()> {
-        let status = self
-            .0
-            .sh("cat /proc/$(systemctl show --value --property=MainPID fleet-controller)/status")
-            .context("the controller has exited")?;
+        let status = self.read_controller_file("status")?;
         let mebibytes = |field: &str| -> Result<f64> {
             let line = status.lines().find_map(|line| line.strip_prefix(field));
             let value = line

@@ -19,7 +19,7 @@ use updates_api::api::NodeUpdate;
 use updates_api::names;
 
 use super::agent::{Agent, PROGRESS_ANNOTATION};
-use super::objects::{self, APP_LABEL, NODE_LABEL, Write};
+use super::objects::{self, APP_LABEL, NODE_LABEL, PODS_PER_NODE, Write};
 use super::{CONCURRENCY, kind, name, with_retries};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,24 +29,38 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 type PodMetadata = PartialObjectMeta<DynamicObject>;
 
 pub async fn add_nodes(client: &Client, nodes: Range<u16>, evicted_pods: u8) -> Result<()> {
+    create_nodes(client, nodes, PODS_PER_NODE, evicted_pods.into()).await
+}
+
+/// Adds nodes that run only the update agent and one pod of a Deployment.
+pub async fn add_small_nodes(client: &Client, nodes: Range<u16>) -> Result<()> {
+    create_nodes(client, nodes, 2, 1).await
+}
+
+async fn create_nodes(
+    client: &Client,
+    nodes: Range<u16>,
+    pods: usize,
+    evicted_pods: usize,
+) -> Result<()> {
     let start = Instant::now();
     let info = with_retries(async || client.apiserver_version().await).await?;
     let indexes = || nodes.clone().map(usize::from);
 
     send_all(client, indexes().flat_map(objects::namespaces)).await?;
-    let with_pods = |node| objects::node_with_pods(node, evicted_pods.into(), &info.git_version);
+    let with_pods = |node| objects::node_with_pods(node, pods, evicted_pods, &info.git_version);
     send_all(client, indexes().flat_map(with_pods)).await?;
     eprintln!("created {} nodes in {:.0?}", nodes.len(), start.elapsed());
     Ok(())
 }
 
-async fn send_all(client: &Client, writes: impl Iterator<Item = Write>) -> Result<()> {
+pub(super) async fn send_all(client: &Client, writes: impl Iterator<Item = Write>) -> Result<()> {
     stream::iter(writes)
         .map(|write| write.send(client.clone()))
         .buffer_unordered(CONCURRENCY)
         .try_collect::<()>()
         .await
-        .context("cannot create the nodes and their pods")
+        .context("cannot write the objects of the nodes")
 }
 
 /// An event from one of the simulator's watches.

@@ -43,6 +43,10 @@ impl Binary {
         Ok(Self { path, content })
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Returns the command line that runs the binary with `arguments` and the cluster config
     /// `file`.
     pub fn command<'a>(&'a self, arguments: &[&'a str], file: &'a Path) -> Vec<&'a OsStr> {

@@ -86,6 +86,8 @@ struct Cli {
     #[command(flatten)]
     fleet: fleet::FleetArgs,
     #[command(flatten)]
+    commands: fleet::commands::CommandArgs,
+    #[command(flatten)]
     applications: applications::Flags,
     #[command(flatten)]
     incidents: incidents::IncidentFlags,
@@ -121,6 +123,8 @@ enum Part {
     Upgrade,
     /// Complete rollout with health checks on 100 and 1,000 simulated nodes
     Fleet,
+    /// CPU time and memory of the commands, the status page and the metrics on up to 1,000 simulated nodes
+    Commands,
     /// Outages of DNS and Services after a power cut, a stop of k3s and a rolling reboot
     Applications,
     /// Effects of bad updates on applications, compared with unattended-upgrades and kured
@@ -134,6 +138,7 @@ enum Part {
 #[derive(Debug)]
 struct Binaries {
     current: Binary,
+    baseline: Option<Binary>,
     kured: Option<Binary>,
     kube_vip: Option<Binary>,
 }
@@ -149,6 +154,7 @@ struct Results {
     applies: Vec<apply::ApplyResults>,
     upgrades: Vec<upgrade::UpgradeResults>,
     fleets: Vec<fleet::Rollout>,
+    commands: fleet::commands::CommandResults,
     applications: applications::results::ApplicationResults,
     incidents: Vec<incidents::results::Measurement>,
     nights: Vec<incidents::night::Night>,
@@ -172,6 +178,7 @@ fn main() -> ExitCode {
 fn bench(cli: &Cli) -> Result<()> {
     let binaries = Binaries {
         current: Binary::find()?,
+        baseline: (cli.commands.baseline.as_deref().map(Binary::read)).transpose()?,
         kured: cli.kured.as_deref().map(Binary::read).transpose()?,
         kube_vip: cli.kube_vip.as_deref().map(Binary::read).transpose()?,
     };
@@ -228,6 +235,10 @@ impl Results {
                 incidents::night::measure(current, kured, &cli.incidents, &mut self.nights)?;
             }
             Part::Fleet => fleet::measure(current, &cli.fleet, &mut self.fleets)?,
+            Part::Commands => {
+                let baseline = binaries.baseline.as_ref();
+                fleet::commands::measure(current, baseline, &cli.commands, &mut self.commands)?;
+            }
         }
         Ok(())
     }
@@ -250,6 +261,7 @@ impl Results {
             Part::Crowd => vec![crowd::table(&self.crowds)],
             Part::Check => vec![unattended_upgrades::table(&self.checks)],
             Part::Fleet => vec![fleet::table(&self.fleets)],
+            Part::Commands => vec![self.commands.table()],
             Part::Applications => self.applications.tables(),
             Part::Incidents => incidents::tables(&self.incidents),
             Part::Night => incidents::night::tables(&self.nights),

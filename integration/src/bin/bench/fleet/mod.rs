@@ -1,6 +1,8 @@
 //! Measures a complete rollout with health checks in a large fleet. The API server and the
 //! controller are real, and the nodes and their pods are simulated.
 
+pub mod commands;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -10,6 +12,7 @@ use integration::report::{Table, row};
 use integration::simulated_fleet::{Memory, PODS_PER_NODE, Server, Simulator, add_nodes};
 use integration::{Lab, LabSpec};
 use kube::Client;
+use tokio::runtime::Runtime;
 
 use crate::binary::Binary;
 use crate::cluster::median_of;
@@ -64,27 +67,16 @@ impl Rollout {
 /// Runs a rollout for each size. Creating the pods is slow, so all rollouts share a cluster that
 /// grows from the smallest to the largest size.
 pub fn measure(binary: &Binary, args: &FleetArgs, results: &mut Vec<Rollout>) -> Result<()> {
-    let spec = LabSpec::hosts(1).with_fastest_kubernetes();
-    let lab = Lab::up(&spec.without_smartup())?;
-    let server = Server::start(lab.host("h1")?)?;
-
     let mut sizes = args.nodes.clone();
     sizes.sort_unstable();
-    let measure_sizes = || -> Result<()> {
-        lab.probe().enter_network()?;
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .context("cannot start tokio")?;
-        let client = runtime.block_on(server.client())?;
-
+    with_server(|server, runtime, client| {
         let mut existing = 0;
         for nodes in sizes {
             let added = std::mem::replace(&mut existing, nodes)..nodes;
-            runtime.block_on(add_nodes(&client, added, args.evicted_pods))?;
+            runtime.block_on(add_nodes(client, added, args.evicted_pods))?;
 
             let rollout = runtime
-                .block_on(roll_out(&server, &client, binary, nodes, args))
+                .block_on(roll_out(server, client, binary, nodes, args))
                 .with_context(|| server.controller_log())?;
             eprintln!("{rollout:.2?}");
             results.push(rollout);
@@ -92,10 +84,27 @@ pub fn measure(binary: &Binary, args: &FleetArgs, results: &mut Vec<Rollout>) ->
             server.remove_operator()?;
         }
         Ok(())
-    };
+    })
+}
 
-    // Only this thread enters the lab's network.
-    std::thread::scope(|scope| scope.spawn(measure_sizes).join())
+/// Starts an API server in a lab, and calls `measure` in a thread that is on the lab's network.
+fn with_server(
+    measure: impl FnOnce(&Server<'_>, &Runtime, &Client) -> Result<()> + Send,
+) -> Result<()> {
+    let spec = LabSpec::hosts(1).with_fastest_kubernetes();
+    let lab = Lab::up(&spec.without_smartup())?;
+    let server = Server::start(lab.host("h1")?)?;
+
+    let run = || -> Result<()> {
+        lab.probe().enter_network()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .context("cannot start tokio")?;
+        let client = runtime.block_on(server.client())?;
+        measure(&server, &runtime, &client)
+    };
+    std::thread::scope(|scope| scope.spawn(run).join())
         .map_err(|_| anyhow!("the node simulator panicked"))?
 }
 

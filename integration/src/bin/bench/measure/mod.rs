@@ -5,3 +5,4 @@ pub(crate) mod load;
 pub(crate) mod memory;
 pub(crate) mod reader;
 pub(crate) mod timeline;
+pub(crate) mod usage;
