@@ -49,12 +49,28 @@ impl OutdatedServices {
     /// # Errors
     /// Fails if the processes cannot be listed or systemd cannot map a process to its unit.
     pub(super) async fn find(host: &K3sHost, rules: &HostRules) -> Result<Self> {
+        Self::of_processes(host, rules, outdated_processes(host)?).await
+    }
+
+    /// Finds the services that would be outdated if an update replaced all files that they have loaded.
+    ///
+    /// # Errors
+    /// Fails like [`Self::find`].
+    pub(super) async fn predict(host: &K3sHost, rules: &HostRules) -> Result<Self> {
+        Self::of_processes(host, rules, service_processes(host)?).await
+    }
+
+    async fn of_processes(
+        host: &K3sHost,
+        rules: &HostRules,
+        processes: Vec<(u32, Vec<String>)>,
+    ) -> Result<Self> {
         // An update may have restarted D-Bus.
         let host = &reconnect(host);
         let systemd = &host.systemd;
 
         let mut files = ReplacedFiles::new();
-        for (process, replaced) in outdated_processes(host)? {
+        for (process, replaced) in processes {
             let unit = systemd.unit_of_process(process).await?;
             if let Some(service) = unit.and_then(|unit| unit.parse().ok()) {
                 files.entry(service).or_default().extend(replaced);
@@ -130,8 +146,14 @@ pub(super) async fn replaced_files(host: &K3sHost) -> Result<ReplacedFiles> {
 /// # Errors
 /// Fails if the processes cannot be listed.
 pub(super) fn loaded_files(host: &Machine) -> Result<BTreeSet<String>> {
+    let processes = service_processes(host)?.into_iter();
+    Ok(processes.flat_map(|(_, files)| files).collect())
+}
+
+/// Returns each process of a service that has loaded binaries or libraries from packages, with those files.
+fn service_processes(host: &Machine) -> Result<Vec<(u32, Vec<String>)>> {
     let root = root_inode(host, 1);
-    let mut files = BTreeSet::new();
+    let mut processes = Vec::new();
     for process in process_ids(host)? {
         // A process can exit at any time.
         let read = |file| {
@@ -141,10 +163,13 @@ pub(super) fn loaded_files(host: &Machine) -> Result<BTreeSet<String>> {
         };
         let is_service = process == 1 || read("cgroup").contains("/system.slice/");
         if is_service && root_inode(host, process) == root {
-            files.extend(read("maps").lines().filter_map(packaged_code));
+            let files: Vec<_> = read("maps").lines().filter_map(packaged_code).collect();
+            if !files.is_empty() {
+                processes.push((process, files));
+            }
         }
     }
-    Ok(files)
+    Ok(processes)
 }
 
 /// Returns true if this host is one of smartup's VIP servers, and certainly does not hold the VIP.

@@ -18,6 +18,7 @@ use crate::node_runtime::packages::mark_updates;
 use crate::node_runtime::{K3sHost, RenewableCertificates, describe_node};
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::recovery::{kernel, rollback};
+use crate::services::reboot::predict_reboots;
 use crate::task::{
     CheckResult, HostTask, RebootBlockers, RecoveryOutlook, reboot_need, shorten_text,
 };
@@ -87,7 +88,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                         unclassified = available.unclassified;
                         coverage.clone_from(&available.coverage);
                         refusal.clone_from(&available.refusal);
-                        let found = self.list_packages(manager, available, &mut unreachable);
+                        let found = self.list_packages(manager, available, rules, &mut unreachable);
                         Some(found.await.map(|(found, of_kubernetes)| {
                             kubernetes_packages = of_kubernetes;
                             found
@@ -184,9 +185,14 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         &self,
         manager: &dyn PackageManager,
         available: AvailableUpgrades,
+        rules: &HostRules,
         unreachable: &mut Vec<String>,
     ) -> Result<(Vec<FoundUpdate<PackageId>>, Vec<String>)> {
         let mut found = find_packages(&self.host, manager, available, unreachable).await?;
+        // The installation decides about the reboot.
+        if let Err(e) = Box::pin(predict_reboots(&self.host, manager, rules, &mut found)).await {
+            tracing::warn!("cannot predict which updates need a reboot: {}", e.chain());
+        }
         let runtime = describe_node(&self.host).await;
         let of_kubernetes = mark_updates(&self.host, manager, &runtime, &mut found).await?;
         Ok((found, of_kubernetes))

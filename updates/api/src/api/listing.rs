@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use self::coverage::Coverage;
 use crate::schema;
 use crate::values::string_enum::choice;
-use crate::{PackageId, UpdateImpact, advisory_name};
+use crate::{PackageId, ServiceName, UpdateImpact, advisory_name};
 
 /// Result of a check for updates.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -147,6 +147,11 @@ pub struct AvailableUpdate<T> {
     /// a service of the node, so that the node is drained first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disruptive_trigger: bool,
+    /// A running service that has loaded code of the installed build, and that smartup restarts only
+    /// with a reboot. Unset if no such service is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "ServiceName")]
+    pub reboot_service: Option<ServiceName>,
 }
 
 impl<T> AvailableUpdate<T> {
@@ -160,6 +165,7 @@ impl<T> AvailableUpdate<T> {
             requires: Vec::new(),
             source: None,
             disruptive_trigger: false,
+            reboot_service: None,
         }
     }
 

@@ -38,6 +38,9 @@ pub struct FoundUpdate<T> {
     pub source: Option<String>,
     /// True if the installation activates a dpkg trigger that can disrupt pods.
     pub disruptive_trigger: bool,
+    /// See [`AvailableUpdate::reboot_service`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reboot_service: Option<crate::ServiceName>,
     /// Cause and remedy, if something on the host prevents the update.
     pub blocked: Option<(BlockCause, String)>,
 }
@@ -52,6 +55,7 @@ impl<T> From<T> for FoundUpdate<T> {
             requires: Vec::new(),
             source: None,
             disruptive_trigger: false,
+            reboot_service: None,
             blocked: None,
         }
     }
@@ -220,6 +224,7 @@ impl SeenUpdates {
             requires: found.requires,
             source: found.source,
             disruptive_trigger: found.disruptive_trigger,
+            reboot_service: found.reboot_service,
             ..AvailableUpdate::new(found.name, Time(sighting.first))
         }
     }
