@@ -3,7 +3,7 @@
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// A group of status lines on stderr. On a terminal, the lines disappear when the value is dropped.
-/// Without a terminal, a line is printed whenever it changes.
+/// Without a terminal, a line is printed whenever its text changes.
 pub struct StatusLines {
     bar: Option<ProgressBar>,
     shown: Vec<String>,
@@ -24,17 +24,24 @@ impl StatusLines {
         }
     }
 
-    /// Replaces all lines.
-    pub fn show(&mut self, lines: Vec<String>) {
+    /// Replaces all lines. Each line has a text and its times, which can be empty.
+    pub fn show(&mut self, lines: Vec<(String, String)>) {
+        let join = |(text, times): &(String, String)| {
+            if times.is_empty() {
+                text.clone()
+            } else {
+                format!("{text}, {times}")
+            }
+        };
         if let Some(bar) = &self.bar {
-            bar.set_message(lines.join("\n"));
+            bar.set_message(lines.iter().map(join).collect::<Vec<_>>().join("\n"));
             return;
         }
 
-        for line in lines.iter().filter(|line| !self.shown.contains(line)) {
-            anstream::eprintln!("{line}");
+        for line in lines.iter().filter(|(text, _)| !self.shown.contains(text)) {
+            anstream::eprintln!("{}", join(line));
         }
-        self.shown = lines;
+        self.shown = lines.into_iter().map(|(text, _)| text).collect();
     }
 }
 

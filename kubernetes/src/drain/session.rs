@@ -102,6 +102,11 @@ impl DrainSession {
         }
     }
 
+    /// Lets the next round evict the pods of running Jobs.
+    pub fn end_wait_for_jobs(&mut self) {
+        self.job_deadline = Instant::now();
+    }
+
     /// Treats `pods` as if a `PodDisruptionBudget` blocked their eviction, until the next call. Each
     /// value is the message for [`DrainProgress::budget_blocked`].
     pub fn protect(&mut self, pods: BTreeMap<PodName, String>) {

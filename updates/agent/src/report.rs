@@ -54,6 +54,7 @@ pub(super) struct FoundListings {
     pub packages: Option<UpdateListing<PackageId>>,
     pub patches: Option<UpdateListing<PatchName>>,
     pub fix: Option<FixLookup>,
+    pub lookup: Option<Box<FixLookup>>,
     pub recovery: Option<RecoveryOutlook>,
 }
 
@@ -106,6 +107,7 @@ pub(super) fn status_due(
         status.packages.clone_from(&found.packages);
         status.patches.clone_from(&found.patches);
         status.fix.clone_from(&found.fix);
+        status.lookup.clone_from(&found.lookup);
     }
 
     let same_boot = status.boot_id.as_ref() == Some(&input.observation.boot);

@@ -62,6 +62,8 @@ pub(super) enum TaskKind {
     Check {
         listing: bool,
         fix: Option<FixTask>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lookup: Option<Box<FixTask>>,
         withheld: Option<WithheldKernels>,
     },
     /// A task that runs a hook command, such as the health check that must pass before the node is
@@ -141,34 +143,68 @@ impl TaskKind {
     }
 }
 
-/// The work of an update check for the request in `spec.fix`.
+/// The work of an update check for the request in `spec.fix` or `spec.lookup`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum FixTask {
     LookUp(FixRequest),
+    /// Looks up all targets after a request has joined, and keeps the builds of the earlier lookup.
+    Repeat(Box<FixRequest>, FixLookup),
     /// Checks which builds of an earlier lookup are installed.
     Confirm(FixLookup),
 }
 
 impl FixTask {
-    /// Returns the work for the next listing, given the `last` lookup. A lookup can take minutes,
-    /// and would delay the health checks of an update in progress.
+    /// Returns the work for `spec.fix` in the next listing, given the `last` lookup. A lookup can take
+    /// minutes, and would delay the health checks of an update in progress.
     pub(super) fn next(spec: &NodeUpdateSpec, last: Option<&FixLookup>) -> Option<Self> {
         let request = spec.fix.as_ref()?;
-        match last.filter(|lookup| lookup.request == request.at) {
-            Some(lookup) => Some(Self::Confirm(lookup.clone())),
-            None if spec.transaction.is_some() => None,
-            None => Some(Self::LookUp(request.clone())),
+        let is_updating = spec.transaction.is_some();
+        match last {
+            Some(last) if last.answers(request) => Some(Self::Confirm(last.clone())),
+            Some(last) if request.continues(last) => Some(if is_updating {
+                Self::Confirm(last.clone())
+            } else {
+                Self::Repeat(Box::new(request.clone()), last.clone())
+            }),
+            _ if is_updating => None,
+            _ => Some(Self::LookUp(request.clone())),
         }
     }
 
+    /// Returns the work for `spec.lookup`. The work for `fix` goes first, because two searches can exceed
+    /// the timeout of a check.
+    pub(super) fn next_lookup(
+        spec: &NodeUpdateSpec,
+        last: Option<&FixLookup>,
+        fix: Option<&Self>,
+    ) -> Option<Self> {
+        let request = spec.lookup.as_deref()?;
+        match last {
+            Some(last) if last.answers(request) => Some(Self::Confirm(last.clone())),
+            _ if spec.transaction.is_some() || fix.is_some_and(Self::searches) => None,
+            _ => Some(Self::LookUp(request.clone())),
+        }
+    }
+
+    /// Returns true if a command waits for the result, so that a check is due.
+    pub(super) fn searches(&self) -> bool {
+        !matches!(self, Self::Confirm(_))
+    }
+
     pub(super) fn failed(&self, error: &str) -> FixLookup {
+        let empty = |request: &FixRequest| FixLookup {
+            request: request.at.clone(),
+            targets: request.targets().map(FixBuilds::new).collect(),
+        };
         let mut lookup = match self {
             Self::Confirm(lookup) => lookup.clone(),
-            Self::LookUp(request) => FixLookup {
-                request: request.at.clone(),
-                targets: request.targets().map(FixBuilds::new).collect(),
-            },
+            Self::LookUp(request) => empty(request),
+            Self::Repeat(request, earlier) => {
+                let mut lookup = empty(request);
+                lookup.keep_builds(earlier);
+                lookup
+            }
         };
         for builds in &mut lookup.targets {
             builds.record_error(error);
@@ -338,6 +374,9 @@ pub(super) struct CheckResult {
     pub certificates: Option<FoundUpdate<PackageId>>,
     /// The result of the [`FixTask`], if the check had such a task.
     pub fix: Option<FixLookup>,
+    /// The result of the task for `spec.lookup`, if the check had such a task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lookup: Option<Box<FixLookup>>,
     /// The host's means of recovery from a bad update. `None` if the check did not list updates.
     pub recovery: Option<RecoveryOutlook>,
     pub reboot: RebootNeed,
@@ -367,6 +406,7 @@ impl CheckResult {
             patches: None,
             certificates: None,
             fix: None,
+            lookup: None,
             recovery: None,
             reboot: RebootNeed::default(),
         }

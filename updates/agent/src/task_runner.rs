@@ -216,6 +216,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             TaskKind::Check {
                 listing,
                 fix,
+                lookup,
                 withheld,
             } => {
                 self.record_start(None)?;
@@ -226,10 +227,16 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                 }
 
                 let mut result = self.check_updates(*listing, rules).await;
+                let (host, find_manager) = (&self.host, self.find_manager);
                 if let Some(fix) = fix {
-                    result.fix =
-                        Some(fix_lookup::run(&self.host, self.find_manager, fix, &result).await);
-                } else if matches!(result.packages, Some(Ok(_))) {
+                    let found = Box::pin(fix_lookup::run(host, find_manager, fix, &result)).await;
+                    result.fix = Some(found);
+                }
+                if let Some(task) = lookup {
+                    let found = Box::pin(fix_lookup::run(host, find_manager, task, &result)).await;
+                    result.lookup = Some(Box::new(found));
+                }
+                if fix.is_none() && lookup.is_none() && matches!(result.packages, Some(Ok(_))) {
                     Box::pin(self.keep_installed(task)).await;
                 }
                 Ok(TaskOutput::Checked(Box::new(result)))

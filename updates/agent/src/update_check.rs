@@ -519,10 +519,8 @@ pub async fn check_packages(
     } else {
         progress("searching the changelogs or advisories");
         let request = FixRequest {
-            at: host.now().into(),
-            packages: Vec::new(),
             cves,
-            install: false,
+            ..FixRequest::new(host.now())
         };
         manager.look_up_fixes(host, &request, &found).await?.targets
     };

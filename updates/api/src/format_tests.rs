@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use integration_formats::{Sample, samples};
 
-use crate::api::FixRollout;
+use crate::api::FixRollouts;
 use crate::{NodeRequest, Restrictions, names, suspension};
 
 /// Returns the `labels` or the `annotations` of an object.
@@ -26,7 +26,8 @@ fn each_stored_fix_request_loads_whole() {
     for sample in samples("fix-request") {
         let annotations = metadata(&sample, "annotations");
         let stored = annotations[names::FIX_ANNOTATION].parse().unwrap();
-        sample.assert_part_whole(&stored, &FixRollout::from_annotations(&annotations));
+        let loaded = FixRollouts::read(&annotations, names::FIX_ANNOTATION);
+        sample.assert_part_whole(&stored, &loaded.0.first());
     }
 }
 

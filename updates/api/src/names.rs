@@ -27,9 +27,12 @@ pub const BANS_ANNOTATION: &str = "maintenance.virtuozzo.io/bans";
 /// Annotation of the `UpdateManager` that contains an RFC 3339 timestamp. When the value changes,
 /// every node checks for updates immediately.
 pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at";
-/// Annotation of the `UpdateManager` that requests specific fixes now. The value is a
-/// [`crate::api::FixRollout`] as JSON.
+/// Annotation of the `UpdateManager` that requests specific fixes now. See
+/// [`crate::api::FixRollouts`].
 pub const FIX_ANNOTATION: &str = "maintenance.virtuozzo.io/fix";
+/// Annotation of the `UpdateManager` that asks the nodes whether they have specific fixes. The value has
+/// the format of [`FIX_ANNOTATION`], and has no effect on any update.
+pub const LOOKUP_ANNOTATION: &str = "maintenance.virtuozzo.io/lookup";
 /// Annotation of the `UpdateManager` that names the suspects and automatic bans that an administrator has released with
 /// `smartup updates unban`.
 pub const RELEASE_ANNOTATION: &str = "maintenance.virtuozzo.io/release";

@@ -80,7 +80,10 @@ pub async fn request_update(
         return Err(Error::failed(
             "nothing to install: the available updates are within their delay",
         )
-        .hint("add --package NAME or --cve ID to install one fix now"));
+        .hint(
+            "add --security to install all security fixes now, or --package NAME or --cve ID for \
+             one fix",
+        ));
     }
 
     confirm(&preview_run(objects, &nodes, None).await?)?;

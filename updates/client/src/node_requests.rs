@@ -325,6 +325,9 @@ pub(super) fn describe_phase(transaction: &UpdateTransaction) -> &'static str {
         _ if transaction.is_broken() => "the node is Broken",
         Phase::Draining if transaction.is_isolating() => "draining the faulty node",
         Phase::Checking => "running the safety checks",
+        Phase::Downloading if transaction.waiting_for.is_some() => {
+            "recording what works before the update"
+        }
         Phase::Downloading => "downloading",
         Phase::ReleasingVip => "releasing the VIP",
         Phase::PreparingDrain => "preparing the drain",

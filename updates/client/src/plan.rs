@@ -3,6 +3,7 @@
 pub(super) mod blockers;
 mod completion;
 mod recovery;
+mod run_notes;
 pub mod run_preview;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};

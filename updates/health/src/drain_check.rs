@@ -193,6 +193,10 @@ impl NodeDrain {
         }
     }
 
+    pub fn end_wait_for_jobs(&mut self) {
+        self.session.end_wait_for_jobs();
+    }
+
     /// Returns the cause of the outage if the drain fails now. See [`DrainSession::outage_cause`].
     pub fn outage_cause(&self) -> Option<&DrainFailure> {
         self.session.outage_cause()

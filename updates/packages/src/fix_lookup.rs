@@ -9,7 +9,7 @@ use updates_api::{FoundUpdate, NamePattern, PackageId, advisory_name, matches_wi
 use crate::PackageManager;
 
 impl dyn PackageManager + '_ {
-    /// Finds the builds for each target of `request`. `listed` contains the updates that the host
+    /// Finds the builds for each package and ID of `request`. `listed` contains the updates that the host
     /// lacks. Uses the metadata of the last refresh, and installs nothing. With apt, a CVE
     /// lookup downloads about one package of each pending source package.
     ///

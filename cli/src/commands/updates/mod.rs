@@ -198,10 +198,11 @@ Examples:
     /// waits while updates are suspended, or while a safety check blocks the update, such as
     /// PodDisruptionBudgets or the etcd quorum check.
     ///
-    /// With --package or --cve, the nodes install only that fix and its dependencies, regardless of
-    /// delays and soak times. A canary goes first, and every safety check applies. The command
-    /// waits for the result. The command fails if there is nothing to install, or if a node may
-    /// still lack the fix.
+    /// With --security, --package or --cve, the nodes install only those fixes and their
+    /// dependencies, regardless of delays and soak times. A canary goes first, and every safety
+    /// check applies. A second such command joins the first. The command waits for the result. The
+    /// command fails if a node may still lack a fix, or if there is nothing to install for a
+    /// package or an ID.
     #[command(after_help = "\
 Examples:
   # Update two nodes now
@@ -209,6 +210,9 @@ Examples:
 
   # Update all nodes now
   smartup updates run --all
+
+  # Install all missing security fixes on all nodes now
+  smartup updates run --all --security
 
   # Install the newest OpenSSL on one node now
   smartup updates run node1 --package openssl

@@ -1,6 +1,6 @@
 //! `smartup updates run`: updates nodes now.
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{BasicConsole as _, Result};
 use updates_api::api::{FixRequest, FixRollout};
@@ -18,6 +18,7 @@ use crate::output::{self, StatusLines, Terminal, require_confirmation};
 use crate::signals::stop_on_signal;
 
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("fix").args(["security", "package", "cve"]).multiple(true))]
 pub struct RunUpdateCommand {
     /// Names of the nodes to update
     #[arg(value_name = "NODE", required_unless_present = "all")]
@@ -25,6 +26,9 @@ pub struct RunUpdateCommand {
     /// Update all nodes, or all nodes of the pilot
     #[arg(long, conflicts_with = "nodes")]
     all: bool,
+    /// Install only the missing security fixes, regardless of their delay, with at most one reboot per node
+    #[arg(long)]
+    security: bool,
     /// Install only the newest version of this package, regardless of its delay (repeatable)
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     #[arg(value_parser = parse_argument::<NamePattern>)]
@@ -33,6 +37,9 @@ pub struct RunUpdateCommand {
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     #[arg(value_parser = |id: &str| parse_argument::<CveId>(&id.to_uppercase()))]
     cve: Vec<CveId>,
+    /// Evict the pods of running Jobs without waiting (requires --security, --package or --cve)
+    #[arg(long, requires = "fix")]
+    evict_jobs: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -40,7 +47,7 @@ pub struct RunUpdateCommand {
 impl RunUpdateCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let (objects, nodes) = target.open_nodes(&self.nodes).await?;
-        if !self.package.is_empty() || !self.cve.is_empty() {
+        if self.security || !self.package.is_empty() || !self.cve.is_empty() {
             return self.install_fix(target, &objects, nodes).await;
         }
 
@@ -61,16 +68,25 @@ impl RunUpdateCommand {
         nodes: Vec<String>,
     ) -> Result<()> {
         let mut request = FixRequest {
-            at: Time(objects.api_time().await?),
             packages: self.package.clone(),
             cves: self.cve.clone(),
-            install: false,
+            security: self.security,
+            evict_jobs: self.evict_jobs,
+            ..FixRequest::new(objects.api_time().await?)
         };
 
         let selected = select_nodes(objects, &nodes).await?;
-        let preview = preview_run(objects, &selected, Some(&request)).await?;
+        let preview = Box::pin(preview_run(objects, &selected, Some(&request))).await?;
         let targets = request.targets().collect::<Vec<_>>().join(", ");
-        let effect = format!("This installs the fix for {targets} now, on each node that lacks it");
+        let effect = if self.security {
+            let mut fixes = vec!["all missing security fixes".to_owned()];
+            let others = request.targets().filter(|t| *t != FixRequest::SECURITY_TARGET);
+            fixes.extend(others.map(|target| format!("the fix for {target}")));
+            let fixes = fixes.join(" and ");
+            format!("This installs {fixes} now, with at most one reboot per node")
+        } else {
+            format!("This installs the fix for {targets} now, on each node that lacks it")
+        };
         self.announce(target, objects, &effect, &preview)?;
 
         // An empty list would also select the nodes that keep their own updater.

@@ -1,10 +1,10 @@
 //! What the administrator reads and does. Each function makes the same writes as its command.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kubernetes_fake_api::{ApiRequest, apply_merge_patch};
 use serde_json::{Value, json};
-use updates_api::api::{DiagnosisStatus, Overview};
+use updates_api::api::{DiagnosisStatus, FixRollout, FixRollouts, Overview};
 use updates_api::edit::{ManagerEdit, apply_edits};
 use updates_api::names::{
     CHECK_ANNOTATION, FIX_ANNOTATION, RELEASE_ANNOTATION, RUN_ANNOTATION, SUSPEND_LABEL,
@@ -230,8 +230,29 @@ pub(super) fn request_update(state: &mut State, id: HostId) {
 /// Does what `smartup updates run HOST --package NAME` does after its preview.
 pub(super) fn request_package(state: &mut State, id: HostId, package: &str) {
     let request = json!({ "at": state.now, "packages": [package], "install": true });
-    let rollout = json!({ "nodes": [NAMES[id]], "request": request });
-    let annotations = json!({ FIX_ANNOTATION: rollout.to_string() });
+    request_fix(state, json!({ "nodes": [NAMES[id]], "request": request }));
+}
+
+/// Does what `smartup updates run --all --security` does after its preview.
+pub(super) fn request_security(state: &mut State, evicts_jobs: bool) {
+    let request =
+        json!({ "at": state.now, "security": true, "evictJobs": evicts_jobs, "install": true });
+    request_fix(state, json!({ "request": request }));
+}
+
+/// An earlier command of the same kind has ended, and has withdrawn its request. One of the other kind still runs.
+fn request_fix(state: &mut State, rollout: Value) {
+    let rollout: FixRollout = serde_json::from_value(rollout).unwrap();
+    let stored = manager(state)["metadata"]["annotations"].clone();
+    let stored: Option<BTreeMap<String, String>> = serde_json::from_value(stored).unwrap();
+
+    let mut rollouts = FixRollouts::read(&stored.unwrap_or_default(), FIX_ANNOTATION);
+    rollouts
+        .0
+        .retain(|earlier| earlier.request.security != rollout.request.security);
+    rollouts.0.push(rollout);
+
+    let annotations = json!({ FIX_ANNOTATION: rollouts.to_annotation() });
     patch_manager(state, json!({ "metadata": { "annotations": annotations } }));
 }
 

@@ -66,15 +66,22 @@ impl NodeAgent {
                 TaskUnit::Check.unit_name()
             )),
         };
-        if let (TaskKind::Check { fix: Some(fix), .. }, None) = (&task.action, &result.fix) {
-            result.fix = Some(fix.failed("the check for updates failed"));
+        if let TaskKind::Check { fix, lookup, .. } = &task.action {
+            let failed = |task: &FixTask| task.failed("the check for updates failed");
+            if result.fix.is_none() {
+                result.fix = fix.as_ref().map(failed);
+            }
+            if result.lookup.is_none() {
+                result.lookup = lookup.as_deref().map(failed).map(Box::new);
+            }
         }
 
         started.result_read = true;
         let (check, is_listing) = (started.check.clone(), started.listing);
 
         // The lookup of a fix and the phases of an update have their own deadlines.
-        let may_wait = result.is_busy && result.fix.is_none() && object.spec.transaction.is_none();
+        let has_lookup = result.fix.is_some() || result.lookup.is_some();
+        let may_wait = result.is_busy && !has_lookup && object.spec.transaction.is_none();
         if is_listing && self.checks.postpone_if_busy(may_wait, now) {
             tracing::info!("postponing the check for updates, because the package manager is busy");
             return Ok(());
@@ -136,6 +143,7 @@ impl NodeAgent {
         self.found = Some(FoundListings {
             check,
             fix: result.fix,
+            lookup: result.lookup,
             recovery: result.recovery,
             packages: packages.map(|listing| with_failure_start(listing, old_packages, now)),
             patches: patches.map(|listing| with_failure_start(listing, old_patches, now)),
@@ -171,6 +179,18 @@ impl NodeAgent {
         if task.boot == *boot && newer {
             self.reboot = Some((boot.clone(), task.uptime, reboot.clone()));
         }
+    }
+
+    /// Returns the work of the next listing for `spec.fix`, and for `spec.lookup`.
+    fn fix_tasks(&self, object: &NodeUpdate) -> (Option<FixTask>, Option<FixTask>) {
+        let (found, status) = (self.found.as_ref(), object.status.as_ref());
+        let last = found.and_then(|found| found.fix.as_ref());
+        let fix = FixTask::next(&object.spec, last.or_else(|| status?.fix.as_ref()));
+
+        let last = found.and_then(|found| found.lookup.as_deref());
+        let last = last.or_else(|| status?.lookup.as_deref());
+        let lookup = FixTask::next_lookup(&object.spec, last, fix.as_ref());
+        (fix, lookup)
     }
 
     /// Starts an update check if one is due, and stops a check that hangs. Returns true if a check
@@ -220,11 +240,11 @@ impl NodeAgent {
             now,
         };
 
-        let found = self.found.as_ref().and_then(|found| found.fix.as_ref());
-        let fix = FixTask::next(spec, found.or_else(|| object.status.as_ref()?.fix.as_ref()));
-        let due = match fix {
-            Some(FixTask::LookUp(_)) => Some(true),
-            _ => update_check::check_due(&self.checks, request),
+        let (fix, lookup) = self.fix_tasks(object);
+        let due = if fix.iter().chain(&lookup).any(FixTask::searches) {
+            Some(true)
+        } else {
+            update_check::check_due(&self.checks, request)
         };
         let withheld = phase.is_none().then(|| spec.withheld_kernels.clone());
         let lacks_verdict = withheld.as_ref().is_some_and(|kernels| {
@@ -247,6 +267,7 @@ impl NodeAgent {
         let action = TaskKind::Check {
             listing,
             fix: if listing { fix } else { None },
+            lookup: if listing { lookup.map(Box::new) } else { None },
             withheld: withheld.clone(),
         };
 

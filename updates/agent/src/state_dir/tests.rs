@@ -72,6 +72,7 @@ fn tasks_and_logs_round_trip() {
             withheld: None,
             listing: true,
             fix: None,
+            lookup: None,
         },
         TaskKind::Gate {
             command: command.clone(),
@@ -145,6 +146,7 @@ fn tasks_and_logs_round_trip() {
                 certificates: None,
                 recovery: None,
                 fix: None,
+                lookup: None,
                 reboot: reboot.clone(),
             },
         )))),
@@ -162,6 +164,7 @@ fn tasks_and_logs_round_trip() {
                 certificates: None,
                 recovery: None,
                 fix: None,
+                lookup: None,
                 reboot,
             },
         )))),

@@ -140,6 +140,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             unreachable,
             patches,
             fix: None,
+            lookup: None,
             certificates: if listing {
                 certificate_renewal(&self.host)
             } else {

@@ -33,7 +33,8 @@ pub use condition::{
 pub use diagnosis::watch::{CanaryHold, Watch, WatchSubject, WatchTime};
 pub use diagnosis::{Ban, DiagnosisStatus, Suspect, Symptom, describe_versions};
 pub use download::{DownloadProgress, DownloadRequest};
-pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
+pub use fix::rollouts::{FixRollout, FixRollouts};
+pub use fix::{FixBuilds, FixLookup, FixRequest};
 pub use group_status::{Exposure, GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};
 pub use listing::coverage::{Coverage, FixGaps};
 pub use listing::{

@@ -23,7 +23,8 @@ use super::settings::HostRules;
 use super::transaction::layer::{self, Layer};
 use super::transaction::period::Period;
 use super::transaction::{
-    AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
+    AgentProgress, RebootNeed, Tristate, UpdateBackoff, UpdateFailure, UpdateRun,
+    UpdateTransaction, Work,
 };
 use crate::schema;
 use crate::values::k3s_release;
@@ -80,6 +81,10 @@ pub struct NodeUpdateSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "FixRequest")]
     pub fix: Option<FixRequest>,
+    /// Fixes about which an administrator asks with `smartup updates report`. The node installs nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "FixRequest")]
+    pub lookup: Option<Box<FixRequest>>,
     /// Packages to download before the next update starts. Unset while an update is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "DownloadRequest")]
@@ -182,6 +187,7 @@ impl NodeUpdateSpec {
             withheld_kernels: WithheldKernels::default(),
             k3s: None,
             fix: None,
+            lookup: None,
             download: None,
             transaction: None,
             broken_since: None,
@@ -378,6 +384,10 @@ pub struct NodeUpdateStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "FixLookup")]
     pub fix: Option<FixLookup>,
+    /// Builds that contain the fixes in `spec.lookup`. Unset until the lookup has finished.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "FixLookup")]
+    pub lookup: Option<Box<FixLookup>>,
     /// Virtuozzo Storage services on the host, e.g. `vstorage-mdsd.service`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub storage_services: Vec<String>,
@@ -482,6 +492,7 @@ impl NodeUpdateStatus {
             packages: None,
             patches: None,
             fix: None,
+            lookup: None,
             storage_services: Vec::new(),
             reboot_only: false,
             missing_fact: None,
@@ -515,6 +526,21 @@ impl NodeUpdateStatus {
         Some(format!(
             "the host booted kernel {running:.64} instead of {intended}"
         ))
+    }
+
+    /// Returns true if the node has had the single reboot of a request for all security fixes.
+    pub fn has_rebooted_for(&self, request: &FixRequest) -> bool {
+        let mut runs = self.history.iter();
+        request.security && runs.any(|run| run.rebooted && run.started_at.0 >= request.at.0)
+    }
+
+    /// Returns true if a request for all security fixes needs a reboot for a fix that is installed already.
+    pub fn must_reboot_for(&self, request: &FixRequest) -> bool {
+        let listing = self.packages.as_ref();
+        request.security
+            && self.reboot.needed == Tristate::Yes
+            && listing.is_some_and(|listing| listing.fixes_not_running().next().is_some())
+            && !self.has_rebooted_for(request)
     }
 
     /// Returns the time when the last update attempt on the node finished, whether or not the

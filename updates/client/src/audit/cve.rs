@@ -163,8 +163,8 @@ fn judge(builds: &FixBuilds, check: &PackageCheck) -> (CveState, String) {
 /// operator does not know runs the lookup itself.
 ///
 /// # Errors
-/// Fails like [`AuditSources::read_records`], and refuses while the operator installs another
-/// requested fix. A failed lookup only makes its node unknown.
+/// Fails like [`AuditSources::read_records`], and if the operator ignores the request. A failed lookup
+/// only makes its node unknown.
 pub async fn look_up_cves(
     sources: &AuditSources,
     selected: &[String],

@@ -1,29 +1,32 @@
-//! Asks the update agents for the builds that fix vulnerabilities, and never releases the
-//! installation.
+//! Asks the update agents for the builds that fix vulnerabilities. A lookup is independent of any rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use config::shorten_names;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use system::{BasicConsole, Error, Result};
 use tokio_util::sync::CancellationToken;
 use updates_agent::PackageCheck;
-use updates_api::CveId;
-use updates_api::api::{FixRequest, FixRollout, NodeUpdate};
+use updates_api::api::{
+    AvailableUpdate, BlockCause, FixBuilds, FixRequest, FixRollout, NodeUpdate, Tristate,
+    UpdateListing,
+};
+use updates_api::names::LOOKUP_ANNOTATION;
+use updates_api::{CveId, PackageId};
 
-use super::outcome::LOOKUP_TIMEOUT;
-use super::{POLL_INTERVAL, in_progress_error, read_rollout, withdraw, write_rollout};
+use super::POLL_INTERVAL;
+use super::annotation::{self, Delivery};
+use super::outcome::{LOOKUP_TIMEOUT, is_downloading};
 use crate::objects::{UpdateObjects, api_error};
 
 /// Returns the lookup of the `cves` for each of the `nodes`, by node name. An empty set selects all
-/// nodes. A node that is not ready or is updating has an error, as has each remaining node after an
-/// interrupt.
+/// nodes. For a node that is updating, its last check answers. A node that is not ready has an error, as has
+/// each remaining node after an interrupt.
 ///
 /// # Errors
-/// Refuses if other fixes are requested. Fails if an API request fails.
+/// Fails if an API request fails, or if the operator ignores the request.
 pub async fn request_lookup(
     objects: &UpdateObjects,
     nodes: BTreeSet<String>,
@@ -31,21 +34,18 @@ pub async fn request_lookup(
     console: &dyn BasicConsole,
 ) -> Result<BTreeMap<String, Result<PackageCheck>>> {
     let request = FixRequest {
-        at: Time(objects.api_time().await?),
-        packages: Vec::new(),
         cves: cves.to_vec(),
-        install: false,
+        ..FixRequest::new(objects.api_time().await?)
     };
-    let (stored, _) = read_rollout(objects).await?;
-    if let Some(other) = stored.filter(|other| request.at.0 < other.request.expires_at()) {
-        return Err(in_progress_error(&other));
-    }
 
     let stop = console.stop_token()?;
     let rollout = FixRollout { nodes, request };
-    write_rollout(objects, &rollout, false).await?;
+    annotation::edit(objects, LOOKUP_ANNOTATION, |stored| {
+        stored.0.push(rollout.clone());
+    })
+    .await?;
     let lookups = wait_for_lookups(objects, &rollout, &stop, console).await;
-    withdraw(objects, &rollout, console).await;
+    annotation::withdraw(objects, LOOKUP_ANNOTATION, &rollout, console).await;
     lookups
 }
 
@@ -56,6 +56,7 @@ async fn wait_for_lookups(
     console: &dyn BasicConsole,
 ) -> Result<BTreeMap<String, Result<PackageCheck>>> {
     let started = Instant::now();
+    let mut delivery = Delivery::start();
     let mut announced = 0;
     loop {
         let nodes = objects
@@ -69,6 +70,11 @@ async fn wait_for_lookups(
             .into_iter()
             .map(|u| (u.name_any(), u))
             .collect();
+
+        let has_arrived = updates
+            .values()
+            .filter_map(|update| update.spec.lookup.as_deref())
+            .any(|request| request.includes(&rollout.request));
 
         let mut lookups = BTreeMap::new();
         let mut waiting = Vec::new();
@@ -89,6 +95,7 @@ async fn wait_for_lookups(
         if waiting.is_empty() || has_timed_out || stop.is_cancelled() {
             return Ok(lookups);
         }
+        delivery.check(has_arrived)?;
         if std::mem::replace(&mut announced, waiting.len()) != waiting.len() {
             let names: Vec<_> = waiting.iter().map(String::as_str).collect();
             let names = shorten_names(&names);
@@ -105,21 +112,55 @@ fn lookup_of(
     request: &FixRequest,
 ) -> Option<Result<PackageCheck>> {
     let failed = |message: &str| Some(Err(Error::failed(message)));
+    let is_busy = update.as_ref().is_some_and(is_downloading);
     let Some((spec, Some(status))) = update.map(|update| (update.spec, update.status)) else {
         return failed("the update agent has not reported yet");
     };
 
-    match status.fix.filter(|lookup| lookup.request == request.at) {
-        Some(lookup) => Some(Ok(PackageCheck {
-            listing: status.packages.unwrap_or_default(),
-            cves: lookup.targets,
-            install_command: None,
-            needs_reboot: status.reboot.needed == updates_api::api::Tristate::Yes,
-        })),
-        None if !is_ready => failed("the node is not ready"),
-        None if spec.transaction.is_some() => failed("an update of the node is in progress"),
-        None => None,
+    let listing = status.packages.unwrap_or_default();
+    let cves = match status.lookup.filter(|lookup| lookup.answers(request)) {
+        Some(lookup) => lookup.targets,
+        None if !is_ready => return failed("the node is not ready"),
+        None => {
+            let ids = request.cves.iter();
+            let known: Vec<_> = ids.map(|id| from_last_check(id, &listing)).collect();
+            let is_complete = known.iter().all(|builds| builds.error.is_none());
+            // A node searches nothing during its update. It can search after a download.
+            let is_final = spec.transaction.is_some() || is_busy && is_complete;
+            is_final.then_some(known)?
+        }
+    };
+    Some(Ok(PackageCheck {
+        listing,
+        cves,
+        install_command: None,
+        needs_reboot: status.reboot.needed == Tristate::Yes,
+    }))
+}
+
+/// Returns the builds for which the last check has listed `id`. Such a listing never proves a running fix.
+fn from_last_check(id: &CveId, listing: &UpdateListing<PackageId>) -> FixBuilds {
+    let has_id = |update: &AvailableUpdate<PackageId>| {
+        let fix = update.security.as_ref();
+        fix.is_some_and(|fix| fix.names.iter().any(|name| name == id.as_str()))
+    };
+
+    let mut builds = FixBuilds::new(id.as_str());
+    for update in listing.available.iter().filter(|update| has_id(update)) {
+        builds.missing.push(update.name.clone());
     }
+    for blocked in listing.blocked.iter().filter(|b| has_id(&b.update)) {
+        if blocked.cause == BlockCause::NotRunning {
+            builds.installed.push(blocked.update.name.clone());
+        } else {
+            builds.missing.push(blocked.update.name.clone());
+        }
+    }
+
+    if builds.missing.is_empty() && builds.installed.is_empty() {
+        builds.record_error("the node is updating, and its last check names no such fix");
+    }
+    builds
 }
 
 #[cfg(test)]
@@ -137,7 +178,7 @@ mod tests {
                 "metadata": {},
                 "spec": { "stage": "fast", "requestedStage": "fast", "check": "a" },
                 "status": { "agentVersion": "1", "reportedAt": now, "kernel": "6", "check": "a",
-                            "fix": { "request": answered, "targets": [] } },
+                            "lookup": { "request": answered, "targets": [] } },
             });
             lookup_of(from_value(update).unwrap(), is_ready, &request).map(|found| found.is_ok())
         };
@@ -145,5 +186,27 @@ mod tests {
         assert_eq!(has_result(now, true), Some(true));
         assert_eq!(has_result(earlier, true), None);
         assert_eq!(has_result(earlier, false), Some(false));
+    }
+
+    #[test]
+    fn the_last_check_answers_for_a_node_that_is_updating() {
+        let at = "2026-11-21T12:00:00Z";
+        let request = json!({ "at": at, "cves": ["CVE-2026-1000", "CVE-2026-2000"] });
+        let build = json!({ "name": "ab=2", "since": at, "security": { "names": ["CVE-2026-1000"] } });
+        let transaction = json!({
+            "id": "0123456789abcdef", "reboot": "never", "startedAt": at, "since": at, "phase": "Draining",
+        });
+        let update = json!({
+            "metadata": {},
+            "spec": { "stage": "fast", "requestedStage": "fast", "check": "a", "transaction": transaction },
+            "status": { "agentVersion": "1", "reportedAt": at, "kernel": "6", "check": "a",
+                        "packages": { "available": [build] } },
+        });
+
+        let request: FixRequest = from_value(request).unwrap();
+        let found = lookup_of(from_value(update).unwrap(), true, &request);
+        let found = found.unwrap().unwrap().cves;
+        assert_eq!(found[0].missing, ["ab=2".parse::<PackageId>().unwrap()]);
+        assert!(found[0].error.is_none() && found[1].error.is_some());
     }
 }

@@ -1,8 +1,11 @@
-//! Installs specific fixes now, and follows the rollout.
+//! Installs fixes now, and follows the rollout.
 //!
 //! The nodes first look up the builds. The installation is then released to all nodes together, so
-//! that the fastest lookup does not choose the canary.
+//! that the fastest lookup does not choose the canary. A request that joins another request repeats both
+//! steps for its nodes.
 
+mod activity;
+mod annotation;
 mod lookup;
 mod outcome;
 
@@ -11,18 +14,17 @@ use std::time::{Duration, Instant};
 
 use kube::ResourceExt as _;
 use kube::api::ListParams;
-use serde_json::json;
-use system::{Error, Result};
+use system::{BasicConsole, Error, Result};
 use tokio_util::sync::CancellationToken;
-use updates_api::api::FixRollout;
-use updates_api::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
+use updates_api::api::{FixRollout, FixRollouts};
+use updates_api::names::FIX_ANNOTATION;
 
+use self::activity::RolloutState;
+use self::annotation::Delivery;
 pub(super) use self::lookup::request_lookup;
 pub use self::outcome::{FixOutcome, FixState, check_outcomes};
 use self::outcome::{NodeProgress, is_downloading};
 pub(super) use self::outcome::{describe_builds, find_not_running};
-use system::BasicConsole;
-
 use super::node_requests::warn_about_outage;
 use super::objects::{UpdateObjects, api_error};
 
@@ -39,92 +41,61 @@ const API_TIMEOUT: Duration = Duration::from_mins(20);
 
 /// Requests the fixes of `rollout`, and returns the outcome for each node and target after the
 /// rollout has finished or stalled. The request is then withdrawn. A dry run only
-/// validates the request, and returns no outcomes. After each poll, `show` receives one line for
-/// each node.
+/// validates the request, and returns no outcomes. After each poll, `show` receives the activity of
+/// each node, and the duration of that activity.
 ///
 /// # Errors
-/// Refuses if other fixes are being installed. Fails if an API request fails, or if `stop` is
-/// canceled.
+/// Fails if an API request fails, or if `stop` is canceled.
 pub async fn run_fix(
     objects: &UpdateObjects,
-    mut rollout: FixRollout,
+    rollout: FixRollout,
     stop: &CancellationToken,
     console: &dyn BasicConsole,
-    show: impl FnMut(Vec<String>),
+    show: impl FnMut(Vec<(String, String)>),
 ) -> Result<Vec<FixOutcome>> {
-    let (stored, _) = read_rollout(objects).await?;
-    if let Some(other) = stored.filter(|s| rollout.request.at.0 < s.request.expires_at()) {
-        if other.nodes != rollout.nodes || other.request.targets().ne(rollout.request.targets()) {
-            return Err(in_progress_error(&other));
-        }
-        rollout = other;
+    let (own, others) = annotation::edit(objects, FIX_ANNOTATION, |stored| {
+        let others = stored.0.iter().flat_map(|other| other.request.targets());
+        let others = others.collect::<Vec<_>>().join(", ");
+        (join(stored, &rollout), others)
+    })
+    .await?;
+    if !others.is_empty() {
+        console.notice(&format!("Joining the request for {others}."));
     }
-    write_rollout(objects, &rollout, false).await?;
     if objects.dry_run {
         return Ok(Vec::new());
     }
 
-    let outcomes = follow(objects, &mut rollout, stop, console, show).await;
-    withdraw(objects, &rollout, console).await;
+    let outcomes = Box::pin(follow(objects, &own, stop, console, show)).await;
+    annotation::withdraw(objects, FIX_ANNOTATION, &own, console).await;
     outcomes
 }
 
-fn in_progress_error(other: &FixRollout) -> Error {
-    let targets = other.request.targets().collect::<Vec<_>>().join(", ");
-    Error::refused(format!("a request for {targets} is in progress"))
-        .hint(format!("wait for that request, or {}", withdrawal_hint()))
-}
-
-/// Removes the request. A failure is only shown, so that the caller can still return its result.
-async fn withdraw(objects: &UpdateObjects, rollout: &FixRollout, console: &dyn BasicConsole) {
-    if let Err(e) = write_rollout(objects, rollout, true).await {
-        let message = "cannot withdraw the request, which stays valid for up to 24h";
-        console.error(&Error::failed(message).because(e).hint(withdrawal_hint()));
+/// Adds `rollout` to the `stored` requests, and returns the request to follow. A repeated command takes over
+/// the request of its first run, which may have been killed.
+fn join(stored: &mut FixRollouts, rollout: &FixRollout) -> FixRollout {
+    if let Some(earlier) = stored.0.iter().find(|other| other.has_same_work(rollout)) {
+        return earlier.clone();
     }
+    stored.0.push(rollout.clone());
+    rollout.clone()
 }
 
-fn withdrawal_hint() -> String {
-    format!("run `kubectl -n {NAMESPACE} annotate updatemanager {INSTANCE} {FIX_ANNOTATION}-`")
-}
-
-/// Returns the stored request, if any, and the resource version of the `UpdateManager`.
-async fn read_rollout(objects: &UpdateObjects) -> Result<(Option<FixRollout>, Option<String>)> {
-    let metadata = objects.read_manager().await?.metadata;
-    let stored = FixRollout::from_annotations(&metadata.annotations.unwrap_or_default());
-    Ok((stored, metadata.resource_version))
-}
-
-/// Stores `rollout`, or removes it if `withdraw` is true. Keeps the request of another command.
-async fn write_rollout(
-    objects: &UpdateObjects,
-    rollout: &FixRollout,
-    withdraw: bool,
-) -> Result<()> {
-    let at = &rollout.request.at;
-    let text = json!(rollout).to_string();
-    loop {
-        let (stored, version) = read_rollout(objects).await?;
-        if stored.is_some_and(|s| s.request.at != *at && at.0 < s.request.expires_at()) {
-            return Ok(());
-        }
-
-        let annotations = json!({ FIX_ANNOTATION: (!withdraw).then_some(&text) });
-        let patch =
-            json!({ "metadata": { "resourceVersion": version, "annotations": annotations } });
-        let patched = objects.patch(&objects.managers, INSTANCE, &patch).await?;
-        if patched.is_some() {
-            return Ok(());
-        }
+/// Releases the requests of all commands, because a node installs them together.
+fn release(stored: &mut FixRollouts) {
+    for rollout in &mut stored.0 {
+        rollout.request.install = true;
     }
 }
 
 async fn follow(
     objects: &UpdateObjects,
-    rollout: &mut FixRollout,
+    own: &FixRollout,
     stop: &CancellationToken,
     console: &dyn BasicConsole,
-    mut show: impl FnMut(Vec<String>),
+    mut show: impl FnMut(Vec<(String, String)>),
 ) -> Result<Vec<FixOutcome>> {
+    let mut delivery = Delivery::start();
     let mut expects_outage = false;
     let mut active_at = Instant::now();
     let mut found_at = None;
@@ -134,7 +105,17 @@ async fn follow(
     loop {
         let poll = async {
             tokio::time::sleep(POLL_INTERVAL).await;
-            observe(objects, rollout).await
+            let observed = observe(objects, own).await?;
+
+            if observed.awaits_release() {
+                let waited = found_at.get_or_insert_with(Instant::now).elapsed();
+                if !observed.is_looking_up() || waited > RELEASE_DELAY {
+                    annotation::edit(objects, FIX_ANNOTATION, release).await?;
+                }
+            } else {
+                found_at = None;
+            }
+            Ok::<_, Error>(observed)
         };
         let Some(polled) = stop.run_until_cancelled(poll).await else {
             return Err(Error::failed("interrupted").hint(
@@ -158,51 +139,56 @@ async fn follow(
         failed_polls = 0;
         expects_outage = observed.is_disrupted;
 
-        if !observed.is_requested {
+        if failed_at.take().is_some() || observed.is_busy || observed.is_looking_up() {
+            active_at = Instant::now();
+        }
+        let is_open = observed.outcomes.iter().any(|o| o.state.is_open());
+        if !is_open || active_at.elapsed() > STALL_TIMEOUT {
+            let outcomes = observed.outcomes.into_iter();
+            return Ok(outcomes.map(FixOutcome::withdrawn).collect());
+        }
+
+        if !observed.stored.0.iter().any(|other| other.is_same(own)) {
             return Err(Error::failed("the request has expired or was withdrawn")
                 .hint("run the command again"));
         }
-
-        let outcomes = observed.outcomes;
-        let has = |state| outcomes.iter().any(|outcome| outcome.state == state);
-        let is_looking_up = has(FixState::LookingUp);
-        if failed_at.take().is_some() || observed.is_busy || is_looking_up {
-            active_at = Instant::now();
-        }
-        let is_open = is_looking_up || has(FixState::Pending);
-        if !is_open || active_at.elapsed() > STALL_TIMEOUT {
-            return Ok(outcomes.into_iter().map(FixOutcome::withdrawn).collect());
-        }
-
+        delivery.check(observed.has_arrived)?;
         show(observed.lines);
-
-        if !rollout.request.install && has(FixState::Pending) {
-            let waited = found_at.get_or_insert_with(Instant::now).elapsed();
-            if !is_looking_up || waited > RELEASE_DELAY {
-                rollout.request.install = true;
-                write_rollout(objects, rollout, false).await?;
-            }
-        }
     }
 }
 
 /// The state of a rollout at one poll.
 struct Observation {
+    /// The valid requests of all commands.
+    stored: FixRollouts,
+    /// The state of each target of those requests, on each of their nodes.
+    states: Vec<FixState>,
+    /// The outcomes of this command's request.
     outcomes: Vec<FixOutcome>,
-    /// The activity of each selected node.
-    lines: Vec<String>,
+    /// The activity of each selected node, and the duration of that activity.
+    lines: Vec<(String, String)>,
     /// True if a node may be down for its update, and with it the API.
     is_disrupted: bool,
     /// True if any node is downloading or updating, so that a waiting node may still start.
     is_busy: bool,
-    /// True if the request is stored and has not expired.
-    is_requested: bool,
+    /// True if the controller has passed this command's request to a node.
+    has_arrived: bool,
 }
 
-async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observation> {
+impl Observation {
+    fn is_looking_up(&self) -> bool {
+        self.states.contains(&FixState::LookingUp)
+    }
+
+    fn awaits_release(&self) -> bool {
+        self.stored.0.iter().any(|rollout| !rollout.request.install)
+            && self.states.iter().any(|state| state.is_pending())
+    }
+}
+
+async fn observe(objects: &UpdateObjects, own: &FixRollout) -> Result<Observation> {
     let manager = objects.read_manager().await?;
     let status = manager.status()?;
-    let request = &rollout.request;
     let now = objects.api_time().await?;
     let nodes = objects
         .nodes
@@ -212,12 +198,25 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
     let updates = objects.read_node_updates().await?;
     let updates: BTreeMap<_, _> = updates.iter().map(|u| (u.name_any(), u)).collect();
 
-    let mut outcomes = Vec::new();
-    let mut lines = Vec::new();
-    for node in nodes.iter().filter(|n| rollout.selects(&n.name_any())) {
+    let annotations = manager.metadata.annotations.as_ref();
+    let mut stored = annotations.map_or_default(|all| FixRollouts::read(all, FIX_ANNOTATION));
+    stored.remove_expired(now);
+
+    let running: BTreeMap<_, _> = updates
+        .iter()
+        .filter_map(|(name, u)| Some((name.as_str(), u.spec.transaction.as_ref()?)))
+        .filter(|(_, t)| !t.is_broken())
+        .collect();
+    let rollout = RolloutState {
+        updating: running.keys().copied().collect(),
+        job_timeout: manager.spec.valid.timeouts.drain.get(),
+    };
+
+    let (mut of_all, mut outcomes, mut lines) = (Vec::<FixState>::new(), Vec::new(), Vec::new());
+    for node in &nodes.items {
         let name = node.name_any();
         let progress = NodeProgress {
-            request,
+            request: &own.request,
             update: updates.get(&name).copied(),
             is_ready: kubernetes::NodeInfo::from_node(node).is_ready(),
             wait: status
@@ -225,27 +224,50 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
                 .and_then(|n| n.rpm_packages.reason.clone()),
             now,
         };
-        let own: Vec<_> = request
-            .targets()
-            .map(|t| progress.outcome(&name, t))
-            .collect();
-        lines.push(format!("{name}: {}", progress.activity(&own)));
-        outcomes.extend(own);
+        if own.selects(&name) {
+            let found = progress.outcomes(&name);
+            let (text, timing) = activity::describe(&progress, &found, &rollout);
+            lines.push((format!("{name}: {text}"), timing));
+            outcomes.extend(found);
+        }
+
+        if let Some(request) = stored.request_for(&name, now) {
+            let combined = NodeProgress {
+                request: &request,
+                ..progress
+            };
+            of_all.extend(combined.outcomes(&name).iter().map(|o| o.state));
+        }
     }
 
-    let stored = FixRollout::from_annotations(&manager.metadata.annotations.unwrap_or_default());
-    let phases: Vec<_> = updates
-        .values()
-        .filter_map(|u| u.spec.transaction.as_ref())
-        .filter(|t| !t.is_broken())
-        .map(|t| t.step.phase())
-        .collect();
+    let mut requests = updates.values().filter_map(|u| u.spec.fix.as_ref());
     Ok(Observation {
+        stored,
+        states: of_all,
         outcomes,
         lines,
-        is_disrupted: phases.iter().any(|phase| phase.disrupts()),
-        is_busy: !phases.is_empty() || updates.values().copied().any(is_downloading),
-        is_requested: now < request.expires_at()
-            && stored.is_some_and(|stored| stored.request.at == request.at),
+        is_disrupted: running.values().any(|t| t.phase().disrupts()),
+        is_busy: !running.is_empty() || updates.values().copied().any(is_downloading),
+        has_arrived: requests.any(|request| request.includes(&own.request)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_request_joins_and_a_repeated_request_takes_over() {
+        let rollout = |at: &str, package: &str| -> FixRollout {
+            let request = serde_json::json!({ "request": { "at": at, "packages": [package] } });
+            serde_json::from_value(request).unwrap()
+        };
+        let (earlier, now) = ("2026-11-21T11:00:00Z", "2026-11-21T12:00:00Z");
+        let (first, second) = (rollout(earlier, "ssh"), rollout(now, "sudo"));
+        let mut stored = FixRollouts(vec![first.clone()]);
+
+        assert_eq!(join(&mut stored, &rollout(now, "ssh")), first);
+        assert_eq!(join(&mut stored, &second), second);
+        assert_eq!(stored.0, [first, second]);
+    }
 }

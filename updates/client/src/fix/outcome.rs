@@ -24,6 +24,8 @@ pub enum FixState {
     LookingUp,
     /// The node is installing the fix, or is waiting to start.
     Pending,
+    /// The node has the fix, and is waiting for the reboot that activates the fix.
+    PendingReboot,
     /// The node has installed the fix since the request.
     Installed,
     /// The node had the fix before the request, or does not have the named package.
@@ -37,10 +39,19 @@ pub enum FixState {
 }
 
 impl FixState {
-    fn describe(self) -> &'static str {
+    /// Returns true if the node has work to do for the request.
+    pub(super) fn is_pending(self) -> bool {
+        matches!(self, Self::Pending | Self::PendingReboot)
+    }
+
+    pub(super) fn is_open(self) -> bool {
+        self == Self::LookingUp || self.is_pending()
+    }
+
+    pub(super) fn describe(self) -> &'static str {
         match self {
             Self::LookingUp => "looking up the fix",
-            Self::Pending => "waiting",
+            Self::Pending | Self::PendingReboot => "waiting",
             Self::Installed => "installed",
             Self::Unchanged => "unchanged",
             Self::NotRunning => "not running",
@@ -50,7 +61,7 @@ impl FixState {
     }
 }
 
-/// The state of one requested package name or CVE ID on one node.
+/// The state of one target of a request on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FixOutcome {
     node: String,
@@ -61,9 +72,11 @@ pub struct FixOutcome {
 
 impl FixOutcome {
     pub(super) fn withdrawn(mut self) -> Self {
-        if self.state == FixState::Pending {
-            self.state = FixState::Failed;
-        }
+        self.state = match self.state {
+            FixState::Pending => FixState::Failed,
+            FixState::PendingReboot => FixState::NotRunning,
+            state => state,
+        };
         self
     }
 }
@@ -78,7 +91,7 @@ impl fmt::Display for FixOutcome {
 /// Checks that a request has succeeded.
 ///
 /// # Errors
-/// Fails if a node may still lack a fix, or if no node installed anything for one of the targets.
+/// Fails if a node may still lack a fix, or if no node installed anything for a package name or an ID.
 pub fn check_outcomes(request: &FixRequest, outcomes: &[FixOutcome]) -> Result<()> {
     let mut open: Vec<_> = outcomes
         .iter()
@@ -94,6 +107,7 @@ pub fn check_outcomes(request: &FixRequest, outcomes: &[FixOutcome]) -> Result<(
     let installed = outcomes.iter().filter(|o| o.state == FixState::Installed);
     match request
         .targets()
+        .filter(|target| *target != FixRequest::SECURITY_TARGET)
         .find(|target| installed.clone().all(|o| o.target != *target))
     {
         Some(target) => Err(Error::failed(format!(
@@ -129,7 +143,12 @@ impl TargetStatus {
 }
 
 impl NodeProgress<'_> {
-    pub(super) fn outcome(&self, node: &str, target: &str) -> FixOutcome {
+    pub(super) fn outcomes(&self, node: &str) -> Vec<FixOutcome> {
+        let targets = self.request.targets();
+        targets.map(|target| self.outcome(node, target)).collect()
+    }
+
+    fn outcome(&self, node: &str, target: &str) -> FixOutcome {
         let TargetStatus { state, details } = self.target_status(target);
         FixOutcome {
             node: node.to_owned(),
@@ -137,31 +156,6 @@ impl NodeProgress<'_> {
             state,
             details,
         }
-    }
-
-    /// Describes the node in a few words, given the `outcomes` of its targets. A waiting node names
-    /// no cause, because a normal update of another node is such a cause. The result of the command
-    /// names a cause that lasts.
-    pub(super) fn activity(&self, outcomes: &[FixOutcome]) -> String {
-        if let Some(t) = self.update.and_then(|u| u.spec.transaction.as_ref()) {
-            let failure = t.failure.as_ref().map(|failure| failure.reason.as_str());
-            let pods = if t.step.evicts() {
-                t.waiting_for.as_deref()
-            } else {
-                None
-            };
-            return match failure.or(pods) {
-                Some(cause) => format!("{} ({cause})", describe_phase(t)),
-                None => describe_phase(t).to_owned(),
-            };
-        }
-        if self.update.is_some_and(is_downloading) {
-            return "downloading".into();
-        }
-
-        let mut states: Vec<_> = outcomes.iter().map(|o| o.state.describe()).collect();
-        states.dedup();
-        states.join(", ")
     }
 
     fn target_status(&self, target: &str) -> TargetStatus {
@@ -182,8 +176,8 @@ impl NodeProgress<'_> {
         let status = self.update.and_then(|u| u.status.as_ref());
         let builds = status
             .and_then(|status| status.fix.as_ref())
-            .filter(|lookup| lookup.request == self.request.at)
-            .and_then(|lookup| lookup.targets.iter().find(|b| b.target == target));
+            .filter(|lookup| lookup.answers(self.request))
+            .and_then(|lookup| lookup.builds(target));
         let (Some(status), Some(builds)) = (status, builds) else {
             return self.without_lookup(status);
         };
@@ -197,8 +191,32 @@ impl NodeProgress<'_> {
             return TargetStatus::new(FixState::Unknown, error.clone());
         }
 
-        self.while_missing(builds, status, listing)
-            .unwrap_or_else(|| self.without_updates(builds, status, listing))
+        match self.while_missing(builds, status, listing) {
+            Some(missing) if missing.state == FixState::Pending => missing,
+            missing => self
+                .before_reboot(builds, status)
+                .or(missing)
+                .unwrap_or_else(|| self.without_updates(builds, status, listing)),
+        }
+    }
+
+    /// Returns the status for a node that the request for all security fixes will reboot.
+    fn before_reboot(&self, builds: &FixBuilds, status: &NodeUpdateStatus) -> Option<TargetStatus> {
+        let spec = &self.update?.spec;
+        let waits = builds.target == FixRequest::SECURITY_TARGET
+            && status.must_reboot_for(spec.fix.as_ref()?)
+            && spec.fix_failure(status).is_none();
+        waits.then(|| {
+            let details = self.with_cause("the host requires a reboot");
+            TargetStatus::new(FixState::PendingReboot, details)
+        })
+    }
+
+    fn with_cause(&self, details: &str) -> String {
+        match &self.wait {
+            Some(reason) => format!("{details} ({})", reason.clause()),
+            None => details.to_owned(),
+        }
     }
 
     fn without_lookup(&self, status: Option<&NodeUpdateStatus>) -> TargetStatus {
@@ -226,7 +244,11 @@ impl NodeProgress<'_> {
             return None;
         }
 
-        let names = describe_builds(&builds.missing);
+        let mut lacked = builds.missing.clone();
+        if !lacked.iter().all(|build| builds.is_installed(build)) {
+            lacked.retain(|build| !builds.is_installed(build));
+        }
+        let names = describe_builds(&lacked);
         let provides =
             |update: &AvailableUpdate<_>| builds.missing.iter().any(|b| update.provides(b));
 
@@ -243,12 +265,13 @@ impl NodeProgress<'_> {
             ));
         }
         if listing.available.iter().any(provides) {
-            let details = match &self.wait {
-                Some(reason) if self.request.install => {
-                    format!("waiting to install {names} ({})", reason.clause())
-                }
-                _ => format!("waiting to install {names}"),
-            };
+            let combined = self.update?.spec.fix.as_ref();
+            if combined.is_some_and(|request| status.has_rebooted_for(request)) {
+                let details = format!("the node has rebooted once, and still lacks {names}");
+                return Some(TargetStatus::new(FixState::Failed, details));
+            }
+
+            let details = self.with_cause(&format!("waiting to install {names}"));
             return Some(TargetStatus::new(FixState::Pending, details));
         }
 
@@ -275,7 +298,7 @@ impl NodeProgress<'_> {
         builds: &FixBuilds,
         listing: &'l UpdateListing<PackageId>,
     ) -> Option<&'l str> {
-        let is_named = |name: &str| self.request.targets().any(|target| target == name);
+        let is_named = |name: &str| self.request.names(name);
         let packages: Option<Vec<_>> = listing
             .available
             .iter()
@@ -292,6 +315,10 @@ impl NodeProgress<'_> {
         status: &NodeUpdateStatus,
         listing: &UpdateListing<PackageId>,
     ) -> TargetStatus {
+        if builds.target == FixRequest::SECURITY_TARGET {
+            return with_all_fixes(builds, status, listing);
+        }
+
         let names = describe_builds(&builds.installed);
         // After an installation, an unrelated repository does not call the fix into question.
         let unreachable = if builds.missing.is_empty() {
@@ -331,6 +358,31 @@ impl NodeProgress<'_> {
         } else {
             TargetStatus::new(FixState::Installed, names)
         }
+    }
+}
+
+/// Returns the status for a node that has installed all security fixes that its lookup has found.
+fn with_all_fixes(
+    builds: &FixBuilds,
+    status: &NodeUpdateStatus,
+    listing: &UpdateListing<PackageId>,
+) -> TargetStatus {
+    let error = builds.error.as_ref().or(listing.unreachable.first());
+    let names = describe_builds(&builds.installed);
+
+    if let Some(error) = error.cloned().or_else(|| listing.index_problem()) {
+        let details = format!("the lookup is incomplete: {error}");
+        TargetStatus::new(FixState::Unknown, details)
+    } else if let Some(blocked) = listing.fixes_not_running().next() {
+        TargetStatus::new(FixState::NotRunning, blocked.message.clone())
+    } else if builds.installed.is_empty() {
+        let details = "the repositories offer no security fix that the host lacks";
+        TargetStatus::new(FixState::Unchanged, details)
+    } else if status.reboot.needed == Tristate::Yes {
+        let details = format!("the host has {names}, but requires `smartup reboot NODE`");
+        TargetStatus::new(FixState::NotRunning, details)
+    } else {
+        TargetStatus::new(FixState::Installed, names)
     }
 }
 
@@ -460,6 +512,8 @@ mod tests {
         ] {
             let mut update = looked_up(json!({ "missing": missing }), listing.clone());
             update.spec.fix.as_mut().unwrap().packages = vec![named.parse().unwrap()];
+            let lookup = update.status.as_mut().unwrap().fix.as_mut().unwrap();
+            lookup.targets.push(FixBuilds::new(named));
 
             let outcome = progress_of(&update).outcome("n1", CVE);
             assert_eq!(outcome.state, state, "{named}");
@@ -485,25 +539,44 @@ mod tests {
     }
 
     #[test]
-    fn only_the_result_names_the_cause_of_a_wait() {
+    fn the_result_names_the_cause_of_a_wait() {
         let offered = json!({ "name": "ab=2", "installed": "ab=1", "since": AT });
-        let mut update = looked_up(
+        let update = looked_up(
             json!({ "missing": ["ab=2"] }),
             json!({ "available": [offered] }),
         );
 
         let outcome = progress_of(&update).outcome("n1", CVE);
-        let outcomes = [outcome.clone(), outcome.clone()];
-        assert_eq!(progress_of(&update).activity(&outcomes), "waiting");
         assert!(outcome.withdrawn().to_string().contains("TheCause"));
+    }
 
-        for (phase, activity) in [("Draining", "draining (n/db)"), ("Rebooting", "rebooting")] {
-            let transaction = json!({
-                "id": "0123456789abcdef", "reboot": "never", "startedAt": AT, "since": AT,
-                "phase": phase, "waitingFor": "n/db",
-            });
-            update.spec.transaction = serde_json::from_value(transaction).unwrap();
-            assert_eq!(progress_of(&update).activity(&outcomes), activity);
+    #[test]
+    fn all_security_fixes_need_a_complete_check_and_their_reboot() {
+        use FixState::{Installed, NotRunning, PendingReboot, Unchanged, Unknown};
+
+        let build = json!({ "name": "ab=2", "since": AT, "security": {} });
+        let inactive = json!({ "blocked": [{ "update": build, "cause": "NotRunning", "message": "m" }] });
+        let (none, got) = (json!({}), json!({ "installed": ["ab=2"] }));
+
+        for (builds, listing, reboot, state) in [
+            (&none, json!({}), Tristate::No, Unchanged),
+            (&none, json!({ "unreachable": ["e"] }), Tristate::No, Unknown),
+            (&got, inactive.clone(), Tristate::Yes, PendingReboot),
+            (&got, inactive, Tristate::No, NotRunning),
+            (&got, json!({}), Tristate::No, Installed),
+        ] {
+            let mut update = looked_up(builds.clone(), listing);
+            let request = update.spec.fix.as_mut().unwrap();
+            (request.security, request.cves) = (true, Vec::new());
+            let status = update.status.as_mut().unwrap();
+            status.fix.as_mut().unwrap().targets[0].target = FixRequest::SECURITY_TARGET.into();
+            status.reboot.needed = reboot;
+
+            let progress = progress_of(&update);
+            let outcomes = progress.outcomes("n1");
+            assert_eq!(outcomes[0].state, state);
+            let succeeds = check_outcomes(progress.request, &outcomes).is_ok();
+            assert_eq!(succeeds, matches!(state, Installed | Unchanged));
         }
     }
 }

@@ -132,11 +132,17 @@ pub(super) fn predict_recovery(
     nodes.iter().filter_map(predict).collect()
 }
 
-/// Returns one line for each node with a planned package that no rollback would restore.
-pub(super) fn describe_gaps(nodes: &[NodeRecovery]) -> Vec<String> {
+/// Returns one line for each node with a planned package that no rollback would restore. `is_one_update` is
+/// true if such a package gets no separate update.
+pub(super) fn describe_gaps(nodes: &[NodeRecovery], is_one_update: bool) -> Vec<String> {
     let describe = |node: &NodeRecovery| {
         let recovery = node.package_rollback.as_ref()?;
-        let text = recovery.describe("package rollback");
+        let text = match recovery {
+            Recovery::Partial(packages) if is_one_update => {
+                format!("no automatic package rollback for {packages}")
+            }
+            _ => recovery.describe("package rollback"),
+        };
         matches!(recovery, Recovery::Partial(_) | Recovery::Unavailable(_))
             .then(|| format!("{}: {text}", node.node).replace(char::is_control, " "))
     };
@@ -234,7 +240,7 @@ mod tests {
             boot_loaders: Vec::new(),
         });
 
-        insta::assert_snapshot!(describe_gaps(&nodes).join("\n"), @"h2: no automatic package rollback for curl (the preparation of the rollback has failed), which a separate update installs last");
+        insta::assert_snapshot!(describe_gaps(&nodes, false).join("\n"), @"h2: no automatic package rollback for curl (the preparation of the rollback has failed), which a separate update installs last");
     }
 
     #[test]

@@ -3,16 +3,21 @@
 use std::collections::BTreeSet;
 
 use config::format_table;
+use jiff::Timestamp;
 use system::Result;
 use updates_api::PackageId;
 use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUpdate, Reason};
+use updates_health::drain_check::drain_rules;
 use updates_planner::REQUEST_TTL;
 use updates_planner::simulation::{PassedOver, PlannedUpdate, UpdateForecast, simulate_updates};
 
-use super::blockers::{describe_pauses, describe_unnamed, find_blockers};
+use super::blockers::{Disruption, describe_pauses, describe_unnamed, find_blockers};
 use super::recovery::{describe_gaps, predict_recovery};
+use super::run_notes::{
+    NodeRun, describe_jobs, describe_overrides, describe_reboots, offer_all_fixes,
+};
 use super::{PlanSources, disruption_cells, disruptions};
-use crate::objects::UpdateObjects;
+use crate::objects::{UpdateObjects, api_error};
 
 /// The number of updates that a row names, so that the table fits in a terminal.
 const MAX_NAMED_UPDATES: usize = 2;
@@ -29,25 +34,103 @@ pub async fn preview_run(
 ) -> Result<String> {
     let sources = PlanSources::read(objects).await?;
     let forecast = forecast_request(&sources, nodes, fix);
+    let runs = node_runs(&sources, nodes, &forecast);
 
-    let mut lines = vec![format_forecast(&forecast, nodes)];
-    lines.extend(fix.map_or_default(|fix| omitted_packages(&sources, nodes, fix)));
+    let mut lines = describe_forecast(&sources, nodes, fix, &forecast, &runs);
+    // The operator checks again, so a user who may not evict pods can still request an update.
+    match Box::pin(describe_pods(objects, &sources, fix, &forecast)).await {
+        Ok(found) => lines.extend(found),
+        Err(error) if objects.dry_run => return Err(error),
+        Err(error) => lines.push(format!("The blockers are unknown: {}", error.chain())),
+    }
+    lines.extend(offer_all_fixes(&runs, fix));
+    Ok(lines.join("\n"))
+}
+
+/// Returns the selected nodes that have a listing. A truncated forecast says nothing about the other nodes.
+fn node_runs<'a>(
+    sources: &'a PlanSources,
+    nodes: &[String],
+    forecast: &'a UpdateForecast,
+) -> Vec<NodeRun<'a>> {
+    let selected = sources.nodes.iter().filter(|own| nodes.contains(&own.name));
+    selected
+        .filter_map(|node| {
+            Some(NodeRun {
+                name: &node.name,
+                listing: node.update.as_ref()?.status.as_ref()?.packages.as_ref()?,
+                planned: forecast.planned.iter().find(|p| p.node == node.name),
+            })
+        })
+        .filter(|run| !forecast.more || run.planned.is_some())
+        .collect()
+}
+
+/// Returns the table, and the notes that need no further request to the API.
+fn describe_forecast(
+    sources: &PlanSources,
+    nodes: &[String],
+    fix: Option<&FixRequest>,
+    forecast: &UpdateForecast,
+    runs: &[NodeRun<'_>],
+) -> Vec<String> {
+    let mut lines = vec![format_forecast(forecast, nodes, runs)];
+    lines.extend(describe_reboots(runs));
+
+    let selected = sources.nodes.iter().filter(|own| nodes.contains(&own.name));
+    lines.extend(describe_overrides(
+        &sources.spec,
+        &selected.collect::<Vec<_>>(),
+        fix.is_some(),
+        (sources.now, expiry(fix, sources.now)),
+    ));
+
+    lines.extend(fix.map_or_default(|fix| omitted_packages(sources, nodes, fix)));
     let recovery = predict_recovery(
         &sources.nodes,
         &forecast.planned,
         sources.spec.host.rollback,
     );
-    lines.extend(describe_gaps(&recovery));
+    let is_one_update = fix.is_some_and(|fix| fix.security);
+    lines.extend(describe_gaps(&recovery, is_one_update));
     lines.extend(describe_pauses(&sources.status, |node| {
         nodes.contains(node)
     }));
-    // The operator checks again, so a user who may not evict pods can still request an update.
-    match find_blockers(objects, &sources.spec, disruptions(&forecast.planned)).await {
-        Ok(blockers) => lines.extend(blockers.iter().map(ToString::to_string)),
-        Err(error) if objects.dry_run => return Err(error),
-        Err(error) => lines.push(format!("The blockers are unknown: {}", error.chain())),
+    lines
+}
+
+/// Describes the current blockers and the running Jobs of the nodes that the request may drain.
+async fn describe_pods(
+    objects: &UpdateObjects,
+    sources: &PlanSources,
+    fix: Option<&FixRequest>,
+    forecast: &UpdateForecast,
+) -> Result<Vec<String>> {
+    let disruptions = disruptions(&forecast.planned);
+    let drained: Vec<_> = disruptions
+        .iter()
+        .filter(|(_, disruption)| **disruption >= Disruption::Drain)
+        .map(|(node, _)| *node)
+        .collect();
+    let blockers = find_blockers(objects, &sources.spec, disruptions).await?;
+
+    let client = objects.nodes.clone().into_client();
+    let rules = drain_rules(&sources.spec.drain, &system::Clock::default());
+    let losses = Box::pin(kubernetes::forecast_losses(&client, &rules, &drained))
+        .await
+        .map_err(|e| api_error("cannot check for running Jobs", e))?;
+
+    let jobs = describe_jobs(&losses, fix, sources.spec.timeouts.drain.get());
+    let blockers = blockers.iter().map(ToString::to_string);
+    Ok(blockers.chain(jobs).collect())
+}
+
+/// Returns the time from which no node starts the request.
+fn expiry(fix: Option<&FixRequest>, now: Timestamp) -> Timestamp {
+    match fix {
+        Some(fix) => installing(fix).expires_at(),
+        None => now.saturating_add(REQUEST_TTL).unwrap_or(Timestamp::MAX),
     }
-    Ok(lines.join("\n"))
 }
 
 /// Returns the updates of `nodes` that would start while the request is valid.
@@ -80,12 +163,10 @@ fn forecast_request(
         sources.locks.clone(),
         now,
     );
-    let lifetime = fix.map_or(REQUEST_TTL, |fix| {
-        installing(fix).expires_at().duration_since(now)
-    });
-    forecast.planned.retain(|planned| {
-        requested.contains(&planned.node) && planned.start_time.duration_since(now) <= lifetime
-    });
+    let end = expiry(fix, now);
+    forecast
+        .planned
+        .retain(|planned| requested.contains(&planned.node) && planned.start_time <= end);
     forecast
         .waiting
         .retain(|waiting| requested.contains(&waiting.node));
@@ -101,9 +182,10 @@ fn omitted_packages(sources: &PlanSources, nodes: &[String], fix: &FixRequest) -
             continue;
         };
 
-        for build in listing.available.iter().filter(|own| is_selected(fix, own)) {
-            let is_named = |name: &str| fix.targets().any(|target| target == name);
-            omitted.extend(listing.unnamed_kubernetes_package(build, is_named));
+        for build in &listing.available {
+            if is_selected(fix, build) || fix.security && build.security.is_some() {
+                omitted.extend(listing.unnamed_kubernetes_package(build, |name| fix.names(name)));
+            }
         }
     }
     omitted.into_iter().map(describe_unnamed).collect()
@@ -122,27 +204,37 @@ fn request_fix(update: &mut NodeUpdate, fix: &FixRequest) -> bool {
     let Some(status) = &mut update.status else {
         return false;
     };
-    let missing: Vec<_> = status
-        .packages
+    let Some(listing) = &status.packages else {
+        return false;
+    };
+
+    let missing: Vec<_> = listing
+        .available
         .iter()
-        .flat_map(|listing| &listing.available)
         .filter(|build| is_selected(fix, build))
         .map(|build| build.name.clone())
         .collect();
     // The planner needs the name of each target, but not which build belongs to which target.
-    let builds = |target: &str| FixBuilds {
-        missing: missing.clone(),
-        ..FixBuilds::new(target)
+    let builds = |target: &str| match target {
+        FixRequest::SECURITY_TARGET => FixBuilds::of_security(listing),
+        _ => FixBuilds {
+            missing: missing.clone(),
+            ..FixBuilds::new(target)
+        },
     };
-
-    update.spec.fix = Some(installing(fix));
-    status.fix = Some(FixLookup {
+    let lookup = FixLookup {
         request: fix.at.clone(),
         targets: fix.targets().map(builds).collect(),
-    });
-    !missing.is_empty()
+    };
+
+    let has_work = listing.available.iter().any(|b| lookup.selects(fix, b))
+        || status.must_reboot_for(fix);
+    update.spec.fix = Some(installing(fix));
+    status.fix = Some(lookup);
+    has_work
 }
 
+/// Returns true if a package name or an ID of `fix` matches `update`.
 fn is_selected(fix: &FixRequest, update: &AvailableUpdate<PackageId>) -> bool {
     fix.packages
         .iter()
@@ -154,7 +246,7 @@ fn is_selected(fix: &FixRequest, update: &AvailableUpdate<PackageId>) -> bool {
             .any(|id| fix.cves.iter().any(|cve| cve.as_str() == id.as_str()))
 }
 
-fn format_forecast(forecast: &UpdateForecast, nodes: &[String]) -> String {
+fn format_forecast(forecast: &UpdateForecast, nodes: &[String], runs: &[NodeRun<'_>]) -> String {
     let row = |node: &String| {
         let planned = forecast
             .planned
@@ -165,7 +257,15 @@ fn format_forecast(forecast: &UpdateForecast, nodes: &[String]) -> String {
             .iter()
             .find(|waiting| waiting.node == *node);
 
+        let expects_reboot = runs
+            .iter()
+            .any(|run| run.name == node && run.expected_reboot().is_some());
+
         let ([drain, reboot], updates) = match (planned, wait) {
+            (Some(planned), _) if expects_reboot => {
+                let drain = if planned.drain_first { "yes" } else { "expected" };
+                ([drain, "expected"], describe_updates(planned))
+            }
             (Some(planned), _) => (disruption_cells(planned), describe_updates(planned)),
             (None, Some(PassedOver { reason, .. }))
                 if !matches!(
@@ -268,6 +368,48 @@ mod tests {
     }
 
     #[test]
+    fn the_preview_names_the_cause_of_a_reboot_the_overrides_and_the_remaining_fixes() {
+        let mut h1 = node("h1", "web", "no");
+        let status = h1.update.as_mut().unwrap().status.as_mut().unwrap();
+        status.packages.as_mut().unwrap().available[0].reboot_service = "dbus.service".parse().ok();
+
+        let spec = json!({
+            "maintenanceWindows": [{ "schedule": "0 3 * * *", "duration": "1h" }],
+            "blackouts": [{ "from": "2026-11-20", "to": "2026-11-30" }],
+        });
+        let names = ["h1".to_owned()];
+        let sources = PlanSources {
+            spec: serde_json::from_value(spec).unwrap(),
+            status: UpdateManagerStatus::default(),
+            nodes: vec![h1],
+            locks: Vec::new(),
+            now: AT.parse().unwrap(),
+        };
+        let preview = |request| {
+            let fix: FixRequest = serde_json::from_value(request).unwrap();
+            let forecast = forecast_request(&sources, &names, Some(&fix));
+            let runs = node_runs(&sources, &names, &forecast);
+            let mut lines = describe_forecast(&sources, &names, Some(&fix), &forecast, &runs);
+            lines.extend(offer_all_fixes(&runs, Some(&fix)));
+            lines.join("\n")
+        };
+
+        insta::assert_snapshot!(preview(json!({ "at": AT, "packages": ["openssl"] })), @"
+        NODE   DRAIN      REBOOT     KNOWN UPDATES
+        h1     expected   expected   openssl=3
+        h1: a reboot is expected, because dbus.service uses openssl
+        The request overrides all delays and soak times.
+        The request overrides the closed maintenance window of h1.
+        The request overrides the blackout from 2026-11-20 through 2026-11-30 (UTC).
+        This leaves security fixes for 1 package missing on h1. To install all fixes now, with at most one reboot per node, add --security.
+        ");
+
+        let all = preview(json!({ "at": AT, "security": true }));
+        assert!(all.contains("linux-image-amd64=6.2"), "{all}");
+        assert!(!all.contains("openssl") && !all.contains("--security"), "{all}");
+    }
+
+    #[test]
     fn a_fix_follows_the_reboot_policy_and_a_pending_reboot() {
         let group = json!({ "name": "db", "nodeSelector": { "group": "db" }, "reboot": "never" });
         let spec: UpdateManagerSpec = serde_json::from_value(json!({ "groups": [group] })).unwrap();
@@ -292,7 +434,7 @@ mod tests {
         ]
         .map(|fix| {
             let fix: FixRequest = serde_json::from_value(fix).unwrap();
-            format_forecast(&forecast_request(&sources, &names, Some(&fix)), &names)
+            format_forecast(&forecast_request(&sources, &names, Some(&fix)), &names, &[])
         });
         insta::assert_snapshot!(tables.join("\n\n"), @"
         NODE   DRAIN       REBOOT      KNOWN UPDATES

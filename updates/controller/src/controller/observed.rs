@@ -15,7 +15,7 @@ use kubernetes::Kured;
 use serde::Deserialize;
 use system::Clock;
 use updates_api::api::{
-    ClusterReport, FixRollout, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Phase,
+    ClusterReport, FixRollouts, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Phase,
     StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates_api::{
@@ -317,7 +317,9 @@ pub(super) struct ManagerView {
     pub(super) is_stopped: bool,
     pub(super) check_requested: Option<String>,
     /// The value of [`names::FIX_ANNOTATION`].
-    pub(super) fix: Option<FixRollout>,
+    pub(super) fixes: FixRollouts,
+    /// The value of [`names::LOOKUP_ANNOTATION`].
+    pub(super) lookups: FixRollouts,
     /// The value of [`names::RELEASE_ANNOTATION`].
     pub(super) release_requested: Option<String>,
     /// The value of [`names::TEST_NOTIFICATION_ANNOTATION`].
@@ -357,7 +359,8 @@ impl ManagerView {
             ),
             spec,
             check_requested: object.annotations().get(names::CHECK_ANNOTATION).cloned(),
-            fix: FixRollout::from_annotations(object.annotations()),
+            fixes: FixRollouts::read(object.annotations(), names::FIX_ANNOTATION),
+            lookups: FixRollouts::read(object.annotations(), names::LOOKUP_ANNOTATION),
             release_requested: object.annotations().get(names::RELEASE_ANNOTATION).cloned(),
             test_requested: object
                 .annotations()

@@ -147,10 +147,10 @@ pub(super) fn plan_writes(
         rollout.map(|rollout| &rollout.next),
     );
 
-    let fix = manager.and_then(|m| m.fix.as_ref());
-    if let Some(fix) = fix.filter(|fix| now < fix.request.expires_at()) {
-        for (_, spec) in desired.iter_mut().filter(|(name, _)| fix.selects(name)) {
-            spec.fix = Some(fix.request.clone());
+    if let Some(manager) = manager {
+        for (name, spec) in &mut desired {
+            spec.fix = manager.fixes.request_for(name, now);
+            spec.lookup = manager.lookups.request_for(name, now).map(Box::new);
         }
     }
 

@@ -43,7 +43,7 @@ pub(crate) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> b
 
 fn may_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>, rules: &UpdateFilter<'_>) -> bool {
     let is_allowed = needs_reboot(status, scope)
-        && !scope.fix.holds_others
+        && !scope.fix.holds_reboot
         && status
             .boot_id
             .as_ref()
@@ -148,7 +148,7 @@ pub(crate) fn pending(
 
     let (is_reboot, permission) = match (installation, &status.boot_id) {
         (Some(Permission::Yes), _) => (false, Permission::Yes),
-        _ if scope.fix.holds_others => {
+        _ if scope.fix.holds_reboot => {
             (false, installation.unwrap_or(Permission::AfterRequestedFix))
         }
         _ if !wants_reboot(status, scope) => (false, installation?),
@@ -198,8 +198,8 @@ fn due_builds<'r>(
 }
 
 /// Returns the due packages of the next update. The packages that no automatic rollback would undo
-/// wait until the others are installed, unless the host has skipped the others. After a blocked drain,
-/// so do the packages that need a drain.
+/// wait until the others are installed, unless the host has skipped the others, or a person has requested all
+/// security fixes. After a blocked drain, so do the packages that need a drain.
 fn next_packages(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
@@ -221,6 +221,7 @@ fn next_packages(
     }
     if let Some(forecast) = &status.rollback_forecast
         && !are_packages_stuck(node)
+        && !scope.fix.is_one_update()
     {
         postpone(&|build| forecast.excludes(build.name.name()));
     }

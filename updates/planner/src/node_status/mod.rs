@@ -139,6 +139,7 @@ pub fn desired_specs<'a>(
                 withheld_kernels: before.map_or_default(|b| b.withheld_kernels.clone()),
                 k3s,
                 fix: None,
+                lookup: None,
                 download,
                 transaction,
                 broken_since: before.and_then(|b| b.broken_since.clone()),

@@ -10,7 +10,7 @@ use crate::{HostId, NAMES};
 const MAX_REBOOTS_PER_DAY: usize = 20;
 /// The time for which `smartup updates run` says that its request is valid.
 const REQUEST_TTL: Duration = HOUR;
-/// The time for which a request with `--package` is valid.
+/// The time for which a request with `--package` or `--security` is valid.
 const PACKAGE_REQUEST_TTL: Duration = DAY;
 
 /// An entry in `smartup updates history`. Each trial has its own entry.
@@ -34,6 +34,7 @@ impl Judge {
         let job = Job {
             has_started_in_window: scene.windows.is_open(scene.now),
             is_requested: has_package_request
+                || is_within(self.security_request, PACKAGE_REQUEST_TTL, scene.now)
                 || is_within(self.requests.get(&id).copied(), REQUEST_TTL, scene.now),
         };
         self.jobs.insert(id, job);

@@ -56,6 +56,7 @@ impl Class {
             | Command::RejectPods(_)
             | Command::BreakApp(..)
             | Command::FailOldBuilds
+            | Command::UpdateSecurity(true)
             | Command::Cordon(_)
             | Command::PowerOff(_)
             | Command::Partition(_)

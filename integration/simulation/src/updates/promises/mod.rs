@@ -124,6 +124,10 @@ pub(super) struct Judge {
     requests: BTreeMap<HostId, Timestamp>,
     /// The host and the time of the last `smartup updates run --package`, which replaces any earlier one.
     package_request: Option<(HostId, Timestamp)>,
+    /// The time of the last `smartup updates run --all --security`.
+    security_request: Option<Timestamp>,
+    /// The hosts that have rebooted outside a window for that request.
+    security_reboots: BTreeSet<HostId>,
     kubelets: Kubelets,
     /// True if etcd has a member that is no Node.
     has_outside_member: bool,
@@ -171,9 +175,14 @@ impl Judge {
             }
             Command::UpdatePackage(host, name) => {
                 self.package_request = Some((*host, scene.now));
+                self.security_reboots.remove(host);
                 if name == KUBELET {
                     self.kubelets.named.insert(*host, scene.now);
                 }
+            }
+            Command::UpdateSecurity(_) => {
+                self.security_request = Some(scene.now);
+                self.security_reboots.clear();
             }
             Command::AddOutsideMember => self.has_outside_member = true,
             Command::StopMember(host) => {

@@ -103,6 +103,14 @@ impl Judge {
                 let text = format!("{} reboots twice in one window", NAMES[id]);
                 self.violate(Condition::SecondReboot, text);
             }
+            Action::Reboot
+                if self.security_request.is_some()
+                    && !scene.windows.is_open(scene.now)
+                    && !self.security_reboots.insert(id) =>
+            {
+                let text = format!("{} reboots twice for all security fixes", NAMES[id]);
+                self.violate(Condition::SecondReboot, text);
+            }
             _ => {}
         }
     }

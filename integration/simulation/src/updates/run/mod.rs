@@ -385,6 +385,7 @@ impl Run {
             Command::Check => person::request_check(&mut state),
             Command::UpdateNow(host) => person::request_update(&mut state, *host),
             Command::UpdatePackage(host, name) => person::request_package(&mut state, *host, name),
+            Command::UpdateSecurity(evicts) => person::request_security(&mut state, *evicts),
             Command::Join(host) => model.join(&mut state, *host, self.first.clone()),
             Command::Leave(host) => model.leave(&mut state, *host),
             Command::Attend => model.revive_hosts(&mut state),

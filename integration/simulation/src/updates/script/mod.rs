@@ -105,6 +105,8 @@ pub(super) enum Command {
     UpdateNow(HostId),
     /// Requests the newest version of the package with this name for a host.
     UpdatePackage(HostId, String),
+    /// Requests all security fixes for all hosts. The value is true if the drains wait for no Job.
+    UpdateSecurity(bool),
     Join(HostId),
     Leave(HostId),
     /// Revives the hosts, and runs the commands that the status prints.
@@ -283,6 +285,9 @@ impl Script {
             },
             Keyword::EmergencyStop => Command::EmergencyStop,
             Keyword::Approve => Command::Approve,
+            Keyword::UpdateNow if words.flag("security") => {
+                Command::UpdateSecurity(words.flag("evict-jobs"))
+            }
             Keyword::UpdateNow => {
                 let id = host(words.next()?, &self.hosts)?;
                 match self.newest(words.value("package"))? {

@@ -303,7 +303,7 @@ fn print_rates(reports: &BTreeMap<u64, Report>) {
 #[test]
 fn the_generator_uses_the_whole_language() {
     // These words control a test, or belong to the replay of a year. A cordon and a missing changelog are faults
-    // that no repair ends.
+    // that no repair ends. Only scenarios request all security fixes.
     let of_tests = [
         "attend",
         "baseline",
@@ -320,6 +320,7 @@ fn the_generator_uses_the_whole_language() {
         "run until",
         "unban",
         "uncordon",
+        "update-now security",
     ];
     let is_rejected = |word: &str| {
         let line = word

@@ -1,5 +1,5 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{AvailableUpdate, NodeUpdateStatus, Reason, UpdateListing};
+use updates_api::api::{AvailableUpdate, FixRollouts, NodeUpdateStatus, Reason, UpdateListing};
 use updates_api::{NodeCordon, NodePolicy, UpdateStage};
 
 use super::*;
@@ -48,7 +48,8 @@ fn cluster(nodes: &[&str]) -> ObservedCluster {
         spec: Ok(UpdateManagerSpec::default()),
         is_stopped: false,
         check_requested: None,
-        fix: None,
+        fixes: FixRollouts::default(),
+        lookups: FixRollouts::default(),
         release_requested: None,
         test_requested: None,
         cluster_name: None,

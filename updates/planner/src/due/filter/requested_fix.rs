@@ -1,8 +1,8 @@
-//! The effect of `smartup updates run --package` and `--cve` on one node.
+//! The effect of `smartup updates run --security`, `--package` and `--cve` on one node.
 
 use jiff::Timestamp;
 use updates_api::PackageId;
-use updates_api::api::{AvailableUpdate, FixLookup};
+use updates_api::api::{AvailableUpdate, FixLookup, FixRequest};
 
 use crate::input::NodeInput;
 
@@ -10,35 +10,48 @@ use crate::input::NodeInput;
 #[derive(Clone, Copy, Default)]
 pub(crate) struct RequestedFix<'a> {
     /// The builds that skip their delays, or `None` until the installation is requested.
-    released: Option<&'a FixLookup>,
-    /// True if all other updates and reboots wait, so that only the fix ignores the maintenance
-    /// windows. An update in progress is never aborted for the fix.
+    released: Option<(&'a FixRequest, &'a FixLookup)>,
+    /// True if all other updates wait, so that only the fix ignores the maintenance windows. An update in
+    /// progress is never aborted for the fix.
     pub(crate) holds_others: bool,
+    /// True if a pending reboot waits too. False if that reboot is all that the request needs.
+    pub(crate) holds_reboot: bool,
 }
 
 impl<'a> RequestedFix<'a> {
     /// Returns the state of the node's request, or `None` if the node has no request, has nothing
-    /// to install for the request, or has failed its single attempt.
+    /// to do for the request, or has had its single attempt or reboot.
     pub(super) fn of(node: &NodeInput<'a>, now: Timestamp) -> Option<Self> {
         let spec = node.spec()?;
         let status = node.status()?;
         let request = spec.fix.as_ref()?;
-        if now >= request.expires_at() || spec.fix_failure(status).is_some() {
+        if now >= request.expires_at()
+            || spec.fix_failure(status).is_some()
+            || status.has_rebooted_for(request)
+        {
             return None;
         }
 
         let listing = status.packages.as_ref()?;
-        let lookup = status.fix.as_ref().filter(|l| l.request == request.at);
+        let is_idle = spec.transaction.is_none();
+        // A request that joins must not abort the update of an earlier request.
+        let is_continued = |lookup: &FixLookup| !is_idle && request.continues(lookup);
+        let lookup = status.fix.as_ref();
+        let lookup = lookup.filter(|lookup| lookup.answers(request) || is_continued(lookup));
+        let released = lookup.filter(|lookup| request.install || is_continued(lookup));
+
         let may_lack_fix = lookup.is_none_or(|lookup| {
-            let mut selected = listing.available.iter().filter(|item| lookup.selects(item));
+            let available = listing.available.iter();
+            let mut selected = available.filter(|item| lookup.selects(request, item));
             selected.any(|item| {
-                let unnamed = listing.unnamed_kubernetes_package(item, |name| lookup.names(name));
+                let unnamed = listing.unnamed_kubernetes_package(item, |name| request.names(name));
                 unnamed.is_none()
             })
         });
-        may_lack_fix.then(|| Self {
-            released: if request.install { lookup } else { None },
-            holds_others: spec.transaction.is_none(),
+        (may_lack_fix || status.must_reboot_for(request)).then(|| Self {
+            released: released.map(|lookup| (request, lookup)),
+            holds_others: is_idle,
+            holds_reboot: is_idle && (may_lack_fix || released.is_none()),
         })
     }
 
@@ -47,13 +60,20 @@ impl<'a> RequestedFix<'a> {
         self.released.is_some()
     }
 
+    /// Returns true if one update must install all due packages, because the node may reboot only once.
+    pub(crate) fn is_one_update(self) -> bool {
+        self.released.is_some_and(|(request, _)| request.security)
+    }
+
     /// Returns true if the request names this package, and the node should install the package now.
     pub(super) fn names(self, package: &str) -> bool {
-        self.released.is_some_and(|lookup| lookup.names(package))
+        self.released
+            .is_some_and(|(request, _)| request.names(package))
     }
 
     /// Returns true if `item` is a requested fix that the node should install now.
     pub(super) fn selects(self, item: &AvailableUpdate<PackageId>) -> bool {
-        self.released.is_some_and(|lookup| lookup.selects(item))
+        self.released
+            .is_some_and(|(request, lookup)| lookup.selects(request, item))
     }
 }

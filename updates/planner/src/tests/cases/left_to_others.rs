@@ -29,7 +29,8 @@ fn lacking(name: &'static str, packages: &[&str]) -> Host {
 fn requesting(target: &str, mut host: Host) -> Host {
     let lookup =
         json!({ "request": AT, "targets": [{ "target": target, "missing": ["kubelet=2"] }] });
-    host.update.spec.fix = from_value(json!({ "at": AT, "install": true })).unwrap();
+    let request = json!({ "at": AT, "packages": [target], "install": true });
+    host.update.spec.fix = from_value(request).unwrap();
     host.update.status.as_mut().unwrap().fix = from_value(lookup).unwrap();
     host
 }

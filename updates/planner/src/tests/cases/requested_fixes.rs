@@ -128,3 +128,66 @@ fn an_update_in_progress_continues() {
         assert_eq!(steps(json!({}), &[host]), ["goes to Installing None"]);
     }
 }
+
+/// Returns a node with a request for all security fixes, for which the node has found `missing`.
+fn patching_all(missing: &[&str]) -> Host {
+    let request = json!({ "at": AT, "security": true, "install": true });
+    let builds = json!({ "target": "security fixes", "missing": missing });
+    let lookup = json!({ "request": AT, "targets": [builds] });
+
+    let mut host = requested("h1");
+    host.update.spec.fix = serde_json::from_value(request).unwrap();
+    host.update.status.as_mut().unwrap().fix = serde_json::from_value(lookup).unwrap();
+    host
+}
+
+#[test]
+fn all_security_fixes_get_one_update_and_one_reboot() {
+    let mut host = patching_all(&["fix=2", "young=2"]);
+    let status = host.update.status.as_mut().unwrap();
+    status.rollback_forecast = serde_json::from_value(json!({ "manual": ["young"] })).unwrap();
+    let first = steps(json!({}), std::slice::from_ref(&host));
+    assert_eq!(first, ["fix+lib+young"]);
+
+    let history = json!([{
+        "transaction": "0123456789abcdef", "startedAt": AT, "finishedAt": AT,
+        "packages": 2, "patches": 0, "rebooted": true,
+    }]);
+    host.update.status.as_mut().unwrap().history = serde_json::from_value(history).unwrap();
+    assert_eq!(steps(json!({}), &[host]), ["WindowClosed"]);
+}
+
+#[test]
+fn all_security_fixes_include_the_reboot_for_an_installed_fix() {
+    let mut host = patching_all(&[]);
+    let idle = steps(json!({}), std::slice::from_ref(&host));
+    assert_eq!(idle, ["WindowClosed"]);
+
+    let update = json!({ "name": "dbus=2", "since": AT, "security": {} });
+    let blocked = json!([{ "update": update, "cause": "NotRunning", "message": "m" }]);
+    let status = host.update.status.as_mut().unwrap();
+    status.boot_id = "00000000-0000-0000-0000-000000000001".parse().ok();
+    status.packages.as_mut().unwrap().blocked = serde_json::from_value(blocked).unwrap();
+    assert_eq!(steps(json!({}), &[host]), [""], "a start without packages");
+}
+
+#[test]
+fn a_request_that_joins_aborts_no_update() {
+    let request = json!({ "at": "2026-11-21T11:45:00Z", "since": AT, "packages": ["fix", "young"] });
+    let mut host = requested("h1")
+        .in_phase("Downloading", &[], &json!({ "packages": ["fix=2", "lib=2"] }))
+        .reports("Done", &json!({}));
+    host.update.spec.fix = serde_json::from_value(request).unwrap();
+    assert_eq!(steps(json!({}), &[host]), ["goes to Installing None"]);
+}
+
+#[test]
+fn the_builds_of_a_withdrawn_request_are_not_installed() {
+    let mut host = requested("h1");
+    let withdrawn = json!({ "target": "young", "missing": ["young=2"] });
+    let lookup = host.update.status.as_mut().unwrap().fix.as_mut().unwrap();
+    lookup
+        .targets
+        .push(serde_json::from_value(withdrawn).unwrap());
+    assert_eq!(steps(json!({}), &[host]), ["fix+lib"]);
+}

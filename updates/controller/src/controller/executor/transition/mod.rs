@@ -417,6 +417,12 @@ impl NodeTransition<'_> {
             NodeDrain::new(client, self.node.node, &rules)
         };
 
+        // Such a request can also arrive during the wait.
+        let request = self.node.spec.fix.as_ref();
+        if request.is_some_and(|request| request.evict_jobs) {
+            session.end_wait_for_jobs();
+        }
+
         let at = self.clock.now();
         let round = session
             .advance(self.recovery_check(client), &self.earlier_drains())
