@@ -145,7 +145,7 @@ fn fix_table(rows: &[Row<'_>], node_count: usize) -> String {
     };
 
     add_column("package", &|row, _| Some(row.source.to_owned()));
-    add_column("running", &|row, _| row.in_use.then(|| "yes".to_owned()));
+    add_column("in use", &|row, _| row.in_use.then(|| "yes".to_owned()));
     add_column("severity", &|row, _| Some(row.severity?.to_string()));
     add_column("fix date", &|row, _| {
         Some(row.date?.strftime("%Y-%m-%d").to_string())

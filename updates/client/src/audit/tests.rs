@@ -367,9 +367,9 @@ fn the_running_kernel_and_running_services_come_first() {
 
     let text = format_report(&report(vec![checked("h1", &[], listing)]));
     insta::assert_snapshot!(text.split("\n\n").next().unwrap(), @r"
-    PACKAGE   RUNNING   SEVERITY   CVE
-    linux     yes       -          CVE-2026-10000 CVE-2026-9999
-    glibc     yes       -          CVE-2026-10000 CVE-2026-9999
-    git       -         critical   none named
+    PACKAGE   IN USE   SEVERITY   CVE
+    linux     yes      -          CVE-2026-10000 CVE-2026-9999
+    glibc     yes      -          CVE-2026-10000 CVE-2026-9999
+    git       -        critical   none named
     ");
 }
