@@ -2,12 +2,12 @@
 
 use clap::Args;
 use jiff::{Timestamp, Zoned};
-use system::{Error, Result};
+use system::{BasicConsole as _, Error, Result};
 use updates_client::history::{format_history, past_updates};
 
 use super::time_argument::{Direction, parse_time};
 use crate::commands::api_target::ApiTargetArgs;
-use crate::output;
+use crate::output::{self, Terminal};
 
 #[derive(Debug, Args)]
 pub struct HistoryCommand {
@@ -29,6 +29,11 @@ impl HistoryCommand {
         let mut errors = Vec::new();
         if sources.lacks_nodes {
             errors.push("the history of the other nodes is unavailable".to_owned());
+        } else if sources.has_only_this_host() {
+            Terminal.notice(
+                "Without the operator, this history covers only this host. To include the other \
+                 hosts, pass -f with the cluster config.",
+            );
         }
         for node in &nodes {
             errors.extend(node.errors.iter().map(|e| format!("{}: {e}", node.node)));

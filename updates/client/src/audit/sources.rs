@@ -101,6 +101,11 @@ impl AuditSources {
         }
     }
 
+    /// Returns true if no operator and no cluster config names any other host.
+    pub fn has_only_this_host(&self) -> bool {
+        self.api.is_none() && self.hosts.as_ref().is_some_and(|hosts| hosts.is_local())
+    }
+
     fn hosts(&self) -> Result<&dyn AuditHosts> {
         self.hosts
             .as_deref()
