@@ -355,8 +355,18 @@ pub async fn preview_updates(
     request: &EnableRequest,
 ) -> Result<EnablePreview> {
     let objects = ApiObjects::new(host, client);
-    let installation = Installation::prepare(&objects, request).await?;
-    compare_with_cluster(&objects, &installation, request).await
+    let preview = async {
+        let installation = Installation::prepare(&objects, request).await?;
+        compare_with_cluster(&objects, &installation, request).await
+    };
+
+    // A preview has its own short deadline, on which `--timeout` has no effect.
+    Box::pin(preview).await.map_err(|e| {
+        if tokio::time::Instant::now() < host.deadline {
+            return e;
+        }
+        e.hint("check that the Kubernetes API responds, and run the same command again")
+    })
 }
 
 /// Returns the differences between `installation` and the cluster, with a server-side dry run.
