@@ -283,7 +283,8 @@ fn snapshots_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
 
     let Some(snapshots) = cluster.stored_snapshots(now) else {
         let detail =
-            "To keep snapshots outside the cluster, set snapshots.targets in cluster.yaml.";
+            "To keep snapshots outside the cluster, write a cluster config with snapshots.targets, \
+             and run smartup apply.";
         return (
             Severity::Warning,
             "No backups scheduled".into(),
