@@ -20,6 +20,8 @@ pub(crate) enum Fault {
     Silence,
     /// The response ends after its headers, and the connection stays open.
     StalledBody,
+    /// The response is an empty page of a listing that continues.
+    NextPage,
 }
 
 #[derive(Default)]
@@ -128,6 +130,11 @@ fn play(fault: Fault, mut stream: &TcpStream, bucket: &mut Bucket) {
         Fault::SlowDown => {
             let error = b"<Error><Code>SlowDown</Code></Error>";
             respond(stream, "503 Service Unavailable", error);
+        }
+        Fault::NextPage => {
+            let page = b"<ListBucketResult><IsTruncated>true</IsTruncated>\
+                <NextContinuationToken>next</NextContinuationToken></ListBucketResult>";
+            respond(stream, "200 OK", page);
         }
         Fault::Disconnect => {}
         Fault::Silence => bucket.stalled.push(stream.try_clone().unwrap()),

@@ -224,6 +224,15 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_endless_listing_is_refused() {
+        let bucket = FakeS3::start();
+        bucket.inject(&[Fault::NextPage; s3_store::MAX_PAGES]);
+
+        let error = bucket.open().list().await.unwrap_err().chain();
+        assert!(error.contains("limit of 100 pages"), "{error}");
+    }
+
+    #[tokio::test]
     async fn every_request_to_a_silent_endpoint_times_out() {
         let name: StoredName = NAME.parse().unwrap();
         let archive = sealed(b"data");

@@ -33,6 +33,8 @@ const UPLOAD_STALL_FACTOR: u32 = 4;
 const CONTENT_MD5: &str = "content-md5";
 /// The maximum size of an object that S3 accepts in a single PUT request, in bytes.
 const MAX_OBJECT_SIZE: u64 = 5 << 30;
+/// A page has up to 1,000 objects.
+pub(super) const MAX_PAGES: usize = 100;
 
 /// A client for the S3 bucket of a backup target.
 pub struct S3Store {
@@ -104,7 +106,7 @@ impl S3Store {
         let mut found = Vec::new();
         let mut continuation_token: Option<String> = None;
 
-        loop {
+        for _ in 0..MAX_PAGES {
             let mut list = self.bucket.list_objects_v2(Some(&self.credentials));
             // XML can represent the names of backups, so no service has to encode the keys.
             list.query_mut().remove("encoding-type");
@@ -134,6 +136,11 @@ impl S3Store {
                 return Ok(found);
             }
         }
+
+        let message = format!("the object list exceeds the limit of {MAX_PAGES} pages");
+        Err(Error::failed(message)
+            .hint("use a prefix that contains only the backups")
+            .within(self.url.to_string()))
     }
 
     /// Uploads a file. Each attempt calls `open` to read the file from its start.
