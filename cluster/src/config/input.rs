@@ -127,7 +127,11 @@ mod tests {
             read_notify_url(file.path())
         };
 
-        for url in ["https://u:s3cret@chat?a=b", "slack://a/b/s3cret", "discord://s3cret@1"] {
+        for url in [
+            "https://u:s3cret@chat?a=b",
+            "slack://a/b/s3cret",
+            "discord://s3cret@1",
+        ] {
             assert_eq!(read(&format!("{url}\n")).unwrap().0, url);
         }
         for result in [

@@ -337,7 +337,8 @@ mod tests {
 
     #[test]
     fn a_typo_in_every_host_is_shown_once() {
-        let report = report_for_hosts(|n| format!("- {{host: n{n}, role: server, lables: {{}}}}\n"));
+        let report =
+            report_for_hosts(|n| format!("- {{host: n{n}, role: server, lables: {{}}}}\n"));
         insta::assert_snapshot!(report, @"
         f:3:28: unknown key 'lables' in the host entry
            3 | - {host: n0, role: server, lables: {}}

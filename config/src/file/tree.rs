@@ -212,9 +212,9 @@ fn convert_parser_error(source: &str, error: &Error) -> FileProblem {
         Error::Budget { .. }
         | Error::AliasReplayLimitExceeded { .. }
         | Error::AliasReplayStackDepthExceeded { .. }
-        | Error::AliasExpansionLimitExceeded { .. } => {
-            new("the document exceeds a limit: 500,000 values, 100,000 values from aliases, or 32 levels")
-        }
+        | Error::AliasExpansionLimitExceeded { .. } => new(
+            "the document exceeds a limit: 500,000 values, 100,000 values from aliases, or 32 levels",
+        ),
         _ => {
             let message = UserMessageFormatter.format_message(error);
             let problem = new(&format!("invalid YAML: {message}"));
@@ -229,7 +229,9 @@ fn convert_parser_error(source: &str, error: &Error) -> FileProblem {
                 .position(|line| line.contains('\u{a0}'))
             {
                 let line = index + 1;
-                problem.hint(format!("replace each no-break space, starting on line {line}"))
+                problem.hint(format!(
+                    "replace each no-break space, starting on line {line}"
+                ))
             } else {
                 problem
             }

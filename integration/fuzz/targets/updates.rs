@@ -18,8 +18,9 @@ use updates_api::edit::{ManagerEdit, apply_edits};
 use updates_api::{
     AlertPattern, BootId, CronSchedule, HealthExpression, HostCommand, HostPath, IntOrPercent,
     LabelValue, MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, NodeRequest,
-    NotifyTarget, NotifyTemplate, NotifyValues, PackageId, PatchName, PodSelector, PublicationDates, ServiceName, TimeZoneName,
-    UpdateItem, UpdateStage, WebUrl, WindowDuration, WindowGate, window_gate,
+    NotifyTarget, NotifyTemplate, NotifyValues, PackageId, PatchName, PodSelector,
+    PublicationDates, ServiceName, TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration,
+    WindowGate, window_gate,
 };
 use updates_health::compare::ProbeResults;
 use updates_planner::node_status::StatusInput;

@@ -188,7 +188,8 @@ impl<'a> Server<'a> {
 
     /// Requests a page of the controller `count` times, on the loopback address of the lab host.
     pub fn request_page(&self, port: u16, path: &str, count: u32) -> Result<()> {
-        let request = format!("curl -fsS --noproxy '*' -o /dev/null http://127.0.0.1:{port}/{path}");
+        let request =
+            format!("curl -fsS --noproxy '*' -o /dev/null http://127.0.0.1:{port}/{path}");
         self.0
             .sh(&format!("for _ in $(seq {count}); do {request}; done"))
             .map(drop)

@@ -282,7 +282,11 @@ fn check_permissions(h1: &Host) -> Result<()> {
             .collect::<Vec<_>>()
     };
     let is_known = |line: &String| {
-        let names = ["[smartup-monitoring]", "[smartup-notify]", "[smartup-upstream-clusters]"];
+        let names = [
+            "[smartup-monitoring]",
+            "[smartup-notify]",
+            "[smartup-upstream-clusters]",
+        ];
         names.iter().any(|name| line.contains(name)) && line.ends_with("[get]")
     };
     ensure!(rules_for("secrets").iter().all(is_known), "{permissions}");

@@ -7,7 +7,9 @@ use integration::{Host, Lab, LabSpec, until};
 use serde_json::Value;
 
 use crate::common;
-use crate::common::snapshot_store::{IDENTITY, RECIPIENT, create_backup_target, run_schedule, stored};
+use crate::common::snapshot_store::{
+    IDENTITY, RECIPIENT, create_backup_target, run_schedule, stored,
+};
 use crate::common::{Control, FILE, create_secret, ensure_secret_readable, smartup, smartup_ok};
 
 /// Restores the backup `name` by running smartup on `host`, with the age identity that decrypts the

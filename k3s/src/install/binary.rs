@@ -330,19 +330,16 @@ async fn download_release(
     let (expected, checksum_origin) = if let Some(sum) = pinned.sha256() {
         (sum.to_owned(), "the pinned checksum is")
     } else {
-        let response = client
-            .request(list_name)
-            .await
-            .map_err(|e| {
-                if mirror == OFFICIAL_RELEASES {
-                    return e;
-                }
-                e.hint(format!(
-                    "{}. If the servers of the cluster are the mirror, pin the release as \
+        let response = client.request(list_name).await.map_err(|e| {
+            if mirror == OFFICIAL_RELEASES {
+                return e;
+            }
+            e.hint(format!(
+                "{}. If the servers of the cluster are the mirror, pin the release as \
                      {version}@sha256:CHECKSUM, or for the operator in /etc/smartup/k3s-checksums",
-                    download_hint(k3s.syntax)
-                ))
-            })?;
+                download_hint(k3s.syntax)
+            ))
+        })?;
         let list = BoundedBody::of(response)
             .text()
             .await

@@ -171,7 +171,10 @@ mod tests {
             ("--kubelet-arg=feature-gates=NodeSwap=true", 37),
             ("--kubelet-arg=--feature-gates=NodeSwap=false", 33),
             ("--kube-proxy-arg=feature-gates+=NFTablesProxyMode=1", 37),
-            ("--kube-apiserver-arg=feature_gates=SidecarContainers=True", 36),
+            (
+                "--kube-apiserver-arg=feature_gates=SidecarContainers=True",
+                36,
+            ),
             ("--kubelet-arg=feature-gates=GitRepoVolumeDriver=true", 35),
         ] {
             let flags = K3sFlags::parse(flag);

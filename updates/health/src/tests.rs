@@ -370,7 +370,12 @@ fn api_with_peer() -> (FakeApi, Node) {
 async fn a_round_waits_briefly_for_the_update_agent_and_probes_it_as_soon_as_it_runs() {
     let (api, node) = api_with_peer();
     let mut prober = Prober::new(api.client(), None);
-    for (state, pods) in [("waiting", 0), ("waiting", 1), ("running", 2), ("running", 2)] {
+    for (state, pods) in [
+        ("waiting", 0),
+        ("waiting", 1),
+        ("running", 2),
+        ("running", 2),
+    ] {
         put_agent(&api, "h1", state, "False");
         assert!(prober.latest_results(&node).await.unwrap().is_none());
 

@@ -57,7 +57,11 @@ pub(crate) fn prepare_manager(manager: &mut DynamicObject) -> Result<()> {
     let namespace = namespace.get_or_insert_with(|| NAMESPACE.to_owned());
 
     for (field, found, expected) in [
-        ("apiVersion", types.api_version.as_str(), api_version.as_str()),
+        (
+            "apiVersion",
+            types.api_version.as_str(),
+            api_version.as_str(),
+        ),
         ("metadata.name", name.as_str(), INSTANCE),
         ("metadata.namespace", namespace.as_str(), NAMESPACE),
     ] {
@@ -113,7 +117,10 @@ mod tests {
             ("spec: {bannedPackages: [bash=1, bash=1]}", "duplicate"),
             ("spec: {suspnd: true}", "did you mean 'suspend'?"),
             ("spec: {stageDelays: {fast: 4000}}", "spec.stageDelays"),
-            ("spec: {suspension: {storageNodeSelector: {a: 1}}}", "string"),
+            (
+                "spec: {suspension: {storageNodeSelector: {a: 1}}}",
+                "string",
+            ),
             ("suspend: true", "top level"),
         ] {
             let error = prepare("{name: default}", rest).unwrap_err();

@@ -114,7 +114,14 @@ mod tests {
         ] {
             assert_eq!(parse_end(text, &now).unwrap().to_string(), end);
         }
-        for text in ["2026-12-28", "-1h", "2027-02-30", "monday", "36:00:00", "18"] {
+        for text in [
+            "2026-12-28",
+            "-1h",
+            "2027-02-30",
+            "monday",
+            "36:00:00",
+            "18",
+        ] {
             assert!(parse_end(text, &now).is_err(), "{text}");
         }
     }

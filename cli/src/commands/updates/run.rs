@@ -80,7 +80,9 @@ impl RunUpdateCommand {
         let targets = request.targets().collect::<Vec<_>>().join(", ");
         let effect = if self.security {
             let mut fixes = vec!["all missing security fixes".to_owned()];
-            let others = request.targets().filter(|t| *t != FixRequest::SECURITY_TARGET);
+            let others = request
+                .targets()
+                .filter(|t| *t != FixRequest::SECURITY_TARGET);
             fixes.extend(others.map(|target| format!("the fix for {target}")));
             let fixes = fixes.join(" and ");
             format!("This installs {fixes} now, with at most one reboot per node")

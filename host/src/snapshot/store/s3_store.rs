@@ -120,9 +120,8 @@ impl S3Store {
                 .text()
                 .await
                 .context("cannot read the object list");
-            let page =
-                ObjectPage::parse(&text.map_err(|e| e.within(self.url.to_string()))?)
-                    .map_err(|e| e.within("cannot parse the object list"));
+            let page = ObjectPage::parse(&text.map_err(|e| e.within(self.url.to_string()))?)
+                .map_err(|e| e.within("cannot parse the object list"));
             let page = page.map_err(|e| e.within(self.url.to_string()))?;
 
             for (key, size) in page.objects {

@@ -77,7 +77,10 @@ fn follow_path(
             may_change_server(&server.name, to, &nodes).unwrap();
             for node in &mut nodes {
                 let running = releases[&node.version];
-                assert!(is_safe(running, releases[to]), "{start:?} to {target}: {to}");
+                assert!(
+                    is_safe(running, releases[to]),
+                    "{start:?} to {target}: {to}"
+                );
                 if node.name == server.name {
                     node.version = to.clone();
                 }

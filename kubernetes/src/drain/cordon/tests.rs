@@ -1,4 +1,3 @@
-
 use kubernetes_fake_api::FakeApi;
 use serde_json::Value;
 

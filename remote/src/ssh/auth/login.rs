@@ -357,8 +357,7 @@ async fn certified_key(
     file: Option<&KeyFile>,
 ) -> Option<LoginKey> {
     let path = format!("{}-cert.pub", path.display());
-    let certificate =
-        Certificate::from_openssh(&read_text_async(&path).await.ok()?).ok()?;
+    let certificate = Certificate::from_openssh(&read_text_async(&path).await.ok()?).ok()?;
     let matches_key = certificate.public_key() == public.key_data();
     matches_key.then(|| LoginKey {
         label: format!("certificate {path}"),

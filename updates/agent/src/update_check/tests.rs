@@ -187,7 +187,11 @@ fn the_end_of_an_update_expires_the_listing_once() {
     let mut history = CheckHistory::default();
     for is_stale in [true, false] {
         history.listed = Some((Timestamp::UNIX_EPOCH, None));
-        history.expire_listing(&"0123456789abcdef".parse().unwrap(), at(0), HostFingerprint::default);
+        history.expire_listing(
+            &"0123456789abcdef".parse().unwrap(),
+            at(0),
+            HostFingerprint::default,
+        );
         assert_eq!(history.may_lag(None), is_stale);
     }
 }

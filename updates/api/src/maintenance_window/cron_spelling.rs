@@ -126,7 +126,12 @@ mod tests {
             assert_eq!(text.parse::<CronSchedule>().unwrap().to_string(), stored);
         }
 
-        for text in ["0 2 * * Sunny", "0 2 * * 5-1", "0 2 * * Sönntag", "? 2 * * *"] {
+        for text in [
+            "0 2 * * Sunny",
+            "0 2 * * 5-1",
+            "0 2 * * Sönntag",
+            "? 2 * * *",
+        ] {
             assert!(text.parse::<CronSchedule>().is_err(), "{text}");
         }
     }

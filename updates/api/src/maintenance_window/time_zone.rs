@@ -58,7 +58,10 @@ const MIN_MISSPELLED_CITY_LENGTH: usize = 6;
 /// because `PST` is not `EST`, and `Etc/GMT+2` is two hours behind UTC.
 fn intended_zone<'a>(text: &str, names: &'a [String]) -> Option<&'a String> {
     let has_digit = |text: &str| text.contains(|c: char| c.is_ascii_digit());
-    let letters = |text: &str| text.replace(|c: char| !c.is_alphabetic(), "").to_lowercase();
+    let letters = |text: &str| {
+        text.replace(|c: char| !c.is_alphabetic(), "")
+            .to_lowercase()
+    };
     if has_digit(text) {
         return None;
     }

@@ -20,7 +20,9 @@ pub enum InvalidNotifyUrl {
     UnknownParameter(String),
     #[error("has an invalid value for the parameter {0}")]
     Value(&'static str),
-    #[error("sets a template other than json, which is not supported (use notify.template instead)")]
+    #[error(
+        "sets a template other than json, which is not supported (use notify.template instead)"
+    )]
     Template,
 }
 

@@ -29,7 +29,10 @@ impl NotifyTarget {
             message: "",
             ..values
         };
-        let sizes = self.recipients.iter().map(|r| r.body(template, empty).len());
+        let sizes = self
+            .recipients
+            .iter()
+            .map(|r| r.body(template, empty).len());
         self.limit - sizes.max().unwrap_or_default().min(self.limit / 2)
     }
 

@@ -66,7 +66,9 @@ fn discord() {
     let body = json!({ "embeds": [{ "description": TEXT, "color": 16_711_680 }] });
     check(&url("?color=%23ff0000"), line, &[JSON], &body);
     check(
-        &url("?username=kured&avatar=https://example.com/i.png&title=Prod&color=0xff0000&splitLines=no"),
+        &url(
+            "?username=kured&avatar=https://example.com/i.png&title=Prod&color=0xff0000&splitLines=no",
+        ),
         line,
         &[JSON],
         &json!({
@@ -99,7 +101,12 @@ fn generic() {
     check(
         "generic://bob:pw@example.com/hook?@Authorization=Bearer%20s&@contentType=text/plain&@xApiKey=k",
         "POST https://bob:pw@example.com/hook",
-        &[ACCEPT_JSON, "authorization: Bearer s", "content-type: text/plain", "x-api-key: k"],
+        &[
+            ACCEPT_JSON,
+            "authorization: Bearer s",
+            "content-type: text/plain",
+            "x-api-key: k",
+        ],
         &json!(TEXT),
     );
     check(
@@ -177,7 +184,9 @@ fn slack() {
             json!({ "text": TEXT, "username": "kured" }),
         ),
         (
-            format!("slack://hook:T0AAAAAAA-B0BBBBBBB-{key}@webhook?username=kured&icon=robot_face"),
+            format!(
+                "slack://hook:T0AAAAAAA-B0BBBBBBB-{key}@webhook?username=kured&icon=robot_face"
+            ),
             json!({ "text": TEXT, "username": "kured", "icon_emoji": "robot_face" }),
         ),
         (

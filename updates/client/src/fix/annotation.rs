@@ -80,12 +80,13 @@ impl Delivery {
             self.awaited_since = None;
         }
         match self.awaited_since {
-            Some(since) if since.elapsed() > DELIVERY_TIMEOUT => {
-                Err(Error::failed("the operator has passed the request to no node").hint(
-                    "run `smartup updates status`; if the operator is older than this binary, \
+            Some(since) if since.elapsed() > DELIVERY_TIMEOUT => Err(Error::failed(
+                "the operator has passed the request to no node",
+            )
+            .hint(
+                "run `smartup updates status`; if the operator is older than this binary, \
                      upgrade the operator",
-                ))
-            }
+            )),
             _ => Ok(()),
         }
     }

@@ -192,7 +192,8 @@ mod tests {
     fn the_last_check_answers_for_a_node_that_is_updating() {
         let at = "2026-11-21T12:00:00Z";
         let request = json!({ "at": at, "cves": ["CVE-2026-1000", "CVE-2026-2000"] });
-        let build = json!({ "name": "ab=2", "since": at, "security": { "names": ["CVE-2026-1000"] } });
+        let build =
+            json!({ "name": "ab=2", "since": at, "security": { "names": ["CVE-2026-1000"] } });
         let transaction = json!({
             "id": "0123456789abcdef", "reboot": "never", "startedAt": at, "since": at, "phase": "Draining",
         });

@@ -555,12 +555,18 @@ mod tests {
         use FixState::{Installed, NotRunning, PendingReboot, Unchanged, Unknown};
 
         let build = json!({ "name": "ab=2", "since": AT, "security": {} });
-        let inactive = json!({ "blocked": [{ "update": build, "cause": "NotRunning", "message": "m" }] });
+        let inactive =
+            json!({ "blocked": [{ "update": build, "cause": "NotRunning", "message": "m" }] });
         let (none, got) = (json!({}), json!({ "installed": ["ab=2"] }));
 
         for (builds, listing, reboot, state) in [
             (&none, json!({}), Tristate::No, Unchanged),
-            (&none, json!({ "unreachable": ["e"] }), Tristate::No, Unknown),
+            (
+                &none,
+                json!({ "unreachable": ["e"] }),
+                Tristate::No,
+                Unknown,
+            ),
             (&got, inactive.clone(), Tristate::Yes, PendingReboot),
             (&got, inactive, Tristate::No, NotRunning),
             (&got, json!({}), Tristate::No, Installed),

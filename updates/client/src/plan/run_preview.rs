@@ -227,8 +227,8 @@ fn request_fix(update: &mut NodeUpdate, fix: &FixRequest) -> bool {
         targets: fix.targets().map(builds).collect(),
     };
 
-    let has_work = listing.available.iter().any(|b| lookup.selects(fix, b))
-        || status.must_reboot_for(fix);
+    let has_work =
+        listing.available.iter().any(|b| lookup.selects(fix, b)) || status.must_reboot_for(fix);
     update.spec.fix = Some(installing(fix));
     status.fix = Some(lookup);
     has_work
@@ -263,7 +263,11 @@ fn format_forecast(forecast: &UpdateForecast, nodes: &[String], runs: &[NodeRun<
 
         let ([drain, reboot], updates) = match (planned, wait) {
             (Some(planned), _) if expects_reboot => {
-                let drain = if planned.drain_first { "yes" } else { "expected" };
+                let drain = if planned.drain_first {
+                    "yes"
+                } else {
+                    "expected"
+                };
                 ([drain, "expected"], describe_updates(planned))
             }
             (Some(planned), _) => (disruption_cells(planned), describe_updates(planned)),
@@ -406,7 +410,10 @@ mod tests {
 
         let all = preview(json!({ "at": AT, "security": true }));
         assert!(all.contains("linux-image-amd64=6.2"), "{all}");
-        assert!(!all.contains("openssl") && !all.contains("--security"), "{all}");
+        assert!(
+            !all.contains("openssl") && !all.contains("--security"),
+            "{all}"
+        );
     }
 
     #[test]

@@ -273,7 +273,8 @@ impl SilenceSet {
             return result;
         }
 
-        let api = AlertmanagerApi::new(client, &desired.settings, desired.ca_bundle.as_ref()).await?;
+        let api =
+            AlertmanagerApi::new(client, &desired.settings, desired.ca_bundle.as_ref()).await?;
         for key in keys {
             let existing = self.silences.get(&key).cloned();
             match api.put(desired, &key, existing, self.clock.now()).await {
@@ -385,7 +386,10 @@ mod tests {
         };
         let client = kubernetes_fake_api::FakeApi::default().client();
         let mut current = SilenceSet::default();
-        let error = current.reconcile(&client, Some(&desired)).await.unwrap_err();
+        let error = current
+            .reconcile(&client, Some(&desired))
+            .await
+            .unwrap_err();
         assert!(error.contains("spec.caBundle"), "{error}");
 
         desired.ca_bundle = None;
@@ -396,7 +400,11 @@ mod tests {
     #[tokio::test]
     async fn requests_have_the_headers_of_the_secret_and_responses_are_limited() {
         kubernetes::install_tls_provider();
-        let bodies = [r#"{"silenceID":"1"}"#.to_owned(), " ".repeat(5 << 20), String::new()];
+        let bodies = [
+            r#"{"silenceID":"1"}"#.to_owned(),
+            " ".repeat(5 << 20),
+            String::new(),
+        ];
         let (url, requests) = serve_responses(bodies.map(|body| (200, body)).into()).await;
         let settings = serde_json::json!({ "alertmanagerUrl": url, "nodeLabels": ["node"] });
         let desired = DesiredSilences {
@@ -405,11 +413,19 @@ mod tests {
             nodes: [("h1".to_owned(), vec!["h1".to_owned()])].into(),
         };
         let api = kubernetes_fake_api::FakeApi::default();
-        put_secret(&api, "smartup-monitoring", "alertmanager", "Authorization: a");
+        put_secret(
+            &api,
+            "smartup-monitoring",
+            "alertmanager",
+            "Authorization: a",
+        );
 
         let (client, mut current) = (api.client(), SilenceSet::default());
         current.reconcile(&client, Some(&desired)).await.unwrap();
-        let error = current.reconcile(&client, Some(&desired)).await.unwrap_err();
+        let error = current
+            .reconcile(&client, Some(&desired))
+            .await
+            .unwrap_err();
         assert!(error.contains("limit of 4 MiB"), "{error}");
         current.reconcile(&client, None).await.unwrap();
 

@@ -72,7 +72,7 @@ pub(super) async fn monitoring_headers(
 /// Describes an unsuccessful status of the monitoring service whose headers are in `key`.
 pub(super) fn describe_monitoring_status(status: http::StatusCode, key: &str) -> String {
     match status.as_u16() {
-        300..400 => format!("HTTP {status} (redirects are not followed)"),
+        300..=399 => format!("HTTP {status} (redirects are not followed)"),
         401 | 403 => format!(
             "HTTP {status} (put a valid Authorization header in the key {key} of Secret \
              {MONITORING_SECRET})"

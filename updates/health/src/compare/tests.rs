@@ -260,12 +260,24 @@ fn a_pod_that_the_reboot_has_restarted_is_watched_like_a_new_pod() {
         }
     };
     let after_reboot = |start| {
-        outcome_with(&healthy(), Scope::Workloads, Comparison::note_reboot, started_at(start))
+        outcome_with(
+            &healthy(),
+            Scope::Workloads,
+            Comparison::note_reboot,
+            started_at(start),
+        )
     };
 
     assert_eq!(after_reboot(20), "Passed at 10");
-    assert_eq!(after_reboot(0), "Passed at 33", "the status predates the reboot");
-    assert_eq!(outcome(&healthy(), Scope::Workloads, started_at(20)), "Passed at 33");
+    assert_eq!(
+        after_reboot(0),
+        "Passed at 33",
+        "the status predates the reboot"
+    );
+    assert_eq!(
+        outcome(&healthy(), Scope::Workloads, started_at(20)),
+        "Passed at 33"
+    );
 }
 
 #[test]

@@ -120,8 +120,8 @@ pub fn measure(
             for &packages in &args.command_packages {
                 runtime.block_on(reporters.report(client, packages))?;
                 // The current binary goes last, so that it also creates the objects of the next size.
-                let sides = baseline.map(|binary| (binary, true)).into_iter();
-                for (binary, is_baseline) in sides.chain([(current, false)]) {
+                let binaries = baseline.map(|binary| (binary, true)).into_iter();
+                for (binary, is_baseline) in binaries.chain([(current, false)]) {
                     let case = |command| Case {
                         command,
                         nodes,
@@ -134,13 +134,13 @@ pub fn measure(
                     }
 
                     for (command, max_code) in API_COMMANDS {
-                        let mut argv = vec![binary.path().as_os_str()];
-                        argv.extend(command.split(' ').map(OsStr::new));
-                        argv.extend([OsStr::new("--kubeconfig"), kubeconfig.as_os_str()]);
-                        results.run(case(command), &argv, max_code)?;
+                        let mut command_line = vec![binary.path().as_os_str()];
+                        command_line.extend(command.split(' ').map(OsStr::new));
+                        command_line.extend([OsStr::new("--kubeconfig"), kubeconfig.as_os_str()]);
+                        results.run(case(command), &command_line, max_code)?;
                     }
-                    let argv = binary.command(&["config", "validate"], &config);
-                    results.run(case(VALIDATE), &argv, 0)?;
+                    let command_line = binary.command(&["config", "validate"], &config);
+                    results.run(case(VALIDATE), &command_line, 0)?;
                     server.stop_controller()?;
                 }
             }

@@ -82,7 +82,7 @@ fn roll_out(scene: &Scene, updater: &dyn Updater) -> Result<Night> {
     hosts::publish(&scene.lab, Incident::Good)?;
     updater.prepare(scene, Incident::Good)?;
     let nodes = scene.record(NODES)?;
-    let updates = match side {
+    let recorder = match side {
         Side::Smartup | Side::RunAll => Some(scene.record(NODE_UPDATES)?),
         Side::Kured | Side::Script => None,
     };
@@ -98,9 +98,11 @@ fn roll_out(scene: &Scene, updater: &dyn Updater) -> Result<Night> {
     );
 
     // The watches show the end more precisely than the polls of `follow`.
-    let updates = updates.map_or_default(|recorder| recorder.events());
-    let profile = Profile::of(&nodes.events(), &updates, &(start..ending.at));
-    let end = profile.end().context("the watches have recorded no update")?;
+    let events = recorder.map_or_default(|recorder| recorder.events());
+    let profile = Profile::of(&nodes.events(), &events, &(start..ending.at));
+    let end = profile
+        .end()
+        .context("the watches have recorded no update")?;
     eprint!("{}", profile.timeline(start).text(false));
 
     // An outage can outlast the rollout.
@@ -211,7 +213,10 @@ mod tests {
             night(Side::Kured, 200.0, 300.0),
         ];
         let rows = summary(&results).rows;
-        assert_eq!(rows[0][1..4], ["150 s (100, 400, 150)", "0.50", "0 (0, 7, 0)"]);
+        assert_eq!(
+            rows[0][1..4],
+            ["150 s (100, 400, 150)", "0.50", "0 (0, 7, 0)"]
+        );
         assert_eq!(rows[1][1..], ["300 s", "1.00", "200", "0 s"]);
 
         let rows = summary(&results[..1]).rows;

@@ -161,7 +161,10 @@ mod tests {
     use super::*;
 
     fn version(second: u64, node: &str, spec: &Value) -> Event {
-        Event::at_second(second, json!({"metadata": {"name": node, "uid": node}, "spec": spec}))
+        Event::at_second(
+            second,
+            json!({"metadata": {"name": node, "uid": node}, "spec": spec}),
+        )
     }
 
     #[test]

@@ -103,7 +103,8 @@ pub fn follow(
     earlier_requests: &BTreeSet<String>,
 ) -> Ending {
     // These tools never react to a fault, so no event marks the end of a bad update.
-    let has_fixed_time = matches!(updater.side(), Side::Kured | Side::Script) && incident.has_fault();
+    let has_fixed_time =
+        matches!(updater.side(), Side::Kured | Side::Script) && incident.has_fault();
     let mut requested_action = false;
     let mut printed = Status::default();
     let (mut candidate, mut since) = (None, start);

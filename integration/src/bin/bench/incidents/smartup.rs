@@ -105,7 +105,11 @@ impl Updater for Smartup<'_> {
 
     fn start(&self, scene: &Scene) -> Result<()> {
         if self.is_requested {
-            run_smartup(&scene.lab, self.binary, &["updates", "run", "--all", "--yes"])
+            run_smartup(
+                &scene.lab,
+                self.binary,
+                &["updates", "run", "--all", "--yes"],
+            )
         } else {
             self.run_updates_command(scene, &["resume"])
         }

@@ -53,9 +53,11 @@ impl FixRollouts {
         let stored = annotations
             .get(key)
             .and_then(|text| serde_json::from_str::<Annotation>(text).ok());
-        Self(stored.map_or_default(|stored| {
-            std::iter::once(stored.first).chain(stored.joined).collect()
-        }))
+        Self(
+            stored.map_or_default(|stored| {
+                std::iter::once(stored.first).chain(stored.joined).collect()
+            }),
+        )
     }
 
     /// Returns the value of the annotation, or `None` if there is no request.

@@ -117,13 +117,19 @@ async fn silences_only_the_alerts_of_a_node_during_its_update() {
     };
     let client = kubernetes_fake_api::FakeApi::default().client();
     let mut current = SilenceSet::default();
-    current.reconcile(&client, Some(&desired(&["h4"]))).await.unwrap();
+    current
+        .reconcile(&client, Some(&desired(&["h4"])))
+        .await
+        .unwrap();
     assert_eq!(manager.unsilenced().await, ["c", "d", "e"]);
     let first = manager.active_silences().await;
     assert_eq!(first.len(), 2);
 
     // The silences are renewed instead of recreated.
-    current.reconcile(&client, Some(&desired(&["h4"]))).await.unwrap();
+    current
+        .reconcile(&client, Some(&desired(&["h4"])))
+        .await
+        .unwrap();
     let second = manager.active_silences().await;
     let ids = |silences: &[Value]| -> BTreeSet<String> {
         silences.iter().map(|s| s["id"].to_string()).collect()
@@ -135,10 +141,16 @@ async fn silences_only_the_alerts_of_a_node_during_its_update() {
     for silence in current.silences.values_mut() {
         silence.id = "00000000-0000-0000-0000-000000000000".into();
     }
-    current.reconcile(&client, Some(&desired(&["h4"]))).await.unwrap();
+    current
+        .reconcile(&client, Some(&desired(&["h4"])))
+        .await
+        .unwrap();
     assert_eq!(manager.active_silences().await.len(), 4);
 
-    current.reconcile(&client, Some(&desired(&[]))).await.unwrap();
+    current
+        .reconcile(&client, Some(&desired(&[])))
+        .await
+        .unwrap();
     assert_eq!(
         manager.active_silences().await.len(),
         2,

@@ -96,9 +96,11 @@ async fn query_alerts(
         .collect();
 
     if is_partial && names.is_empty() {
-        return Err("Prometheus returned warnings or a partial result, so alerts may be missing \
+        return Err(
+            "Prometheus returned warnings or a partial result, so alerts may be missing \
                     (check its data sources)"
-            .to_owned());
+                .to_owned(),
+        );
     }
     Ok(names)
 }
@@ -145,7 +147,10 @@ mod tests {
             (json!({ "data": none, "warnings": ["s3cret"] }), "Unknown"),
             (json!({ "data": none, "isPartial": true }), "Unknown"),
             (json!({ "data": down, "warnings": ["s3cret"] }), "Firing"),
-            (json!({ "data": none, "warnings": [], "infos": ["a"] }), "Quiet"),
+            (
+                json!({ "data": none, "warnings": [], "infos": ["a"] }),
+                "Quiet",
+            ),
         ] {
             let (url, _) = serve_responses(vec![(200, response.to_string())]).await;
             let state = format!("{:?}", firing_alerts(&client, None, &rules(&url)).await);
@@ -165,11 +170,17 @@ mod tests {
 
         put_secret(&api, "smartup-monitoring", "alertmanager", "X-Other: other");
         let state = query().await;
-        assert!(state.contains("401") && state.contains("smartup-monitoring"), "{state}");
+        assert!(
+            state.contains("401") && state.contains("smartup-monitoring"),
+            "{state}"
+        );
 
         put_secret(&api, "smartup-monitoring", "prometheus", "Bearer s3cret");
         let state = query().await;
-        assert!(state.contains("HTTP header") && !state.contains("s3cret"), "{state}");
+        assert!(
+            state.contains("HTTP header") && !state.contains("s3cret"),
+            "{state}"
+        );
 
         let headers = "Authorization: Bearer s3cret\r\n\nX-Scope-OrgID:a\n";
         put_secret(&api, "smartup-monitoring", "prometheus", headers);

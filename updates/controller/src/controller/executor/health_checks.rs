@@ -123,7 +123,12 @@ async fn observe_node(
     let is_first_attempt = transaction.work != Work::Trial
         && matches!(transaction.periods.as_slice(), [period] if period.seconds_until_failure.is_none());
     gate.prefer_uncordon(scope == Scope::Node && is_first_attempt && transaction.failure.is_none());
-    gate.set_rebooted(transaction.periods.last().is_some_and(|period| period.booted));
+    gate.set_rebooted(
+        transaction
+            .periods
+            .last()
+            .is_some_and(|period| period.booted),
+    );
 
     let (baseline, result) = match &transaction.baseline {
         Some(baseline) => (None, Some(gate.compare(spec, baseline, scope).await)),

@@ -282,8 +282,7 @@ fn snapshots_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
     }
 
     let Some(snapshots) = cluster.stored_snapshots(now) else {
-        let detail =
-            "To keep snapshots outside the cluster, write a cluster config with snapshots.targets, \
+        let detail = "To keep snapshots outside the cluster, write a cluster config with snapshots.targets, \
              and run smartup apply.";
         return (
             Severity::Warning,

@@ -133,7 +133,8 @@ fn passes_over_a_few_nodes_give_the_plan_of_passes_over_all_nodes() {
 #[test]
 fn the_extrapolation_continues_a_plan_beyond_its_week() {
     let weekly = json!([{ "schedule": "0 1 * * 0", "duration": "2h" }]);
-    let spec: UpdateManagerSpec = serde_json::from_value(json!({ "maintenanceWindows": weekly })).unwrap();
+    let spec: UpdateManagerSpec =
+        serde_json::from_value(json!({ "maintenanceWindows": weekly })).unwrap();
     let found = forecast(&spec, alike(30));
     assert_eq!(found.planned.len() + found.extrapolation.updates.len(), 30);
 
@@ -143,7 +144,8 @@ fn the_extrapolation_continues_a_plan_beyond_its_week() {
 
 #[test]
 fn the_completion_covers_the_nodes_beyond_the_first_100_updates() {
-    let spec: UpdateManagerSpec = serde_json::from_value(json!({ "maintenanceWindows": nightly() })).unwrap();
+    let spec: UpdateManagerSpec =
+        serde_json::from_value(json!({ "maintenanceWindows": nightly() })).unwrap();
     let mut nodes = alike(301);
     let label = updates_api::names::SUSPEND_LABEL;
     nodes[300].labels.insert(label.into(), "true".into());

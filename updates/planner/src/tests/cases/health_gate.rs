@@ -68,8 +68,13 @@ fn the_baseline_is_recorded_only_at_the_start_of_a_download() {
         (30, None, None, "h1 Updating"),
     ] {
         let since = now() - SignedDuration::from_secs(seconds);
-        let h1 = host("h1", &lacks(&["a"])).in_phase("Downloading", &["a"], &json!({ "since": since }));
-        let h1 = Host { baseline, health, ..h1 };
+        let h1 =
+            host("h1", &lacks(&["a"])).in_phase("Downloading", &["a"], &json!({ "since": since }));
+        let h1 = Host {
+            baseline,
+            health,
+            ..h1
+        };
 
         let decision = decided(&json!({}), &[h1]);
         assert!(decision.starts_with(expected), "{seconds} s: {decision}");

@@ -173,9 +173,14 @@ fn all_security_fixes_include_the_reboot_for_an_installed_fix() {
 
 #[test]
 fn a_request_that_joins_aborts_no_update() {
-    let request = json!({ "at": "2026-11-21T11:45:00Z", "since": AT, "packages": ["fix", "young"] });
+    let request =
+        json!({ "at": "2026-11-21T11:45:00Z", "since": AT, "packages": ["fix", "young"] });
     let mut host = requested("h1")
-        .in_phase("Downloading", &[], &json!({ "packages": ["fix=2", "lib=2"] }))
+        .in_phase(
+            "Downloading",
+            &[],
+            &json!({ "packages": ["fix=2", "lib=2"] }),
+        )
         .reports("Done", &json!({}));
     host.update.spec.fix = serde_json::from_value(request).unwrap();
     assert_eq!(steps(json!({}), &[host]), ["goes to Installing None"]);

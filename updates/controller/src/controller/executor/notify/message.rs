@@ -95,7 +95,8 @@ fn without_markup(text: &str) -> String {
             // A command with `plan/NAME@HASH` must stay intact. Discord's two mentions of everyone
             // also work inside a word.
             let is_in_word = plain.ends_with(|last: char| last.is_ascii_alphanumeric());
-            let is_mention = !is_in_word || part.starts_with("everyone") || part.starts_with("here");
+            let is_mention =
+                !is_in_word || part.starts_with("everyone") || part.starts_with("here");
             plain.push_str(if is_mention { "@\u{200b}" } else { "@" });
         }
         plain.push_str(part);

@@ -93,7 +93,12 @@ fn a_long_message_fits_the_limit_of_its_service() {
         ("https://h", discord, "/content", 2000),
         ("discord://a@1", None, "/embeds/0/description", 2000),
         ("slack://a/b/c", None, "/text", 4000),
-        ("telegram://1:a@telegram?chats=1&title=T", None, "/text", 4096),
+        (
+            "telegram://1:a@telegram?chats=1&title=T",
+            None,
+            "/text",
+            4096,
+        ),
     ] {
         let body: Value = serde_json::from_str(&body(address, template, &text)).unwrap();
         let size = body.pointer(field).unwrap().as_str().unwrap().len();
@@ -183,13 +188,22 @@ async fn the_credentials_in_a_url_become_one_authorization_header() {
     for (address, expected) in [
         ("http://bob:pw@HOST/hook", "Basic Ym9iOnB3"),
         ("generic+http://bob:pw@HOST/topic", "Basic Ym9iOnB3"),
-        ("generic+http://bob:pw@HOST/?@Authorization=Bearer%20s", "Bearer s"),
-        ("ntfy://bob:p%40w@HOST/ops?scheme=http", "Basic Ym9iOnBAdw=="),
+        (
+            "generic+http://bob:pw@HOST/?@Authorization=Bearer%20s",
+            "Bearer s",
+        ),
+        (
+            "ntfy://bob:p%40w@HOST/ops?scheme=http",
+            "Basic Ym9iOnBAdw==",
+        ),
         ("ntfy://:tk_1@HOST/ops?scheme=http", "Basic OnRrXzE="),
     ] {
         let (url, received) = serve_responses(vec![(200, String::new())]).await;
         let api = FakeApi::default();
-        put_url(&api, &address.replace("HOST", url.trim_start_matches("http://")));
+        put_url(
+            &api,
+            &address.replace("HOST", url.trim_start_matches("http://")),
+        );
         assert_eq!(send(&api).await, Ok(()));
 
         let request = received.lock().unwrap()[0].clone();
