@@ -10,6 +10,7 @@ cp -R /srv/grub/etc /srv/grub/usr /
 ln -sf bash /usr/bin/sh
 ln -s true /usr/bin/lsinitrd
 
+echo 'Lab Linux release 9.7' > /etc/system-release
 mkdir -p /etc/sysconfig
 printf '%s\n' UPDATEDEFAULT=yes DEFAULTKERNEL=kernel-core > /etc/sysconfig/kernel
 printf '%s\n' '. /etc/default/grub.d/lab.cfg' GRUB_DEFAULT=saved GRUB_ENABLE_BLSCFG=true > /etc/default/grub
