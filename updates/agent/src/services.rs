@@ -2,7 +2,6 @@
 
 pub(crate) mod drain;
 pub(crate) mod needrestart;
-pub(crate) mod reboot;
 pub(crate) mod supporting;
 
 use derive_more::Display;

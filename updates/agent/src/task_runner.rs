@@ -6,6 +6,7 @@ mod daemons;
 mod fix_lookup;
 mod install;
 mod reboot;
+mod reboot_prediction;
 mod unprepared;
 
 use std::time::Duration;

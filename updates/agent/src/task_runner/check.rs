@@ -12,13 +12,13 @@ use updates_packages::{
     AvailableUpgrades, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, needs_reboot,
 };
 
+use super::reboot_prediction::predict_reboots;
 use super::{K3sTask, TaskRunner, unprepared};
 use crate::host_command::find_host_command;
 use crate::node_runtime::packages::mark_updates;
 use crate::node_runtime::{K3sHost, RenewableCertificates, describe_node};
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
 use crate::recovery::{kernel, rollback};
-use crate::services::reboot::predict_reboots;
 use crate::task::{
     CheckResult, HostTask, RebootBlockers, RecoveryOutlook, reboot_need, shorten_text,
 };

@@ -14,7 +14,7 @@ use crate::outdated_services::OutdatedServices;
 ///
 /// # Errors
 /// Fails if the processes, their units or the owners of their files cannot be read.
-pub(crate) async fn predict_reboots(
+pub(super) async fn predict_reboots(
     host: &K3sHost,
     manager: &dyn PackageManager,
     rules: &HostRules,
