@@ -17,6 +17,7 @@ mod manifest;
 pub mod notify_secret;
 pub mod overview;
 mod ownership;
+mod permissions;
 pub mod pilot;
 mod plans;
 mod server;
