@@ -103,9 +103,80 @@ async fn needed_services(
 
 #[cfg(test)]
 mod tests {
-    use updates_packages::PackageEffects;
+    use std::ffi::OsStr;
+    use std::path::PathBuf;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Duration;
+
+    use async_trait::async_trait;
+    use system::{CommandOutput, Commands, Machine};
+    use updates_packages::{PackageChange, PackageEffects};
 
     use super::*;
+
+    /// A host on which the installed package `nic` has one file, and on which every command of apt fails.
+    struct InstalledOnly {
+        file: &'static str,
+        has_sought_download: AtomicBool,
+    }
+
+    #[async_trait]
+    impl Commands for InstalledOnly {
+        async fn run(&self, binary: &str, _: &[&OsStr], _: Duration) -> Result<CommandOutput> {
+            let (code, stdout) = match binary {
+                "dpkg" => (0, "amd64".to_owned()),
+                "dpkg-query" => (0, format!("nic\n {}\n", self.file)),
+                _ => {
+                    self.has_sought_download.store(true, Ordering::Relaxed);
+                    (1, String::new())
+                }
+            };
+            Ok(CommandOutput {
+                code: Some(code),
+                stdout,
+                stderr: String::new(),
+            })
+        }
+
+        fn which(&self, _: &OsStr) -> Option<PathBuf> {
+            None
+        }
+    }
+
+    #[tokio::test]
+    async fn a_download_is_read_only_if_no_installed_build_requires_the_drain() {
+        let root = tempfile::tempdir().unwrap();
+        let plain = K3sHost::at(root.path());
+        let mut managers = updates_packages::supported_managers().into_iter();
+        let apt = managers.find(|manager| manager.name() == "apt").unwrap();
+        let change = PackageChange {
+            from: Some("nic=1".parse().unwrap()),
+            to: "nic=2".parse().unwrap(),
+        };
+        let transaction = PackageTransaction {
+            wanted: [change.to.clone()].into(),
+            changes: [change].into(),
+            ..PackageTransaction::default()
+        };
+
+        for (file, needs_download) in [
+            ("/usr/lib/modules/7.1/extra/nic.ko", false),
+            ("/usr/bin/nic", true),
+        ] {
+            let commands = Arc::new(InstalledOnly {
+                file,
+                has_sought_download: AtomicBool::new(false),
+            });
+            let machine = Machine::at(root.path()).with_commands(commands.clone());
+            let host = K3sHost::new(machine, Arc::clone(plain.connector()));
+
+            // An unreadable download also requires the drain.
+            assert!(Box::pin(disrupts_pods(&host, &*apt, &transaction)).await);
+            let has_sought = commands.has_sought_download.load(Ordering::Relaxed);
+            assert_eq!(has_sought, needs_download, "{file}");
+        }
+    }
 
     #[test]
     fn a_build_is_disruptive_by_itself_or_through_a_needed_service() {
