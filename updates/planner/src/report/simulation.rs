@@ -29,6 +29,7 @@ use crate::due::group_rules::later;
 use crate::node_status;
 use crate::report::assessment::report_fixes;
 use crate::start::download::DownloadLimit;
+use crate::start::estimate::DEFAULT_DURATION;
 use crate::{
     AlertState, DrainPause, EtcdState, JobObservation, JobState, NextStep, NodeInput,
     OperationState, PlanAction, PlanInput, UpdatePlan, Wait, estimate_duration,
@@ -39,9 +40,6 @@ use crate::{
 const MAX_PLANNED_UPDATES: usize = 100;
 /// Length of the period that the forecast of upcoming updates covers.
 const FORECAST_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
-/// Duration that the simulation assumes for an update if no node has a successful update in its
-/// history.
-const DEFAULT_DURATION: SignedDuration = SignedDuration::from_hours(1);
 /// Maximum number of planner passes, which guarantees that the simulation terminates.
 const MAX_ROUNDS: usize = 200_000;
 

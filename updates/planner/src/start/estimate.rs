@@ -7,7 +7,7 @@ use updates_api::api::UpdateRun;
 use crate::input::NodeInput;
 
 /// Estimated duration of a node's update if no node has a successful update in its history.
-const DEFAULT_DURATION: SignedDuration = SignedDuration::from_hours(1);
+pub(crate) const DEFAULT_DURATION: SignedDuration = SignedDuration::from_hours(1);
 
 /// Minimum number of successful updates in a node's history at which the duration estimate discards
 /// the longest update as an outlier.
