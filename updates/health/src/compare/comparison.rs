@@ -57,7 +57,7 @@ impl Comparison {
     }
 
     /// Declares that the node has rebooted since `baseline`. The pods that the reboot has restarted, such as
-    /// static pods, then count as new pods.
+    /// static pods, then need no time for their liveness probes.
     pub fn note_reboot(&mut self, baseline: &Baseline) {
         self.history.rebooted_after = Some(baseline.at.0);
     }

@@ -181,6 +181,11 @@ fn state_of(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
         .containers
         .iter()
         .chain(spec.init_containers.iter().flatten());
+    let with_readiness = containers.clone().filter(|c| c.readiness_probe.is_some());
+    let readiness_seconds = with_readiness
+        .filter_map(detection_seconds)
+        .max()
+        .unwrap_or(0);
     let detection_seconds = containers.filter_map(detection_seconds).max().unwrap_or(0);
 
     // The API has no history of readiness. A late transition is a flap or a slow start.
@@ -213,6 +218,7 @@ fn state_of(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
             .min(),
         stability: stabilities.max().unwrap_or(Stability::Steady),
         detection_seconds,
+        readiness_seconds,
         startup: super::Startup::of(pod, spec, status),
     })
 }

@@ -153,6 +153,8 @@ pub struct PodState {
     pub stability: Stability,
     /// Time that the pod's probes need to detect a failure, in seconds.
     pub detection_seconds: u32,
+    /// The same time for the readiness probes alone.
+    pub readiness_seconds: u32,
     pub startup: super::Startup,
 }
 

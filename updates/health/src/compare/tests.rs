@@ -29,6 +29,7 @@ fn pod(name: &str, placement: Placement, created: i64) -> PodState {
         running_since: Some(at(created)),
         stability: Stability::Steady,
         detection_seconds: 33,
+        readiness_seconds: 20,
     }
 }
 
@@ -251,7 +252,7 @@ fn a_standby_is_no_failure_but_does_not_excuse_one() {
 }
 
 #[test]
-fn a_pod_that_the_reboot_has_restarted_is_watched_like_a_new_pod() {
+fn a_pod_that_the_reboot_has_restarted_waits_only_for_its_readiness_probe() {
     let started_at = |start: i64| {
         move |s: &mut Snapshot, _: u64| {
             for workload in &mut s.workloads {
@@ -268,7 +269,7 @@ fn a_pod_that_the_reboot_has_restarted_is_watched_like_a_new_pod() {
         )
     };
 
-    assert_eq!(after_reboot(20), "Passed at 10");
+    assert_eq!(after_reboot(20), "Passed at 20");
     assert_eq!(
         after_reboot(0),
         "Passed at 33",

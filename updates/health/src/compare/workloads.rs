@@ -86,12 +86,16 @@ impl PodHistory {
             .rebooted_after
             .zip(pod.running_since)
             .is_some_and(|(reboot, start)| start > reboot);
-        let watch = if has_restarted || is_replacement(pod, before) {
-            MIN_READY
+        let seconds = if is_replacement(pod, before) {
+            0
+        } else if has_restarted {
+            pod.readiness_seconds
         } else {
-            MIN_READY.max(Duration::from_secs(pod.detection_seconds.into()))
+            pod.detection_seconds
         };
-        let watch = watch.min(self.max_watch);
+        let watch = MIN_READY
+            .max(Duration::from_secs(seconds.into()))
+            .min(self.max_watch);
         if before.flapping {
             return record.last_ready.is_some_and(|at| at >= watch);
         }
