@@ -339,9 +339,10 @@ fn header_name(name: &str) -> Option<HeaderName> {
     words.parse().ok()
 }
 
-/// Returns a header value that is marked as sensitive, so that logs omit the value.
+/// Returns a header value that is marked as sensitive, so that logs omit the value. Like
+/// shoutrrr, sends text outside ASCII as UTF-8.
 fn secret_header(value: &str) -> Option<HeaderValue> {
-    let mut value = HeaderValue::from_str(value).ok()?;
+    let mut value = HeaderValue::from_bytes(value.as_bytes()).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
