@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use kubernetes::BoundedBody;
 use reqwest::{Certificate, Client, Response};
-use system::{Context as _, Result};
+use system::{Context as _, Result, user_input};
 use updates_api::CaBundle;
 use updates_api::names::{MONITORING_SECRET, NAMESPACE};
 
@@ -50,7 +50,8 @@ pub(super) async fn monitoring_headers(
     key: &str,
 ) -> Result<HeaderMap, String> {
     let text = read_secret_key(client, MONITORING_SECRET, key).await?;
-    let text = String::from_utf8_lossy(&text.unwrap_or_default()).into_owned();
+    let text = user_input::decode(&text.unwrap_or_default())
+        .map_err(|e| format!("cannot read the key {key} of Secret {MONITORING_SECRET}: {e}"))?;
 
     let mut headers = HeaderMap::new();
     for line in text.lines().filter(|line| !line.trim().is_empty()) {

@@ -182,7 +182,7 @@ mod tests {
             "{state}"
         );
 
-        let headers = "Authorization: Bearer s3cret\r\n\nX-Scope-OrgID:a\n";
+        let headers = "\u{feff}Authorization: Bearer s3cret\r\n\nX-Scope-OrgID:a\n";
         put_secret(&api, "smartup-monitoring", "prometheus", headers);
         assert_eq!(query().await, "Quiet");
 

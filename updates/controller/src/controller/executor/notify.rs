@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use config::json::lenient;
 use kube::Client;
 use serde::Deserialize;
-use system::RetryPolicy;
+use system::{RetryPolicy, user_input};
 use updates_api::api::{NotifySettings, Overview, UpdateManagerSpec};
 use updates_api::names::{NOTIFY_SECRET, NOTIFY_URL_KEY};
 use updates_api::{CaBundle, NotifyRequest, NotifyTarget, NotifyValues};
@@ -140,7 +140,7 @@ async fn notify_address(client: &Client) -> Result<Option<String>, DeliveryFailu
     let Some(value) = value.map_err(DeliveryFailure::Transient)? else {
         return Ok(None);
     };
-    String::from_utf8(value)
+    user_input::decode(&value)
         .map(Some)
         .map_err(|_| DeliveryFailure::Permanent(format!("{URL_PLACEHOLDER} is not valid UTF-8")))
 }

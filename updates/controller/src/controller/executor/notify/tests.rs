@@ -155,7 +155,7 @@ async fn reads_the_url_from_the_secret_and_omits_it_from_errors() {
         "{reason}"
     );
 
-    put_url(&api, &format!("{url}/hooks/s3cret\n"));
+    put_url(&api, &format!("\u{feff}{url}/hooks/s3cret\r\n"));
     assert_eq!(send(&api).await, Ok(()));
     let request = received.lock().unwrap()[0].clone();
     assert!(
