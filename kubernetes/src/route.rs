@@ -48,7 +48,11 @@ fn read_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Kubeconf
     let all_missing = !paths.iter().any(|path| path.exists());
     for path in paths.iter().filter(|path| all_missing || path.exists()) {
         let unreadable = || Error::invalid(format!("cannot read kubeconfig {}", path.display()));
-        let invalid = |error: KubeconfigError| unreadable().because(error);
+        let invalid = |error: KubeconfigError| {
+            // The other lines of a syntax error quote the file, which contains credentials.
+            let message = error.to_string();
+            unreadable().because(message.lines().next().unwrap_or_default().to_owned())
+        };
         let text = user_input::read_text(path).map_err(|e| unreadable().because(e))?;
 
         let mut next = Kubeconfig::from_yaml(&text).map_err(invalid)?;
@@ -313,6 +317,19 @@ mod tests {
             .unwrap();
         assert_eq!(error.kind, system::ErrorKind::Invalid);
         assert!(!error.chain().contains("secret"));
+    }
+
+    #[test]
+    fn a_syntax_error_names_the_line_but_no_credential() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "users:\n- name: a\n  user:\n    token: s3cret\n   x: [\n";
+        std::fs::write(file.path(), text).unwrap();
+
+        let error = describe_context(&[file.path().to_owned()], None).unwrap_err();
+
+        let chain = error.chain();
+        assert!(chain.contains("line 5"), "{chain}");
+        assert!(!chain.contains("s3cret"), "{chain}");
     }
 
     #[test]
