@@ -1,10 +1,12 @@
 //! The route from a command to the Kubernetes API: a kubeconfig, and optionally a tunnel or a proxy.
 
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kube::client::ClientBuilder;
-use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
+use kube::config::{AuthInfo, Cluster, KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::{Client, Config};
 use system::{Context as _, Error, Result, user_input};
 
@@ -95,13 +97,57 @@ fn resolve_paths(kubeconfig: &mut Kubeconfig, directory: &Path) {
     }
 }
 
-fn proxy_url(kubeconfig: &Kubeconfig) -> Option<String> {
+fn current_context(kubeconfig: &Kubeconfig) -> Option<&kube::config::Context> {
     let name = kubeconfig.current_context.as_ref()?;
-    let context = kubeconfig.contexts.iter().find(|c| c.name == *name)?;
-    let name = &context.context.as_ref()?.cluster;
-    let cluster = kubeconfig.clusters.iter().find(|c| c.name == *name)?;
-    let url = cluster.cluster.as_ref()?.proxy_url.clone();
+    let named = kubeconfig.contexts.iter().find(|c| c.name == *name)?;
+    named.context.as_ref()
+}
+
+fn current_cluster(kubeconfig: &Kubeconfig) -> Option<&Cluster> {
+    let name = &current_context(kubeconfig)?.cluster;
+    let named = kubeconfig.clusters.iter().find(|c| c.name == *name)?;
+    named.cluster.as_ref()
+}
+
+fn current_user(kubeconfig: &Kubeconfig) -> Option<&AuthInfo> {
+    let name = current_context(kubeconfig)?.user.as_ref()?;
+    let named = kubeconfig.auth_infos.iter().find(|u| u.name == *name)?;
+    named.auth_info.as_ref()
+}
+
+fn proxy_url(kubeconfig: &Kubeconfig) -> Option<String> {
+    let url = current_cluster(kubeconfig)?.proxy_url.clone();
     url.filter(|url| !url.is_empty())
+}
+
+/// Fails if a file of the current context exceeds the size limit, because kube reads any size. Leaves
+/// all other errors to kube, and skips a pipe, which can be read only once.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the files are those of the user, and not of a host"
+)]
+fn check_file_sizes(kubeconfig: &Kubeconfig) -> Result<()> {
+    let mut paths: Vec<&String> = Vec::new();
+    if let Some(cluster) = current_cluster(kubeconfig) {
+        paths.extend(cluster.certificate_authority.as_ref());
+    }
+    if let Some(user) = current_user(kubeconfig) {
+        paths.extend(user.client_certificate.as_ref());
+        paths.extend(user.client_key.as_ref());
+        paths.extend(user.token_file.as_ref());
+    }
+
+    for path in paths {
+        let is_pipe = std::fs::metadata(path).is_ok_and(|meta| meta.file_type().is_fifo());
+        if !is_pipe
+            && let Err(error) = user_input::read_bytes(Path::new(path))
+            && error.kind() == ErrorKind::FileTooLarge
+        {
+            let message = format!("cannot read {path}, which the kubeconfig names");
+            return Err(Error::invalid(message).because(error));
+        }
+    }
+    Ok(())
 }
 
 /// The client configuration and the transport for the Kubernetes API of a cluster.
@@ -153,6 +199,7 @@ impl ApiRoute {
     /// Fails if a kubeconfig is unreadable or invalid, or if the context does not exist.
     pub async fn from_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Self> {
         let kubeconfig = read_kubeconfigs(paths, context)?;
+        check_file_sizes(&kubeconfig)?;
         let proxy = proxy_url(&kubeconfig);
         let message = format!("cannot use kubeconfig {}", join_paths(paths));
         let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
@@ -336,6 +383,33 @@ mod tests {
     fn an_endless_kubeconfig_is_refused() {
         let error = describe_context(&["/dev/zero".into()], None).unwrap_err();
         assert!(error.chain().contains("32 MiB"), "{}", error.chain());
+    }
+
+    #[tokio::test]
+    async fn a_file_that_the_context_names_has_the_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let large = std::fs::File::create(directory.path().join("large")).unwrap();
+        large.set_len(33 << 20).unwrap();
+        let paths = [directory.path().join("config")];
+
+        for (cluster, user) in [
+            ("certificate-authority: large", "token: a"),
+            ("server: 'https://a'", "client-certificate: large"),
+            ("server: 'https://a'", "client-key: large"),
+            ("server: 'https://a'", "tokenFile: large"),
+        ] {
+            let text = format!(
+                "contexts: [{{name: a, context: {{cluster: a, user: a}}}}]\n\
+                 clusters: [{{name: a, cluster: {{{cluster}}}}}]\n\
+                 users: [{{name: a, user: {{{user}}}}}]\n"
+            );
+            std::fs::write(&paths[0], text).unwrap();
+
+            let route = ApiRoute::from_kubeconfigs(&paths, Some("a")).await;
+
+            let chain = route.err().unwrap().chain();
+            assert!(chain.contains("32 MiB"), "{chain}");
+        }
     }
 
     #[test]
