@@ -77,6 +77,8 @@ fn remedy(reason: &str) -> &'static str {
         "verify the repository's signing key, and install the key on the host"
     } else if mentions(&["is expired", "not valid yet"]) {
         "check the host's clock and the mirror"
+    } else if mentions(&["Proxy Authentication Required"]) {
+        "correct the user name and password of the proxy in /etc/environment, /etc/profile.d or /etc/apt"
     } else if mentions(&["resolving", "Could not resolve"]) {
         "check DNS, set a required proxy in /etc/environment, or correct the repository in /etc/apt"
     } else {
@@ -124,6 +126,7 @@ mod tests {
         http://old/InRelease | Release file for http://old/InRelease is expired (invalid since 1d); check the host's clock and the mirror
         ");
         assert!(remedy("Temporary failure resolving 'mirror'").contains("proxy"));
+        assert!(remedy("407  Proxy Authentication Required").contains("password"));
         assert!(parse_unreachable("E: Could not get lock /var/lib/apt/lists/lock\n").is_empty());
 
         let failed = "Ign:1 http://127.0.0.1:9 gone InRelease\nErr:1 http://127.0.0.1:9 gone InRelease\n  Could not connect\n";
