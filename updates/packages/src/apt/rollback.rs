@@ -33,6 +33,9 @@ const OFFLINE_INSTALL: [&str; 8] = [
     "--allow-downgrades",
     "--fix-broken",
 ];
+/// apt validates this cache by the size of dpkg's database, and by its modification time in seconds.
+/// A fast rollback can change neither, and [`OFFLINE_INSTALL`] keeps apt from renewing the cache.
+const PACKAGE_CACHE: &str = "/var/cache/apt/pkgcache.bin";
 
 /// A script that succeeds if the deb file `$1` is complete. apt authenticates each download.
 const VERIFY_DEB: &str = r#"dpkg-deb --fsys-tarfile "$1" > /dev/null"#;
@@ -83,7 +86,11 @@ impl Downgrader for Apt {
     }
 
     async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
-        apply(host, downgrade).await
+        let result = apply(host, downgrade).await;
+        if let Err(e) = host.fs.remove_file(PACKAGE_CACHE) {
+            tracing::warn!("{}", e.chain());
+        }
+        result
     }
 
     async fn installed_files(
@@ -324,4 +331,27 @@ fn install_command(command: &[&str], changes: &PackageTransaction) -> Vec<String
 
 fn apt_name(build: &PackageId) -> String {
     without_version(&build.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scripted::scripted;
+
+    #[tokio::test]
+    async fn even_a_failed_rollback_leaves_no_outdated_cache() {
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &[]);
+        host.fs.create_dir_all("/var/cache/apt").unwrap();
+        host.fs.write(PACKAGE_CACHE, "outdated").unwrap();
+
+        let downgrade = Downgrade {
+            changes: &PackageTransaction::default(),
+            update: &PackageTransaction::default(),
+            config: &HostConfig::default(),
+            is_resumed: false,
+        };
+        Downgrader::apply(&Apt, &host, downgrade).await.unwrap_err();
+        assert!(!host.fs.exists(PACKAGE_CACHE).unwrap());
+    }
 }
