@@ -58,7 +58,9 @@ episodes! {
     ],
     // smartup breaks these conditions. After a fix, move the episode to `full`.
     known_failures: [
+        // Only `updates rollback --offline` repairs the node, and the script runs no rollback.
         seed_700002: [NodeAfterRepair, FixAfterRepair, AlarmAfterRepair],
+        // The judge reads the status at the deadline, and the alarm follows within that minute.
         seed_700003: [UnreportedFix],
     ],
 }

@@ -7,7 +7,7 @@ use updates_api::{RecoveryWait, Sample, SampleResult};
 use super::{Assessor, PackageBuilds};
 use crate::due::undo;
 use crate::input::software;
-use crate::node_status::Cause;
+use crate::node_status::{Cause, is_agent_silent};
 use crate::report::stalled::HARM_TIMEOUT;
 use crate::wait::GRACE_PERIOD;
 use crate::watch::{LONG_FAILURE_TIME, failing_since};
@@ -90,10 +90,17 @@ impl Assessor<'_> {
         let explanation = self.input.other_nodes(self.node).find(|other| {
             !is_compared && !other.ready && (is_unknown || other.transaction().is_some())
         });
+        // A silent update agent cannot roll back.
+        let status = self.node.status();
+        let command = if status.is_some_and(|status| is_agent_silent(status, self.rules.now)) {
+            "`smartup updates rollback --offline` on the host".to_owned()
+        } else {
+            format!("`smartup updates rollback {name}`")
+        };
         let remedy = match explanation {
             Some(other) => format!("First check {}, which is not ready.", other.name()),
             None if has_failed && update.is_some() => format!(
-                "If the update is the cause, run `smartup updates rollback {name}`. Otherwise, repair what fails, or add it to `healthChecks.excluded`."
+                "If the update is the cause, run {command}. Otherwise, repair what fails, or add it to `healthChecks.excluded`."
             ),
             None => "Repair what fails, or add it to `healthChecks.excluded`.".to_owned(),
         };

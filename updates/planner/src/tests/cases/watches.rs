@@ -170,8 +170,9 @@ fn the_late_report_of_a_crash_is_no_second_outage() {
 
 #[test]
 fn only_a_failure_offers_a_rollback() {
-    let remedy = |result: SampleResult, is_peer_ready: bool| {
+    let remedy_at = |report_age: i64, result: SampleResult, is_peer_ready: bool| {
         let mut node = failing_canary(1, result);
+        node.update.status.as_mut().unwrap().reported_at = minutes_ago(report_age);
         let watch = node.update.spec.watch.as_mut().unwrap();
         watch.degraded_since = Some(minutes_ago(1));
         let update = Period {
@@ -193,6 +194,9 @@ fn only_a_failure_offers_a_rollback() {
     };
 
     let failed = SampleResult::Failed(FailedChecks::unnamed("network/dns: timed out"));
+    assert!(remedy_at(26 * 60, failed.clone(), true).contains("rollback --offline"));
+
+    let remedy = |result, is_peer_ready| remedy_at(0, result, is_peer_ready);
     assert!(remedy(failed, false).contains("`smartup updates rollback h1`"));
     assert!(!remedy(unknown(), true).contains("roll"));
     assert_eq!(
