@@ -65,7 +65,7 @@ pub use patch_status::{
 };
 pub use policy::{NodePolicy, UpdateStage};
 pub use restrictions::{Restrictions, Suspension};
-pub use rollout_estimate::{MIN_OVERDUE_AGE, QueuedUpdate, RolloutEstimate, overdue_at};
+pub use rollout_estimate::{MIN_OVERDUE_AGE, QueuedUpdate, RolloutEstimate, later, overdue_at};
 pub use slot::{SlotLease, UpdateSlot};
 pub use stage_assignment::{StageRequest, assign_stages};
 pub use stored_spec::StoredSpec;

@@ -42,7 +42,8 @@ fn closing(windows: &[MaintenanceWindow], blackouts: &[Blackout], at: Timestamp)
     }
 }
 
-fn later(at: Timestamp, duration: SignedDuration) -> Timestamp {
+/// Returns the time `duration` after `at`, or the latest time if the sum overflows.
+pub fn later(at: Timestamp, duration: SignedDuration) -> Timestamp {
     at.saturating_add(duration).unwrap_or(Timestamp::MAX)
 }
 

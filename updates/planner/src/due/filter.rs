@@ -14,14 +14,14 @@ use updates_api::api::{
     Approval, AvailableUpdate, Disruption, Drain, Installer, Reboots, StageDelays,
     UpdateManagerSpec, Version,
 };
-use updates_api::{BannedPackages, BootId, PackageId, PatchName, UpdateStage};
+use updates_api::{BannedPackages, BootId, PackageId, PatchName, UpdateStage, later};
 
 use self::canary_wait::CanaryWaits;
 use self::drains::DrainHolds;
 use self::lost_canary::LostCanaries;
 use self::requested_fix::RequestedFix;
 use crate::diagnosis::Diagnosis;
-use crate::due::group_rules::{GroupRules, later};
+use crate::due::group_rules::GroupRules;
 use crate::due::permission::{Choice, Permission};
 use crate::due::recall::{self, FailingWorkload, Recall};
 use crate::input::outage::is_set_aside;

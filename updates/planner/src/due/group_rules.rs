@@ -10,7 +10,7 @@ use updates_api::api::{
 };
 use updates_api::{
     AGENT_REPORT_TIMEOUT, GroupName, MaintenanceWindow, NodeGroup, PackageId, PatchName,
-    WindowDuration, WindowGate, window_gate,
+    WindowDuration, WindowGate, later, window_gate,
 };
 
 use self::overtaking::{Precedence, Progress};
@@ -323,8 +323,4 @@ fn rebooted_at(group: &GroupStatus, own: &GroupStatus, soak: SignedDuration) -> 
     } else {
         later(own.since.0, soak.max(AGENT_REPORT_TIMEOUT))
     })
-}
-
-pub(crate) fn later(at: Timestamp, duration: SignedDuration) -> Timestamp {
-    at.saturating_add(duration).unwrap_or(Timestamp::MAX)
 }

@@ -2,10 +2,9 @@
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::UnpreparedRollback;
-use updates_api::{PackageId, WindowGate, window_gate};
+use updates_api::{PackageId, WindowGate, later, window_gate};
 
 use crate::due::filter::UpdateFilter;
-use crate::due::group_rules::later;
 use crate::input::{NodeInput, package_sets};
 
 /// The time for which a security fix waits if the preparation has failed outside a maintenance window.

@@ -15,11 +15,11 @@ use updates_api::api::{
 };
 use updates_api::{
     BannedPackages, LISTING_INTERVAL, MIN_OVERDUE_AGE, MaintenanceWindow, PackageId, WindowGate,
-    advisory_name, overdue_at, window_gate,
+    advisory_name, later, overdue_at, window_gate,
 };
 
 use crate::due::filter::UpdateFilter;
-use crate::due::group_rules::{GroupRules, later, soak_time};
+use crate::due::group_rules::{GroupRules, soak_time};
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::{Cause, whole_seconds};
 

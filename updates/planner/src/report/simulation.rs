@@ -17,7 +17,7 @@ use updates_api::api::{
     Reason, RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
     UpdateTransaction,
 };
-use updates_api::{DrainObservation, FixReport, NodeCordon, PackageId, UpdateSlot};
+use updates_api::{DrainObservation, FixReport, NodeCordon, PackageId, UpdateSlot, later};
 use updates_api::{HealthResult, IntOrPercent, MoveObservation, Sample, SampleResult};
 
 use self::clock::work_end;
@@ -25,7 +25,6 @@ pub use self::forecast::{
     Extrapolation, LaterUpdate, PassedOver, PlannedUpdate, SimulatedNode, UpdateForecast,
 };
 use self::routine::Routine;
-use crate::due::group_rules::later;
 use crate::node_status;
 use crate::report::assessment::report_fixes;
 use crate::start::download::DownloadLimit;

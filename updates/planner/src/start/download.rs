@@ -10,12 +10,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
     DownloadProgress, DownloadRequest, NodeUpdateStatus, Outcome, Reason, UpdateFailure,
 };
-use updates_api::{K3sUpdate, WindowGate};
+use updates_api::{K3sUpdate, WindowGate, later};
 
 use crate::context::PlanContext;
 use crate::due::backoff;
 use crate::due::eligibility;
-use crate::due::group_rules::later;
 use crate::due::unprepared::fixes_after_wait;
 use crate::input::NodeInput;
 use crate::plan::{NextStep, PlanAction};

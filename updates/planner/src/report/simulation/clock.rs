@@ -2,9 +2,9 @@
 
 use jiff::{RoundMode, SignedDuration, SignedDurationRound, Timestamp, Unit};
 use updates_api::api::{NodeUpdate, Phase, UpdateTransaction};
+use updates_api::later;
 
 use super::{SimulatedDecision, Simulation};
-use crate::due::group_rules::later;
 use crate::estimate_duration;
 
 /// While a host works, the simulated time advances by multiples of this interval.

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{NodeUpdateStatus, Reason, Tristate};
-use updates_api::{QueuedUpdate, RolloutEstimate};
+use updates_api::{QueuedUpdate, RolloutEstimate, later};
 
 use super::clock::whole_steps;
 use super::{Extrapolation, LaterUpdate, SimulatedDecision, Simulation};
-use crate::due::group_rules::later;
 use crate::input::rank::Rank;
 use crate::input::versions;
 use crate::{End, NodeInput, PlanAction, Wait};
