@@ -6,11 +6,12 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use system::{Context as _, Machine, Result, if_found};
+use system::{Machine, Result, if_found};
 use updates_api::{PackageId, UpdateImpact, matches_wildcard};
 
 use super::rules;
 use crate::effects::is_driver;
+use crate::output::read_lossy;
 use crate::{Downgrader, PackageChange};
 
 const FIRMWARE: &str = "/sys/firmware/efi";
@@ -155,13 +156,8 @@ fn has_daemon(host: &Machine, paths: &[&Path]) -> Result<bool> {
     }
 
     for unit in units {
-        let content =
-            if_found(host.fs.read(unit)).context(format!("cannot read {}", unit.display()))?;
-        let is_oneshot = content.is_some_and(|bytes| {
-            String::from_utf8_lossy(&bytes)
-                .lines()
-                .any(|line| line.trim() == "Type=oneshot")
-        });
+        let text = read_lossy(host, unit)?;
+        let is_oneshot = text.lines().any(|line| line.trim() == "Type=oneshot");
         if !is_oneshot {
             return Ok(true);
         }
