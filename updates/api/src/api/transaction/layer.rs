@@ -38,10 +38,6 @@ impl<'a> Layer<'a> {
             .filter_map(|version| version.os_package())
     }
 
-    pub fn has_package(&self, package: &PackageId) -> bool {
-        self.packages().any(|own| own == package)
-    }
-
     pub fn includes_any(&self, versions: &BTreeSet<Version>) -> bool {
         self.versions
             .iter()
