@@ -1,4 +1,4 @@
-//! Finds out what the end of a pod interrupts or deletes.
+//! Finds the workloads, Jobs and data that the termination of a pod interrupts or deletes.
 
 use std::collections::BTreeSet;
 

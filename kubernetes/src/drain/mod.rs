@@ -234,7 +234,7 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
 }
 
 /// Returns the Jobs on `node` that a drain would wait for, each as `KIND NAMESPACE/NAME`. Sends one request,
-/// which the API server answers from its cache.
+/// which the API server serves from its cache.
 ///
 /// # Errors
 /// Fails if the API is unavailable or rejects the request.

@@ -30,7 +30,7 @@ pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at"
 /// Annotation of the `UpdateManager` that requests specific fixes now. See
 /// [`crate::api::FixRollouts`].
 pub const FIX_ANNOTATION: &str = "maintenance.virtuozzo.io/fix";
-/// Annotation of the `UpdateManager` that asks the nodes whether they have specific fixes. The value has
+/// Annotation of the `UpdateManager` that requests a lookup of specific fixes on the nodes. The value has
 /// the format of [`FIX_ANNOTATION`], and has no effect on any update.
 pub const LOOKUP_ANNOTATION: &str = "maintenance.virtuozzo.io/lookup";
 /// Annotation of the `UpdateManager` that names the suspects and automatic bans that an administrator has released with

@@ -37,7 +37,7 @@ pub struct UpdatePlan<'a> {
     /// Nodes whose running Jobs the controller must list. Each of them either waits for Jobs, or has the action
     /// `Start`, which the controller replaces with `spec.jobWait` if a Job is running.
     pub job_checks: BTreeSet<&'a str>,
-    /// Positions of the nodes that only wait for their turn, or that start now. The first node goes first.
+    /// Positions of the nodes that only wait in the queue, or that start now. The first node goes first.
     pub queue: Vec<usize>,
     /// Next step of each watch that has something to do, by node name.
     pub watches: BTreeMap<&'a str, WatchStep>,

@@ -5,7 +5,7 @@ use jiff::{Span, Timestamp, Unit, Zoned};
 
 const EXPECTED: &str = "must be a date, a time or a duration, e.g. 2028-01-04T08:00, 18:00 or 3d";
 
-/// The side of the current time on which a duration or a time of day lies.
+/// Whether a duration or a time of day refers to the past or to the future.
 #[derive(Clone, Copy)]
 pub(super) enum Direction {
     Past,

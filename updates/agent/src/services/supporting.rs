@@ -1,4 +1,4 @@
-//! Asks the host which services support the network, the storage or the units of the node.
+//! Finds the services that support the network, the storage or the units of the node.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -81,7 +81,7 @@ pub struct NodeUpdateSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "FixRequest")]
     pub fix: Option<FixRequest>,
-    /// Fixes about which an administrator asks with `smartup updates report`. The node installs nothing.
+    /// Fixes that `smartup updates report --cve` looks up. The node installs nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "FixRequest")]
     pub lookup: Option<Box<FixRequest>>,
@@ -150,7 +150,7 @@ impl NodeUpdate {
         report.is_some_and(EtcdReport::may_be_member)
     }
 
-    /// Returns true if no check has finished yet, so that a missing listing says nothing about the host.
+    /// Returns true if no check has finished yet, so that the updates of the host are unknown.
     pub fn awaits_first_check(&self) -> bool {
         self.status.as_ref().is_none_or(|status| {
             status.packages.is_none() && status.check.is_empty() && self.has_open_check()

@@ -40,7 +40,7 @@ pub(super) fn running_since(
     builds: &[PackageId],
     records: &[UpdateRecord],
 ) -> Option<Timestamp> {
-    // A host does not ask for a reboot into a kernel that it withholds.
+    // A host does not request a reboot into a kernel that it withholds.
     let needs_boot = builds.iter().any(PackageId::is_kernel);
     let has_activated =
         |run: &UpdateRun| run.rebooted && run.failure.is_none() || run.activated && !needs_boot;

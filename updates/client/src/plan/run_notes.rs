@@ -113,7 +113,7 @@ pub(super) fn describe_overrides(
         .collect()
 }
 
-/// Says what a drain does to each running Job among `losses`. `timeout` is the longest wait of a drain.
+/// Describes what a drain does to each running Job among `losses`. `timeout` is the longest wait of a drain.
 pub(super) fn describe_jobs(
     losses: &[Loss],
     fix: Option<&FixRequest>,

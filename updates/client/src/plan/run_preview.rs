@@ -47,7 +47,7 @@ pub async fn preview_run(
     Ok(lines.join("\n"))
 }
 
-/// Returns the selected nodes that have a listing. A truncated forecast says nothing about the other nodes.
+/// Returns the selected nodes that have a listing. A truncated forecast does not cover the other nodes.
 fn node_runs<'a>(
     sources: &'a PlanSources,
     nodes: &[String],

@@ -45,7 +45,7 @@ const BOOT_DIRECTORIES: [&str; 7] = [
 enum Risk {
     /// The package has services, shared libraries, or settings for the boot.
     System,
-    /// The package has other programs or data. A package without files can still have scripts.
+    /// The package has other binaries or data. A package without files can still have scripts.
     Other,
     Inert,
 }

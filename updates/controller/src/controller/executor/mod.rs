@@ -434,7 +434,7 @@ impl Executor {
         }
     }
 
-    /// Finds out whether the Jobs for which `nodes` wait have ended.
+    /// Checks whether the Jobs for which `nodes` wait have ended.
     pub(super) async fn check_jobs(
         &self,
         cluster: &ObservedCluster,

@@ -211,7 +211,7 @@ impl Simulation<'_> {
         nodes.filter_map(move |(at, node)| is_wanted(node).then_some(at))
     }
 
-    /// The planner cannot tell an orphaned slot from the slot of a node that is not selected.
+    /// The planner cannot distinguish an orphaned slot from the slot of a node that is not selected.
     fn release_slot(&mut self, at: usize) {
         if let Some(node) = self.nodes.get(at) {
             self.locks.retain(|lock| lock.node != node.name);

@@ -18,7 +18,7 @@ const TTL_WITHOUT_WINDOWS: SignedDuration = SignedDuration::from_hours(24);
 /// The maximum number of Jobs in one message.
 const MAX_LISTED: usize = 3;
 
-/// Returns the wait of a node for the Jobs that were running when its turn came.
+/// Returns the wait of a node for the Jobs that were running when its update could have started.
 pub(crate) fn running_jobs(goal: &Goal<'_>) -> Option<Wait> {
     let (stored, end) = stored_wait(goal)?;
     if stored.is_over() || end <= goal.ctx.now || !may_wait(goal) {

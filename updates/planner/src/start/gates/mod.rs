@@ -117,7 +117,7 @@ const GATES: [Gate; 24] = [
     (schedule::own_watch, Nodes::Idle, Start),
     // `healthChecks.settleTime` has not passed since the last update of any node. Until that time.
     (schedule::settle_time, Nodes::Idle, Start),
-    // A Job that was running when the node's turn came has not ended. Until the last hour of the window, or for
+    // A Job that was running when the update could start has not ended. Until the last hour of the window, or for
     // three hours without windows. A request, a rollback and a failing node pass.
     (jobs::running_jobs, Nodes::Idle, Start),
     // The node has passed all gates above, but the scheduler has not started it:

@@ -6,7 +6,7 @@ use updates_api::api::Reason;
 use super::pauses::{needing_reboot, steps, with_pause};
 use super::*;
 
-/// Returns a node that needs a reboot, and whose turn came `minutes` ago while `jobs` were running.
+/// Returns a node that needs a reboot, and whose update could start `minutes` ago while `jobs` were running.
 fn waiting(name: &'static str, minutes: i64, jobs: &[&str]) -> Host {
     let mut host = needing_reboot(host(name, &json!({})));
     let since = now() - SignedDuration::from_mins(minutes);
@@ -42,7 +42,7 @@ fn a_node_waits_for_its_jobs_once_and_for_a_limited_time() {
         (json!({}), 10, &[][..], (None, false)),
         (daily_window(11), 10, &job[..], (Some(120), true)),
         (daily_window(9), 10, &job[..], (None, false)),
-        // The wait of an earlier window does not count, so the controller looks again.
+        // The wait of an earlier window does not count, so the controller checks again.
         (daily_window(11), 24 * 60, &job[..], (None, true)),
     ] {
         let found = decision(&spec, waiting("h1", minutes, jobs));

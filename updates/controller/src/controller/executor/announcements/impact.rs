@@ -1,4 +1,4 @@
-//! The lines of a summary that say why nodes rebooted, and what their updates interrupted.
+//! The lines of a summary that report why nodes rebooted, and what their updates interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -52,7 +52,7 @@ impl JobChecks {
     }
 }
 
-/// Returns true if no Job runs on a node whose turn has come. Otherwise, starts the wait of that node.
+/// Returns true if no Job runs on a node whose update could start. Otherwise, starts the wait of that node.
 pub(in crate::controller::executor) async fn may_start(
     clients: &ClusterClients,
     cluster: &ObservedCluster,
