@@ -235,12 +235,24 @@ impl UpdateListing<PackageId> {
             return None;
         }
 
+        let is_unnamed = |package: &PackageId| {
+            let name = package.name();
+            self.kubernetes_packages.iter().any(|own| own == name) && !is_named(name)
+        };
+        self.find_required(build, is_unnamed).map(PackageId::name)
+    }
+
+    /// Returns a build that satisfies `predicate`, among `build` and its direct and indirect dependencies.
+    pub fn find_required<'a>(
+        &'a self,
+        build: &'a AvailableUpdate<PackageId>,
+        predicate: impl Fn(&PackageId) -> bool,
+    ) -> Option<&'a PackageId> {
         let mut visited = BTreeSet::new();
         let mut pending = vec![build];
         while let Some(next) = pending.pop() {
-            let name = next.name.name();
-            if self.kubernetes_packages.iter().any(|own| own == name) && !is_named(name) {
-                return Some(name);
+            if predicate(&next.name) {
+                return Some(&next.name);
             }
             if visited.insert(&next.name) {
                 let available = self.available.iter();

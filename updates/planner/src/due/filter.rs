@@ -247,7 +247,7 @@ impl<'a> UpdateFilter<'a> {
         let group = self.spec.groups.position_of(node.node.labels);
         let is_managed = node.node.is_managed(self.spec);
         let fix = if is_managed {
-            RequestedFix::of(node, self.now).unwrap_or_default()
+            RequestedFix::of(node, &self.bans, self.now).unwrap_or_default()
         } else {
             RequestedFix::default()
         };

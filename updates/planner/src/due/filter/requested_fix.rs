@@ -1,8 +1,8 @@
 //! The effect of `smartup updates run --security`, `--package` and `--cve` on one node.
 
 use jiff::Timestamp;
-use updates_api::PackageId;
 use updates_api::api::{AvailableUpdate, FixLookup, FixRequest};
+use updates_api::{BannedPackages, PackageId};
 
 use crate::input::NodeInput;
 
@@ -14,14 +14,18 @@ pub(crate) struct RequestedFix<'a> {
     /// True if all other updates wait, so that only the fix ignores the maintenance windows. An update in
     /// progress is never aborted for the fix.
     pub(crate) holds_others: bool,
-    /// True if a pending reboot waits too. False if that reboot is all that the request needs.
+    /// True if a pending reboot waits too. False if that reboot is all that the request can achieve.
     pub(crate) holds_reboot: bool,
 }
 
 impl<'a> RequestedFix<'a> {
     /// Returns the state of the node's request, or `None` if the node has no request, has nothing
     /// to do for the request, or has had its single attempt or reboot.
-    pub(super) fn of(node: &NodeInput<'a>, now: Timestamp) -> Option<Self> {
+    pub(super) fn of(
+        node: &NodeInput<'a>,
+        bans: &BannedPackages<'_>,
+        now: Timestamp,
+    ) -> Option<Self> {
         let spec = node.spec()?;
         let status = node.status()?;
         let request = spec.fix.as_ref()?;
@@ -40,15 +44,21 @@ impl<'a> RequestedFix<'a> {
         let lookup = lookup.filter(|lookup| lookup.answers(request) || is_continued(lookup));
         let released = lookup.filter(|lookup| request.install || is_continued(lookup));
 
+        let must_reboot = status.must_reboot_for(request);
         let may_lack_fix = lookup.is_none_or(|lookup| {
             let available = listing.available.iter();
             let mut selected = available.filter(|item| lookup.selects(request, item));
             selected.any(|item| {
                 let unnamed = listing.unnamed_kubernetes_package(item, |name| request.names(name));
-                unnamed.is_none()
+                // A banned or excluded fix must not keep the installed fixes from running.
+                let yields_to_reboot = must_reboot
+                    && listing
+                        .find_required(item, |build| bans.includes(build))
+                        .is_some();
+                unnamed.is_none() && !yields_to_reboot
             })
         });
-        (may_lack_fix || status.must_reboot_for(request)).then(|| Self {
+        (may_lack_fix || must_reboot).then(|| Self {
             released: released.map(|lookup| (request, lookup)),
             holds_others: is_idle,
             holds_reboot: is_idle && (may_lack_fix || released.is_none()),

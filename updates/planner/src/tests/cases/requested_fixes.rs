@@ -172,6 +172,26 @@ fn all_security_fixes_include_the_reboot_for_an_installed_fix() {
 }
 
 #[test]
+fn a_banned_or_excluded_fix_does_not_hold_the_reboot_for_an_installed_fix() {
+    let mut host = patching_all(&["fix=2"]);
+    let update = json!({ "name": "dbus=2", "since": AT, "security": {} });
+    let blocked = json!([{ "update": update, "cause": "NotRunning", "message": "m" }]);
+    let status = host.update.status.as_mut().unwrap();
+    status.boot_id = "00000000-0000-0000-0000-000000000001".parse().ok();
+    status.packages.as_mut().unwrap().blocked = serde_json::from_value(blocked).unwrap();
+    let hosts = [host];
+
+    assert_eq!(steps(json!({}), &hosts), ["fix+lib"]);
+    for spec in [
+        json!({ "bannedPackages": ["fix=2"] }),
+        json!({ "bannedPackages": ["lib=2"] }),
+        json!({ "excludedPackages": ["fix"] }),
+    ] {
+        assert_eq!(steps(spec, &hosts), [""], "a start without packages");
+    }
+}
+
+#[test]
 fn a_request_that_joins_aborts_no_update() {
     let request =
         json!({ "at": "2026-11-21T11:45:00Z", "since": AT, "packages": ["fix", "young"] });
