@@ -294,6 +294,14 @@ impl UpdateListing<PackageId> {
                 .collect(),
             subscription_fixes: coverage.subscription_fixes.iter().cloned().collect(),
             subscription_unknown: coverage.subscription_unknown,
+            large_updates: coverage
+                .large_updates
+                .iter()
+                .filter(|name| !self.kubernetes_packages.contains(name))
+                .filter(|name| !coverage.vendor_updates.contains(name))
+                .filter(has_no_fix)
+                .cloned()
+                .collect(),
         }
     }
 

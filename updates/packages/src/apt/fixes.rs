@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use system::Machine;
-use updates_api::api::SecurityFix;
+use updates_api::api::{Coverage, SecurityFix};
 use updates_api::{FoundUpdate, PackageId, UpdateImpact, is_kernel_source};
 
 use super::changelogs::read_fixes;
@@ -144,6 +144,28 @@ pub(super) async fn identify(
             config::shorten_list(&undecided, 3, ", ")
         ),
     })
+}
+
+/// Returns the names of the upgrades that can be fixes, but that are too large to read.
+pub(super) fn large_updates(
+    offers: &[Offer],
+    requirements: &[Requirements],
+    kernel_ids: &BTreeSet<String>,
+) -> Vec<String> {
+    let read: BTreeSet<_> = updates_to_read(offers, requirements, kernel_ids)
+        .into_iter()
+        .map(|(update, _)| update.name)
+        .collect();
+    let unread = offers
+        .iter()
+        .filter(|offer| offer.installed.is_some() && offer.tracked && offer.security.is_none())
+        .filter(|offer| {
+            offer
+                .build
+                .package()
+                .is_some_and(|build| !read.contains(&build))
+        });
+    Coverage::limit(unread.map(|offer| offer.build.name.clone()))
 }
 
 /// Returns the upgrades that can be fixes, and the builds that they pull in.

@@ -64,7 +64,8 @@ pub(crate) async fn available(
         cache.release.as_ref(),
     )?);
     unreachable.extend(kernel.missing_source(host, is_tracked)?);
-    let coverage = coverage::find(host, &tables, cache.release.as_ref(), &mut unreachable).await?;
+    let mut coverage =
+        coverage::find(host, &tables, cache.release.as_ref(), &mut unreachable).await?;
 
     let installed = Installed::new(&builds);
     let mut offers = cache
@@ -77,6 +78,7 @@ pub(crate) async fn available(
     let requirements = requirements(&installed, &offers);
     unreachable
         .extend(fixes::identify(host, &mut offers, &requirements, &builds, &kernel_ids).await);
+    coverage.large_updates = fixes::large_updates(&offers, &requirements, &kernel_ids);
 
     let security_only = selection.security_only == Some(true);
     Ok(AvailableUpgrades {

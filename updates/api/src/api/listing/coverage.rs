@@ -40,6 +40,11 @@ pub struct Coverage {
     /// True if the query for the fixes that need a subscription has failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub subscription_unknown: bool,
+    /// Names of up to 256 packages with an unselected update that is too large to download for its
+    /// changelog.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 256))]
+    pub large_updates: Vec<String>,
 }
 
 impl Coverage {
@@ -88,6 +93,9 @@ pub struct FixGaps {
     pub subscription_fixes: BTreeSet<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub subscription_unknown: bool,
+    /// The remaining packages whose unselected updates are too large to check for fixes.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub large_updates: BTreeSet<String>,
 }
 
 impl FixGaps {
@@ -110,6 +118,7 @@ impl FixGaps {
             all.subscription_fixes
                 .extend(one.subscription_fixes.iter().cloned());
             all.subscription_unknown |= one.subscription_unknown;
+            all.large_updates.extend(one.large_updates.iter().cloned());
         }
         all
     }
@@ -129,6 +138,11 @@ impl FixGaps {
                 &self.subscription_fixes,
                 "package",
                 "with a fix that needs a subscription",
+            ),
+            (
+                &self.large_updates,
+                "unselected update",
+                "whose size prevents a check for fixes",
             ),
         ] {
             if !names.is_empty() {

@@ -92,6 +92,7 @@ fn a_large_build_is_downloaded_only_if_it_is_selected_or_a_known_fix() {
         unselected("Package: small\nVersion: 2\nSize: 1000000", Some("1")),
     ];
     assert_eq!(read_names(&offers), ["selected", "fix", "small"]);
+    assert_eq!(large_updates(&offers, &[], &BTreeSet::new()), ["firmware"]);
 }
 
 /// Classifies the offers of a package. An offer has its version, the number of CVE IDs that the

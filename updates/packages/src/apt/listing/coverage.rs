@@ -47,6 +47,7 @@ pub(super) async fn find(
         vendor_updates: vendor_updates(tables, release, declared_mirror),
         subscription_unknown: subscription.is_err(),
         subscription_fixes: subscription.unwrap_or_default(),
+        large_updates: Vec::new(),
     })
 }
 

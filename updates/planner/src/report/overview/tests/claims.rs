@@ -49,6 +49,13 @@ fn the_verdict_counts_what_it_does_not_cover() {
 }
 
 #[test]
+fn the_verdict_names_an_update_that_is_too_large_to_check() {
+    let listing = json!({ "coverage": { "largeUpdates": ["linux-firmware"] } });
+    let nodes = [node("h1", &listing, None), node("h2", &listing, None)];
+    insta::assert_snapshot!(overview_with(json!({}), &nodes, &[], 0).verdict, @"demo: All 2 nodes have every security fix of the distribution. This does not cover 1 unselected update whose size prevents a check for fixes (linux-firmware). No action is needed.");
+}
+
+#[test]
 fn a_check_without_a_result_is_neither_good_news_nor_a_missing_package_manager() {
     let reporting = |check: &str, has_listing: bool| {
         let mut h1 = lacking("h1", &[]);
