@@ -115,6 +115,9 @@ impl InstalledPackages<'_> {
         } else if installed_at < running.booted && kernels.confirmed.is_none() {
             "The last boot did not start the new kernel. Correct the default entry of the boot \
              loader, and reboot the host"
+        } else if kernels.pinned.is_some_and(|pinned| pinned != release) {
+            "An older kernel is pinned. Correct the default entry of the boot loader, and reboot \
+             the host"
         } else {
             "The host requires a reboot"
         };
@@ -247,6 +250,37 @@ mod tests {
                 .unwrap()
                 .blocked
                 .unwrap();
+            assert!(message.contains(advice), "{message}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_reboot_alone_is_no_remedy_if_an_older_kernel_is_pinned() {
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &[("dpkg-query", "exit 1")]);
+        let packages = packages(&host, &Apt, "bash=5");
+        for directory in ["/proc", "/boot/grub2", "/boot/loader/entries"] {
+            host.fs.create_dir_all(directory).unwrap();
+        }
+        let write = |path: &str, text: &str| host.fs.write(path, text).unwrap();
+        write("/proc/cmdline", "BOOT_IMAGE=/vmlinuz");
+        let (old, new) = ("6.1.0-9-amd64", "6.1.0-10-amd64");
+        for release in [old, new] {
+            let entry = format!("/boot/loader/entries/{release}.conf");
+            write(&entry, &format!("linux /vmlinuz-{release}"));
+        }
+
+        let running = RunningKernel {
+            booted: Timestamp::UNIX_EPOCH,
+            ..running(old)
+        };
+        for (default, advice) in [("0", "requires a reboot"), (old, "older kernel is pinned")] {
+            write(
+                "/boot/grub2/grub.cfg",
+                &format!("set default={default}\nblscfg"),
+            );
+            let found = packages.kernel(new, Timestamp::now(), &running).await;
+            let (_, message) = found.unwrap().blocked.unwrap();
             assert!(message.contains(advice), "{message}");
         }
     }
