@@ -65,7 +65,7 @@ pub use text::plural::pluralize;
 pub use text::shorten_list::{
     MAX_NODES_IN_HINT, shorten_list, shorten_names, shorten_partial_list,
 };
-pub use text::span::parse_span;
+pub use text::span::{parse_span, span_fraction_problem};
 pub use text::table::{compact_table, format_table, table_with_notes};
 pub use timeout::Timeout;
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
 use crate::names::string_serde;
-use crate::text::span::parse_span;
+use crate::text::span::{parse_span, span_fraction_problem};
 
 /// A duration from user input, such as `90s`, `1h30m` or `2 days`, for a timeout or an interval.
 /// A day has 24 hours. The value is greater than zero and at most one week.
@@ -38,8 +38,10 @@ impl FromStr for Timeout {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
         let bad = |reason: &str| InvalidInput::new("duration", s, reason);
-        let span = parse_span(s)
-            .ok_or_else(|| bad("must be a number with a unit, such as 90s, 10m or 1h30m"))?;
+        let span = parse_span(s).ok_or_else(|| {
+            let expected = "must be a number with a unit, such as 90s, 10m or 1h30m";
+            bad(span_fraction_problem(s).unwrap_or(expected))
+        })?;
         if !span.is_positive() {
             return Err(bad("must be greater than zero"));
         }
@@ -69,6 +71,19 @@ mod tests {
         assert!("168h".parse::<Timeout>().is_ok());
         for bad in ["", "0s", "-5m", "10", "soon", "168h1s", "2000000000000h"] {
             assert!(bad.parse::<Timeout>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_fraction_of_a_day_is_refused_with_examples_that_work() {
+        let error = |text: &str| text.parse::<Timeout>().unwrap_err().to_string();
+        for text in ["1.5d", "0.5w", "1.5 Days"] {
+            assert!(error(text).contains("such as 36h or 1d12h"), "{text}");
+        }
+        assert!(error("1.5").contains("a number with a unit"));
+        for example in ["36h", "1d12h"] {
+            let timeout: Timeout = example.parse().unwrap();
+            assert_eq!(timeout.get(), Duration::from_hours(36));
         }
     }
 

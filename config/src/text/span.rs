@@ -12,3 +12,14 @@ pub fn parse_span(text: &str) -> Option<Span> {
     }
     text.to_ascii_lowercase().parse().ok()
 }
+
+/// Returns the reason why [`parse_span`] refuses a text such as `1.5d`, or `None` if the text has no
+/// fraction of a day or a week.
+pub fn span_fraction_problem(text: &str) -> Option<&'static str> {
+    let has_fraction = text.split('.').skip(1).any(|rest| {
+        let unit = rest.trim_start_matches(|c: char| c.is_ascii_digit());
+        unit.len() < rest.len() && unit.trim_start().starts_with(['d', 'D', 'w', 'W'])
+    });
+    has_fraction
+        .then_some("must have no fraction of a day or a week; use hours, such as 36h or 1d12h")
+}

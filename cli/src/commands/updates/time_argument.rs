@@ -32,7 +32,7 @@ pub(super) fn parse_time(
     };
 
     time.and_then(|time| time.round(Unit::Second))
-        .map_err(|_| EXPECTED)
+        .map_err(|_| config::span_fraction_problem(text).unwrap_or(EXPECTED))
 }
 
 /// Parses a date, which can have a time and a time zone.
