@@ -211,6 +211,28 @@ async fn the_removed_keys_of_a_manifest_do_not_reach_the_api() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_preview_that_times_out_advises_no_longer_timeout() {
+    let api = operator_api();
+    api.fail("GET", "/version", 503);
+    let waiter = Waiter {
+        machine: Machine::local(),
+        reporter: EventReporter::default(),
+        stop: CancellationToken::new(),
+        deadline: Instant::now() + Duration::from_secs(5),
+    };
+    let request = named_request("never");
+
+    let result = Box::pin(preview_updates(api.client(), &waiter, &request)).await;
+
+    let error = result.err().unwrap();
+    assert_contains(&error.message, "timed out");
+    assert_eq!(
+        error.hint.as_deref(),
+        Some("check that the Kubernetes API responds, and run the same command again")
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unsupported_kubernetes_version_is_refused_before_any_change() {
     let api = operator_api();
     api.put("/version", json!({ "gitVersion": "v1.29.15+k3s1" }));
