@@ -102,6 +102,12 @@ fn reports_fixes_and_history_without_a_cluster() -> Result<()> {
             ["lab-held=1-1", "lab-held=2-1", "NotInstalled"],
         ]);
         ensure!(fields(&history, &change) == expected, "{history:#}");
+
+        let outcome = smartup(host, &["updates", "history", target])?;
+        let has_notice = outcome
+            .stderr
+            .contains("this history covers only this host");
+        ensure!(has_notice == (target == LOCAL), "{outcome:?}");
     }
 
     host.sh("rm /srv/fail && dpkg --configure -a")?;
