@@ -428,14 +428,25 @@ impl ObservedCluster {
     }
 
     /// Returns the name of the cluster. A cluster without a name is named after its first server.
+    /// The result is one short line, so that a notification has room for the verdict after the name.
     pub(super) fn name(&self) -> String {
-        self.manager
+        const MAX_BYTES: usize = 100;
+
+        let name = self
+            .manager
             .as_ref()
             .and_then(|m| m.cluster_name.clone())
             .unwrap_or_else(|| match self.nodes.iter().find(|(_, node)| node.server) {
                 Some((server, _)) => format!("Cluster of {server}"),
                 None => "Cluster".to_owned(),
-            })
+            });
+
+        let mut name = name.replace(char::is_control, " ");
+        if name.len() > MAX_BYTES {
+            name.truncate(name.floor_char_boundary(MAX_BYTES));
+            name.push('\u{2026}');
+        }
+        name
     }
 
     /// Formats a time in the time zone of the maintenance windows, with a format of `strftime`.

@@ -238,6 +238,22 @@ fn creates_node_updates_without_an_update_manager() {
     );
 }
 
+#[test]
+fn the_name_of_the_cluster_is_one_short_line() {
+    let shown = |name: &str| {
+        let mut all = cluster(&["a"]);
+        Arc::make_mut(all.manager.as_mut().unwrap()).cluster_name = Some(name.to_owned());
+        all.name()
+    };
+    let label = "a".repeat(63);
+    assert_eq!(shown(&label), label);
+    assert_eq!(shown("a\nb"), "a b");
+    assert_eq!(
+        shown(&"\u{20ac}".repeat(5000)),
+        "\u{20ac}".repeat(33) + "\u{2026}"
+    );
+}
+
 fn pilot_on(node: &str) -> ObservedCluster {
     let mut all = cluster(&["a", "b"]);
     let manager = Arc::make_mut(all.manager.as_mut().unwrap());
