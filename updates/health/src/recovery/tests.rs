@@ -274,3 +274,52 @@ async fn a_trial_takes_no_pod_from_a_node_outside_the_pilot() {
     let found = choose_moves(cluster.check("h1"), &request, &earlier).await;
     assert!(matches!(found.unwrap(), MoveObservation::Chosen(moves) if moves[0].from == "h3"));
 }
+
+#[tokio::test]
+async fn a_test_moves_no_pod_with_state_in_an_empty_dir() {
+    use updates_api::api::TestedWorkload;
+    use updates_api::{MoveObservation, MoveRequest};
+
+    use crate::moves::choose_moves;
+
+    let cluster = Drained::new().await;
+    let (api, check) = (&cluster.api, cluster.check("h1"));
+    api.put("/api/v1/nodes/h1", json!({}));
+    api.on(|_, request| request.is_dry_run().then(|| (201, request.body.clone())));
+    let spec =
+        json!({ "replicas": 2, "selector": { "matchLabels": { "app": "web" } }, "template": {} });
+    api.put(
+        "/apis/apps/v1/namespaces/shop/statefulsets/web",
+        json!({ "spec": spec }),
+    );
+
+    for (volumes, may_move) in [
+        (json!([]), true),
+        (json!([{ "name": "data", "emptyDir": {} }]), false),
+    ] {
+        for (name, node) in [("web-2", "h2"), ("web-3", "h3")] {
+            let mut pod = owned_pod(name, ("apps/v1", "StatefulSet", "web"), "Always");
+            pod["spec"]["nodeName"] = json!(node);
+            pod["spec"]["volumes"] = volumes.clone();
+            api.put(&format!("/api/v1/namespaces/shop/pods/{name}"), pod);
+        }
+        let (owner, _) = cluster.check("h3").local_pods().await.unwrap().remove(0);
+        let (found, _) = check.query(std::iter::once(&owner)).await;
+        let tested = TestedWorkload {
+            owner,
+            revision: found[0].revision().cloned(),
+            has_exclusive_volume: false,
+        };
+
+        for request in [
+            MoveRequest::Replicas("h3".into()),
+            MoveRequest::Workload(tested),
+        ] {
+            let found = choose_moves(check, &request, &EarlierDrains::default())
+                .await
+                .unwrap();
+            let has_move = matches!(found, MoveObservation::Chosen(moves) if !moves.is_empty());
+            assert_eq!(has_move, may_move, "{request:?}");
+        }
+    }
+}
