@@ -14,6 +14,7 @@ use crate::UnreachableRepository;
 use crate::distribution::Release;
 use crate::fix_sources::{has_declared_mirror, missing_security_source};
 
+pub(super) const C_LIBRARY: &str = "libc6";
 const LISTS: &str = "/var/lib/apt/lists";
 /// The fields of a Release file that list the indexes.
 const CHECKSUM_FIELDS: [&str; 4] = ["MD5Sum", "SHA1", "SHA256", "SHA512"];
@@ -50,6 +51,17 @@ pub(super) fn is_distribution(source: &Source, release: &Release) -> bool {
     release
         .ids
         .contains(&source.field("o").to_ascii_lowercase())
+}
+
+/// Returns the origins that offer the C library. A mirror of the distribution can have an origin of its own.
+pub(super) fn base_origins<'a>(tables: &'a [VersionTable<'_>]) -> BTreeSet<&'a str> {
+    tables
+        .iter()
+        .filter(|table| table.id == C_LIBRARY)
+        .flat_map(|table| &table.versions)
+        .flat_map(|version| &version.sources)
+        .map(|source| source.field("o"))
+        .collect()
 }
 
 /// Returns a candidate of a later release, as `name=version`. A repository with a lower priority than
@@ -98,7 +110,7 @@ pub(super) fn candidate_of_later_release(
 /// Recognizes a later release on a mirror that has its own origin and codename. Debian and Ubuntu
 /// keep one version of the C library for the life of a release.
 fn replaces_libc(old: &PackageId, new: &PackageId) -> bool {
-    new.name() == "libc6"
+    new.name() == C_LIBRARY
         && new.series() != old.series()
         && new.major_version() == old.major_version()
 }

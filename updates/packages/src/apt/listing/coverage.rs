@@ -1,8 +1,6 @@
 //! Finds the limits of a listing: the date of the security index, the updates of other vendors, and the
 //! fixes that need Ubuntu Pro.
 
-use std::collections::BTreeSet;
-
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::Offset;
@@ -11,7 +9,7 @@ use system::{Context as _, Machine, Result};
 use updates_api::api::Coverage;
 
 use crate::UnreachableRepository;
-use crate::apt::release::{covers_base, is_distribution, read_release_files};
+use crate::apt::release::{base_origins, covers_base, is_distribution, read_release_files};
 use crate::apt::versions::{Source, VersionTable};
 use crate::apt::{deb822, query};
 use crate::distribution::Release;
@@ -72,19 +70,13 @@ fn parse_day(date: &str) -> Option<Timestamp> {
 }
 
 /// Returns the packages whose candidate is an update from outside the distribution, whatever the update policy
-/// selects. A mirror can have an origin of its own, which the C library shows.
+/// selects. Backports count, because the security archive does not cover them.
 fn vendor_updates(
     tables: &[VersionTable<'_>],
     release: Option<&Release>,
     declared_mirror: bool,
 ) -> Vec<String> {
-    let mut origins: BTreeSet<_> = tables
-        .iter()
-        .filter(|table| table.id == "libc6")
-        .flat_map(|table| &table.versions)
-        .flat_map(|version| &version.sources)
-        .map(|source| source.field("o"))
-        .collect();
+    let mut origins = base_origins(tables);
     if declared_mirror {
         origins.insert("");
     }

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use system::{Machine, Result};
 use updates_api::PackageId;
 
+use crate::apt::release::{C_LIBRARY, base_origins};
 use crate::apt::versions::{Source, Sources, VersionTable, parse_sources};
 use crate::apt::{WITH_CACHE, query, without_version};
 use crate::distribution::Release;
 
 const ACTION: &str = "look up the repositories of the packages";
-const C_LIBRARY: &str = "libc6";
 
 /// Returns the `updates` that no repository of the distribution offers.
 pub(super) async fn vendor_builds(
@@ -31,23 +31,18 @@ pub(super) async fn vendor_builds(
 
 /// A repository belongs to the distribution if its origin starts with one of the `ids` of os-release,
 /// like `UbuntuESM`. A mirror with its own origin has security fixes, or the C library.
+/// The declaration of a mirror does not count, because a vendor's repository can also lack an origin.
 fn select(
     updates: &BTreeSet<PackageId>,
     tables: &[VersionTable<'_>],
     sources: &Sources,
     ids: &[String],
 ) -> BTreeSet<PackageId> {
-    let base_origins: BTreeSet<_> = tables
-        .iter()
-        .filter(|table| table.id == C_LIBRARY)
-        .flat_map(|table| &table.versions)
-        .flat_map(|version| &version.sources)
-        .map(|source| source.field("o"))
-        .collect();
+    let origins = base_origins(tables);
     let is_distribution = |source: &Source| {
         let origin = source.field("o").to_ascii_lowercase();
         ids.iter().any(|id| origin.starts_with(id.as_str()))
-            || base_origins.contains(source.field("o"))
+            || origins.contains(source.field("o"))
             || source.is_security()
     };
     if !sources.values().any(is_distribution) {
