@@ -9,6 +9,7 @@ pub(crate) mod frontend;
 pub(crate) mod listing;
 mod rollback;
 pub(crate) mod scripts;
+mod vendors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -12,6 +12,7 @@ use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageId;
 
 use super::frontend::Frontend;
+use super::vendors::vendor_packages;
 use super::{effects, listing};
 use crate::output::{check_output, command_error};
 use crate::prepare::store;
@@ -110,7 +111,12 @@ impl<F: Frontend> Downgrader for F {
         let out = host.run_monitored(&query).await?;
         check_output("list installed packages", &out)?;
 
-        let names = vendor_packages(&out.stdout);
+        let installed: Vec<_> = out
+            .stdout
+            .lines()
+            .filter_map(|line| line.split_once(' '))
+            .collect();
+        let names = vendor_packages(&installed);
         let builds = updates.iter().filter(|b| names.contains(b.name()));
         Ok(builds.cloned().collect())
     }
@@ -118,25 +124,6 @@ impl<F: Frontend> Downgrader for F {
     fn keeps_installed(&self, build: &PackageId) -> bool {
         is_rpm_kernel(build)
     }
-}
-
-/// Returns the packages with another vendor than the C library, from lines of the form `NAME VENDOR`.
-/// Only the first word counts, because a distribution can spell its name in several ways. openSUSE
-/// Leap also has packages from SUSE.
-fn vendor_packages(output: &str) -> BTreeSet<&str> {
-    let mut vendors = BTreeMap::new();
-    for line in output.lines() {
-        let mut words = line.split(' ');
-        if let (Some(name), Some(vendor)) = (words.next(), words.next()) {
-            vendors.insert(name, vendor.trim_start_matches("open"));
-        }
-    }
-
-    let Some(own) = vendors.get("glibc").copied() else {
-        return BTreeSet::new();
-    };
-    vendors.retain(|_, vendor| *vendor != own);
-    vendors.into_keys().collect()
 }
 
 async fn rpm(
@@ -232,23 +219,4 @@ async fn apply(host: &Machine, changes: &PackageTransaction) -> Result<()> {
         }
     }
     remove_recovery_files(host).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_c_library_identifies_the_distribution() {
-        for (output, expected) in [
-            (
-                "glibc Rocky Enterprise Software Foundation\nchrony Rocky\nloki Grafana Labs\nown (none)",
-                &["loki", "own"][..],
-            ),
-            ("glibc SUSE LLC\nchrony openSUSE", &[][..]),
-            ("chrony Rocky\nloki Grafana Labs", &[][..]),
-        ] {
-            assert_eq!(Vec::from_iter(vendor_packages(output)), expected);
-        }
-    }
 }

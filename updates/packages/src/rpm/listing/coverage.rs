@@ -11,6 +11,7 @@ use updates_api::api::Coverage;
 use crate::fix_sources::has_declared_mirror;
 use crate::rpm::catalog::Catalog;
 use crate::rpm::frontend::{Frontend, Policy};
+use crate::rpm::vendors::vendor_packages;
 
 /// The directories in which dnf 4, dnf 5 and zypper keep a directory for each repository.
 const CACHES: [&str; 3] = [
@@ -19,12 +20,10 @@ const CACHES: [&str; 3] = [
     "/var/cache/zypp/raw",
 ];
 
-/// `base` has the names of the installed packages of the distribution.
 pub(super) async fn find(
     manager: &impl Frontend,
     host: &Machine,
     catalog: &Catalog,
-    base: &BTreeSet<&str>,
 ) -> Result<Coverage> {
     // The advisories of an extra repository such as EPEL do not cover the base system.
     let libc = BTreeSet::from(["glibc".to_owned()]);
@@ -35,9 +34,14 @@ pub(super) async fn find(
         .map(String::as_str)
         .collect();
 
-    let installed: BTreeSet<_> = catalog.installed.keys().map(PackageId::name).collect();
+    let installed: Vec<_> = catalog
+        .installed
+        .iter()
+        .map(|(build, metadata)| (build.name(), metadata.vendor.as_str()))
+        .collect();
+    let names = vendor_packages(&installed);
     let updated = catalog.candidates.iter().map(PackageId::name);
-    let of_vendors = updated.filter(|name| installed.contains(name) && !base.contains(name));
+    let of_vendors = updated.filter(|name| names.contains(name));
     Ok(Coverage {
         index_date: advisories_date(host, &repositories)?.map(Into::into),
         declared_mirror: has_declared_mirror(host)?,

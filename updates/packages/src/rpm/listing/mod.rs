@@ -75,7 +75,7 @@ pub(crate) async fn available(
         });
     }
 
-    let coverage = coverage::find(manager, host, &catalog, &base).await?;
+    let coverage = coverage::find(manager, host, &catalog).await?;
 
     let installed = catalog.installed.keys().cloned().collect();
     let kernel = KernelPackages::of_host(manager, host, &installed).await?;
@@ -93,7 +93,8 @@ pub(crate) async fn available(
 }
 
 /// Returns the names of the installed packages from the vendor of the C library. The advisories of an
-/// extra repository such as EPEL do not cover those packages.
+/// extra repository such as EPEL do not cover those packages. The vendor must match exactly, because
+/// the advisories of openSUSE do not cover the packages of SUSE either.
 fn base_packages(catalog: &Catalog) -> BTreeSet<&str> {
     let libc = catalog
         .installed
