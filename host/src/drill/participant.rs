@@ -63,15 +63,11 @@ pub async fn participate_in_drill(
     let host = Host::open(k3s, reporter, stop.clone(), Duration::from_secs(60)).await?;
 
     let report: ReplyFn = Arc::new(report);
-    let boot = k3s
-        .fs
-        .read_to_string("/proc/sys/kernel/random/boot_id")
-        .context("cannot read the boot ID")?;
     report(DrillReply::Ready(ParticipantInfo {
         name: k3s.node_name()?.to_string(),
         role: member.role,
         address: member.node_ip,
-        boot: boot.trim().to_owned(),
+        boot: k3s.machine().boot_id()?,
         us: monotonic_us(),
     }));
 

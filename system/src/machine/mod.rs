@@ -25,7 +25,8 @@ use crate::machine::port_test::PortServer;
 use crate::platform::{PacketFilter, PacketSocket};
 use crate::systemd::dbus::SystemBus;
 use crate::{
-    CommandOutput, Commands, FileSystem, LoginProxy, OptionSyntax, Result, ServiceManager, Systemd,
+    CommandOutput, Commands, Context as _, FileSystem, LoginProxy, OptionSyntax, Result,
+    ServiceManager, Systemd,
 };
 use dry_run::DryRun;
 use local_commands::LocalCommands;
@@ -126,6 +127,18 @@ impl Machine {
             systemd: self.systemd.reconnected(),
             ..self.clone()
         }
+    }
+
+    /// Returns the ID of the current boot.
+    ///
+    /// # Errors
+    /// Fails if the ID cannot be read, as on macOS.
+    pub fn boot_id(&self) -> Result<String> {
+        let text = self
+            .fs
+            .read_to_string("/proc/sys/kernel/random/boot_id")
+            .context("cannot read the boot ID")?;
+        Ok(text.trim().to_owned())
     }
 
     /// Runs a command to completion in the C locale, without standard input. A non-zero exit code

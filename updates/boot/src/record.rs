@@ -110,7 +110,7 @@ impl Record {
             } else {
                 Stage::Running
             })
-        } else if trial_boot.armed_in == boot_id(machine)? {
+        } else if trial_boot.armed_in == machine.boot_id()? {
             trial_boot.is_selected.then_some(Stage::Armed)
         } else if machine.kernel_release() == trial_boot.kernel {
             // The administrator has selected the kernel's ordinary entry.
@@ -137,7 +137,7 @@ impl Record {
         }
 
         // Outside a trial boot, only the administrator can start another kernel than the default.
-        if self.confirmed_in != boot_id(machine)? && self.confirmed != machine.kernel_release() {
+        if self.confirmed_in != machine.boot_id()? && self.confirmed != machine.kernel_release() {
             self.accept_running_kernel(machine)?;
         }
         Ok(self)
@@ -145,20 +145,11 @@ impl Record {
 
     pub fn accept_running_kernel(&mut self, machine: &Machine) -> Result<()> {
         self.confirmed = machine.kernel_release();
-        self.confirmed_in = boot_id(machine)?;
+        self.confirmed_in = machine.boot_id()?;
         self.withheld.remove(&self.confirmed);
         self.trial_boot = None;
         Ok(())
     }
-}
-
-pub(crate) fn boot_id(machine: &Machine) -> Result<String> {
-    Ok(machine
-        .fs
-        .read_to_string("/proc/sys/kernel/random/boot_id")
-        .context("cannot read the boot ID")?
-        .trim()
-        .to_owned())
 }
 
 /// Returns the state of the host. A fallback is reported until the next [`crate::protect`],

@@ -9,7 +9,7 @@ use templates::boot::KernelHook;
 
 use crate::kernel::{flavor, supersedes};
 use crate::loader::{DefaultEntry, Menu, OwnDefault, quote};
-use crate::record::{DISARMED, RECORD, Record, STARTED, Stage, TrialBoot, boot_id};
+use crate::record::{DISARMED, RECORD, Record, STARTED, Stage, TrialBoot};
 use crate::setup::read_menu;
 use crate::{initramfs, units};
 
@@ -49,7 +49,7 @@ pub async fn arm(machine: &Machine, kernel: &str, timeout: Duration, extend: &st
 
     let mut trial_boot = TrialBoot {
         kernel: kernel.to_owned(),
-        armed_in: boot_id(machine)?,
+        armed_in: machine.boot_id()?,
         is_selected: false,
     };
     machine.fs.remove_file(STARTED)?;
@@ -142,7 +142,7 @@ pub async fn revert(machine: &Machine, kernel: &str) -> Result<()> {
         boot.record.withheld.insert(machine.kernel_release());
     }
     kernel.clone_into(&mut boot.record.confirmed);
-    boot.record.confirmed_in = boot_id(machine)?;
+    boot.record.confirmed_in = machine.boot_id()?;
     boot.apply().await
 }
 
@@ -242,7 +242,7 @@ pub async fn restore(machine: &Machine) -> Result<Option<String>> {
             .map(|trial_boot| trial_boot.kernel.clone());
         record.withheld.extend(kernel);
         // Otherwise, the running kernel would count as the administrator's choice after the trial boot.
-        record.confirmed_in = boot_id(machine)?;
+        record.confirmed_in = machine.boot_id()?;
         record.save(machine)?;
     }
 
@@ -315,7 +315,7 @@ impl<'a> Override<'a> {
             Some(record) => record.current(machine)?,
             None => Record {
                 confirmed: machine.kernel_release(),
-                confirmed_in: boot_id(machine)?,
+                confirmed_in: machine.boot_id()?,
                 withheld: BTreeSet::new(),
                 trial_boot: None,
                 own_default: OwnDefault::default(),

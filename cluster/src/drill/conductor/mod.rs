@@ -268,12 +268,11 @@ impl<'a> DrillSession<'a> {
         else {
             return Ok(());
         };
-        let local_boot_id =
-            std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let local_boot_id = system::Machine::local().boot_id().unwrap_or_default();
         match self
             .links
             .iter()
-            .find(|l| l.is_server() && l.has_boot(local_boot_id.trim()))
+            .find(|l| l.is_server() && l.has_boot(&local_boot_id))
         {
             None => Ok(()),
             Some(link) => Err(Error::invalid(format!(
