@@ -94,7 +94,7 @@ impl K3sHost {
     /// Fails if [`Installation::discover`] fails.
     pub async fn discover(machine: Machine, connector: Arc<dyn Connector>) -> Result<Self> {
         let mut k3s = Self::new(machine, connector);
-        if k3s.is_root() && k3s.fs.is_dir("/run/systemd/system")? {
+        if k3s.is_root() && k3s.runs_systemd()? {
             let found = Box::pin(Installation::discover(&k3s.machine)).await?;
             k3s.installation = found.map(Arc::new);
         }

@@ -141,6 +141,14 @@ impl Machine {
         Ok(text.trim().to_owned())
     }
 
+    /// Returns true if systemd is running, like `sd_booted(3)`.
+    ///
+    /// # Errors
+    /// Fails if `/run/systemd` cannot be searched.
+    pub fn runs_systemd(&self) -> Result<bool> {
+        self.fs.exists("/run/systemd/system")
+    }
+
     /// Runs a command to completion in the C locale, without standard input. A non-zero exit code
     /// is not an error.
     ///

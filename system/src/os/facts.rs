@@ -89,7 +89,7 @@ impl HostFacts {
             selinux,
             manager: PackageInstaller::detect(machine),
             root: machine.is_root(),
-            systemd: machine.fs.exists("/run/systemd/system")?,
+            systemd: machine.runs_systemd()?,
         })
     }
 

@@ -130,9 +130,7 @@ impl OutdatedServices {
 /// # Errors
 /// Fails if the processes cannot be listed, or cannot be mapped to their units.
 pub(super) async fn replaced_files(host: &K3sHost) -> Result<ReplacedFiles> {
-    // The directory exists only if systemd is running (sd_booted(3)).
-    let has_services = host.fs.exists("/run/systemd/system")?;
-    if !has_services || outdated_processes(host)?.is_empty() {
+    if !host.runs_systemd()? || outdated_processes(host)?.is_empty() {
         return Ok(ReplacedFiles::new());
     }
 

@@ -97,9 +97,9 @@ impl KernelPackages {
 }
 
 /// Returns true for a container, or for a root directory that has not booted and has no kernel.
-/// systemd's container interface and `sd_booted(3)` define the paths.
+/// systemd's container interface defines the path.
 fn shares_kernel(host: &Machine) -> Result<bool> {
-    let is_chroot = !host.fs.exists("/run/systemd/system")? && installed_kernels(host)?.is_empty();
+    let is_chroot = !host.runs_systemd()? && installed_kernels(host)?.is_empty();
     Ok(is_chroot || host.fs.exists("/run/systemd/container")?)
 }
 

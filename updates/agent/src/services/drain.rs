@@ -85,8 +85,7 @@ async fn needed_services(
     services: BTreeSet<ServiceName>,
 ) -> Result<BTreeSet<ServiceName>> {
     let mut needed = BTreeSet::new();
-    // The directory exists only if systemd is running (sd_booted(3)).
-    if services.is_empty() || !host.fs.exists("/run/systemd/system")? {
+    if services.is_empty() || !host.runs_systemd()? {
         return Ok(needed);
     }
 

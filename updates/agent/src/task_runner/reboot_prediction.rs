@@ -21,8 +21,7 @@ pub(super) async fn predict_reboots(
     found: &mut [FoundUpdate<PackageId>],
 ) -> Result<()> {
     let has_upgrade = found.iter().any(|update| update.installed.is_some());
-    // The directory exists only if systemd is running (sd_booted(3)).
-    if !has_upgrade || !host.fs.exists("/run/systemd/system")? {
+    if !has_upgrade || !host.runs_systemd()? {
         return Ok(());
     }
 
