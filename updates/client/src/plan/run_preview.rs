@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use config::format_table;
 use jiff::Timestamp;
 use system::Result;
-use updates_api::PackageId;
 use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUpdate, Reason};
+use updates_api::{PackageId, later};
 use updates_health::drain_check::drain_rules;
 use updates_planner::REQUEST_TTL;
 use updates_planner::simulation::{PassedOver, PlannedUpdate, UpdateForecast, simulate_updates};
@@ -129,7 +129,7 @@ async fn describe_pods(
 fn expiry(fix: Option<&FixRequest>, now: Timestamp) -> Timestamp {
     match fix {
         Some(fix) => installing(fix).expires_at(),
-        None => now.saturating_add(REQUEST_TTL).unwrap_or(Timestamp::MAX),
+        None => later(now, REQUEST_TTL),
     }
 }
 

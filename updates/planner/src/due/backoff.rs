@@ -2,10 +2,10 @@
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::WindowGate;
 use updates_api::api::{
     NodeUpdateStatus, PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun,
 };
+use updates_api::{WindowGate, later};
 
 /// Minimum delay before a failed update is retried (Virtuozzo's manual, section 7.4).
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
@@ -99,7 +99,7 @@ pub(crate) fn next_backoff(
         },
         attempts,
     );
-    let not_before = Time(now.saturating_add(delay).unwrap_or(Timestamp::MAX));
+    let not_before = Time(later(now, delay));
 
     // A harmful failure stays on record, because a deferred attempt does not fix the update.
     // Skipped packages and a blocked drain replace the record, because they select the next update.
@@ -125,16 +125,13 @@ pub(crate) fn next_download_time(attempts: u32, gate: WindowGate, now: Timestamp
         WindowGate::Closed(None) | WindowGate::Always => SignedDuration::MAX,
     };
     let delay = doubled_delay(DOWNLOAD_RETRY_DELAY, attempts).min(MIN_RETRY_DELAY);
-    now.saturating_add(delay.min(limit))
-        .unwrap_or(Timestamp::MAX)
+    later(now, delay.min(limit))
 }
 
 /// Returns the earliest time for the next drain after a timeout: the next window, or the next day.
 /// Every attempt can keep the node cordoned until the timeout.
 pub(crate) fn next_drain_time(gate: WindowGate, now: Timestamp) -> Timestamp {
-    let next_day = now
-        .saturating_add(DRAIN_RETRY_DELAY)
-        .unwrap_or(Timestamp::MAX);
+    let next_day = later(now, DRAIN_RETRY_DELAY);
     match gate {
         WindowGate::Open(next) | WindowGate::Closed(Some(next)) => next.min(next_day),
         WindowGate::Closed(None) | WindowGate::Always => next_day,
