@@ -419,32 +419,25 @@ impl Executor {
         }
     }
 
-    /// Looks for the obstacles to the pending drains of `nodes`.
+    /// Looks for the obstacles to the pending drains of `draining`. Then checks whether the Jobs for
+    /// which the nodes `with_jobs` wait have ended.
     pub(super) async fn check_blockers(
         &self,
         cluster: &ObservedCluster,
-        nodes: Vec<&str>,
+        draining: Vec<&str>,
+        with_jobs: Vec<&str>,
         executed: &mut ExecutionResult,
     ) {
-        let checks = nodes
+        let drains = draining
             .into_iter()
             .map(|node| blockers::check(&self.clients, cluster, node));
-        for result in futures::future::join_all(checks).await {
-            executed.keep_failure(result);
-        }
-    }
+        let mut results = futures::future::join_all(drains).await;
 
-    /// Checks whether the Jobs for which `nodes` wait have ended.
-    pub(super) async fn check_jobs(
-        &self,
-        cluster: &ObservedCluster,
-        nodes: Vec<&str>,
-        executed: &mut ExecutionResult,
-    ) {
-        let checks = nodes
+        let jobs = with_jobs
             .into_iter()
             .map(|node| blockers::jobs::follow(&self.clients, cluster, node));
-        for result in futures::future::join_all(checks).await {
+        results.extend(futures::future::join_all(jobs).await);
+        for result in results {
             executed.keep_failure(result);
         }
     }

@@ -418,10 +418,7 @@ impl LeadingController {
             .check_recoveries(&cluster, recovering, &mut executed)
             .await;
         executor
-            .check_blockers(&cluster, draining, &mut executed)
-            .await;
-        executor
-            .check_jobs(&cluster, with_jobs, &mut executed)
+            .check_blockers(&cluster, draining, with_jobs, &mut executed)
             .await;
 
         let written = self

@@ -37,7 +37,12 @@ async fn start_after_a_check(api: &FakeApi, cluster: &mut ObservedCluster) {
 
 async fn follow(api: &FakeApi, cluster: &mut ObservedCluster) -> bool {
     new_executor(api)
-        .check_jobs(cluster, vec!["h1"], &mut ExecutionResult::default())
+        .check_blockers(
+            cluster,
+            Vec::new(),
+            vec!["h1"],
+            &mut ExecutionResult::default(),
+        )
         .await;
     observe(api, cluster);
     cluster.updates["h1"]
