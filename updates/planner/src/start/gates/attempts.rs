@@ -34,7 +34,14 @@ pub(super) fn reboot_delay(goal: &Goal<'_>) -> Option<Wait> {
 
     let status = goal.node.status()?;
     match backoff::reboot_backoff(status, &goal.ctx.spec.timeouts, goal.ctx.now)? {
-        RebootBackoff::Until(end) => Some(Wait::until(Reason::Deferred, end)),
+        RebootBackoff::Until(end) => Some(
+            Wait::until(Reason::Deferred, end)
+                .explained("the host requires another reboot soon after its last one")
+                .with_remedy(format!(
+                    "To reboot now, run `smartup reboot {}`.",
+                    goal.node.name()
+                )),
+        ),
         RebootBackoff::Stopped => {
             let cause = status.reboot.message.as_deref();
             let message = format!(
