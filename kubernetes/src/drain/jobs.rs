@@ -41,8 +41,8 @@ pub(super) fn running_jobs(pods: &[&Pod]) -> BTreeSet<String> {
     pods.iter().copied().filter_map(running_job).collect()
 }
 
-/// Returns true if a container runs, or is about to start. Such a container could start between the
-/// wait for Jobs and the eviction of its pod.
+/// Returns true until the pod has its final phase, unless its containers cannot start. The phase follows the exit
+/// of the last container by seconds, and a Job counts a pod that is deleted in between as failed.
 fn is_working(pod: &Pod) -> bool {
     let Some(status) = &pod.status else {
         return false;
@@ -56,9 +56,9 @@ fn is_working(pod: &Pod) -> bool {
     let mut reasons = containers
         .clone()
         .filter_map(|state| state.waiting.as_ref()?.reason.as_deref());
-    let is_starting = status.phase.as_deref() == Some("Pending")
+    let is_advancing = matches!(status.phase.as_deref(), Some("Pending" | "Running"))
         && reasons.all(|reason| matches!(reason, "ContainerCreating" | "PodInitializing"));
-    is_starting || containers.clone().any(|state| state.running.is_some())
+    is_advancing || containers.clone().any(|state| state.running.is_some())
 }
 
 #[cfg(test)]
@@ -97,6 +97,15 @@ mod tests {
             (("kubevirt.io/v1", "VirtualMachineInstance"), "Never", None),
         ] {
             assert_eq!(job(owner, policy, &running).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_job_runs_until_its_pod_has_the_final_phase() {
+        for (phase, is_running) in [("Running", true), ("Succeeded", false), ("Failed", false)] {
+            let exited = status(phase, &json!({ "terminated": { "exitCode": 0 } }));
+            let found = job(("batch/v1", "Job"), "Never", &exited);
+            assert_eq!(found.is_some(), is_running, "{phase}");
         }
     }
 
