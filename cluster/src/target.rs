@@ -83,7 +83,7 @@ impl Scope {
             Self::Kubeconfig => Error::invalid("no kubeconfig found for --context")
                 .hint("pass `--kubeconfig PATH`, set $KUBECONFIG, or create ~/.kube/config"),
             Self::Local | Self::ConfigOrLocal | Self::Unconfirmed => {
-                Error::invalid("no cluster config found, and this host is not a k3s node").hint(
+                Error::invalid("this command needs k3s, but there is no cluster config, and this host is not a k3s node").hint(
                     "pass `-f FILE` or set $SMARTUP_CONFIG to select a cluster, or pass `--local` \
                      to select this host",
                 )

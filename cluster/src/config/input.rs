@@ -72,7 +72,7 @@ pub fn load_cluster(path: &Path, console: &dyn Console) -> Result<ClusterSpec> {
         let error = Error::invalid(format!("cannot read {name}"));
         match e.kind() {
             std::io::ErrorKind::NotFound => {
-                error.hint("pass `-f FILE`, set $SMARTUP_CONFIG, or run `smartup config example` to generate a config")
+                error.hint("pass `-f FILE`, set $SMARTUP_CONFIG, or run `smartup config example` to generate the config of a k3s cluster")
             }
             _ => error,
         }
