@@ -49,7 +49,9 @@ impl NodeSettings {
 
         let settings = serde_saphyr::from_slice::<Option<Self>>(&bytes).map_err(|e| {
             let cause = e.without_snippet();
-            invalid(&format!("is invalid: {cause}; correct the file on the host"))
+            invalid(&format!(
+                "is invalid: {cause}; correct the file on the host"
+            ))
         })?;
         Ok(settings.unwrap_or_default())
     }

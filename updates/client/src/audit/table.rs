@@ -259,7 +259,9 @@ fn summary(report: &Report, rows: &[Row<'_>]) -> Vec<String> {
     }
     lines.extend(dated_nodes(nodes));
     if let Some(pending) = names(|n| n.missing.is_empty() && n.status.state == State::Pending) {
-        lines.push(format!("Other updates or a reboot are pending on {pending}."));
+        lines.push(format!(
+            "Other updates or a reboot are pending on {pending}."
+        ));
     }
 
     let unnamed = rows.iter().filter(|row| row.has_unknown_ids);
