@@ -7,7 +7,7 @@ use integration_simulation::updates::Condition;
 /// The failed episodes among new episodes of all kinds. To measure the numbers again, see "Random episodes"
 /// in docs/development/simulation.md.
 pub const BASELINE: Rate = Rate {
-    failures: 12,
+    failures: 8,
     episodes: 300,
 };
 /// The highest probability with which an unchanged rate may count as a rise.
