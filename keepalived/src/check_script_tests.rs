@@ -117,12 +117,8 @@ fn without_an_argument_the_script_checks_readiness_and_changes_nothing() {
     }
 }
 
-#[test]
-fn a_server_with_an_unrelated_ca_is_unhealthy() {
-    let pem =
-        |body| format!("-----BEGIN CERTIFICATE-----\nMIIB\n{body}\n-----END CERTIFICATE-----\n");
-    let directory = tempfile::tempdir().unwrap();
-    let at = |name| directory.path().join(name);
+/// Returns the script for files in the working directory, after the shell function `curl`.
+fn script_with_curl(curl: &str) -> String {
     let script = CheckScript {
         port: 9443,
         tls_dir: ".",
@@ -133,7 +129,16 @@ fn a_server_with_an_unrelated_ca_is_unhealthy() {
         unready_file: "unready",
         unhealthy_file: "unhealthy",
     };
-    let script = format!("curl() {{ :; }}\n{}", script.render().unwrap());
+    format!("{curl}{}", script.render().unwrap())
+}
+
+#[test]
+fn a_server_with_an_unrelated_ca_is_unhealthy() {
+    let pem =
+        |body| format!("-----BEGIN CERTIFICATE-----\nMIIB\n{body}\n-----END CERTIFICATE-----\n");
+    let directory = tempfile::tempdir().unwrap();
+    let at = |name| directory.path().join(name);
+    let script = script_with_curl("curl() { :; }\n");
 
     for (recorded, current, unhealthy) in [
         (pem("a"), pem("a"), "0\n"),
@@ -197,17 +202,7 @@ curl() {
     for name in files {
         fs::write(directory.path().join(name), name).unwrap();
     }
-    let script = CheckScript {
-        port: 9443,
-        tls_dir: ".",
-        cluster_ca_file: "recorded",
-        heartbeat_file: "heartbeat",
-        only_server_file: "only-server",
-        flannel_subnet_file: "/nonexistent",
-        unready_file: "unready",
-        unhealthy_file: "unhealthy",
-    };
-    let script = format!("{CONFINED_CURL}{}", script.render().unwrap());
+    let script = script_with_curl(CONFINED_CURL);
 
     for (denied, response) in [(58, 0), (77, 0), (58, 22)] {
         let output = Command::new("/bin/sh")
