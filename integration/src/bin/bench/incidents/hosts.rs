@@ -60,3 +60,10 @@ pub fn states(lab: &Lab) -> Result<Vec<HostState>> {
         .map(|host| Ok(serde_json::from_str(&host.run([SCRIPT_PATH, "status"])?)?))
         .collect()
 }
+
+pub fn refresh_package_lists(lab: &Lab) -> Result<()> {
+    for host in lab.hosts() {
+        host.run(["apt-get", "-qq", "update"])?;
+    }
+    Ok(())
+}

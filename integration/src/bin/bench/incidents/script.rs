@@ -32,10 +32,7 @@ impl Updater for Script {
     }
 
     fn prepare(&self, scene: &Scene, _: Incident) -> Result<()> {
-        for host in scene.lab.hosts() {
-            host.run(["apt-get", "-qq", "update"])?;
-        }
-        Ok(())
+        super::hosts::refresh_package_lists(&scene.lab)
     }
 
     fn start(&self, scene: &Scene) -> Result<()> {
