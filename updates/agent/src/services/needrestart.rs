@@ -1,6 +1,6 @@
 //! Finds the services that the host's configuration of needrestart(1) exempts from restarts.
 //!
-//! The configuration is a Perl program, and no option of needrestart prints its result. Perl therefore
+//! The configuration is a Perl script, and no option of needrestart prints its result. Perl therefore
 //! evaluates the configuration, as it would after each run of apt.
 
 use std::collections::BTreeSet;
@@ -15,9 +15,9 @@ const BINARY: &str = "/usr/sbin/needrestart";
 const CONFIG: &str = "/etc/needrestart/needrestart.conf";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A Perl program that takes a configuration file and services, and prints the exempt services.
+/// A Perl script that takes a configuration file and services, and prints the exempt services.
 ///
-/// The program drops five rules that needrestart ships, because they match services of ordinary servers
+/// The script drops five rules that needrestart ships, because they match services of ordinary servers
 /// that are safe to restart. Otherwise, each host with needrestart would keep running old libraries.
 /// The default mode `i` is no exemption, although needrestart then needs a terminal to restart anything.
 const LIST_EXEMPT: &str = r#"
@@ -26,8 +26,8 @@ our %nrconf = (verbosity => 1, restart => 'i', blacklist_rc => [], override_rc =
 sub set_verbosity {}
 
 open my $handle, '<', $file or die "$!\n";
-my $program = do { local $/; <$handle> };
-eval $program;
+my $source = do { local $/; <$handle> };
+eval $source;
 die $@ if $@;
 
 my %rules = %{ $nrconf{override_rc} };

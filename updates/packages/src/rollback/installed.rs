@@ -17,7 +17,7 @@ use crate::{PackageFiles, PackageManager};
 /// The size in bytes after which a download ends. A timeout on a slow link then loses little.
 const BATCH_SIZE: u64 = 32 << 20;
 
-/// Directories whose content no program executes, or reads as its configuration.
+/// Directories that contain no executable and no configuration file.
 const INERT_DIRECTORIES: [&str; 8] = [
     "/usr/include",
     "/usr/share/doc",

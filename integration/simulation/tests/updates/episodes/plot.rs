@@ -77,7 +77,7 @@ pub struct Episode {
     pub bad: Vec<BadBuild>,
     pub repository: Vec<&'static str>,
     pub incidents: Vec<Incident>,
-    /// The commands whose effect must call nobody, each with its time.
+    /// The commands whose effect must cause no alarm, each with its time.
     pub passing_faults: Vec<(u64, Placed)>,
 }
 

@@ -15,7 +15,7 @@ function savedefault { saved_entry="$chosen"; }
 if loadfont unicode; then set gfxmode=auto; fi
 "#;
 
-/// Selects the second entry after a counter of failed boots has run out.
+/// Selects the second entry when the boot counter reaches zero.
 const BOOT_COUNTER: &str = r#"
 if [ -n "$boot_counter" -a "$boot_success" = 0 ]; then
   if [ "$boot_counter" = 0 -o "$boot_counter" = -1 ]; then
