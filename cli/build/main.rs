@@ -3,8 +3,8 @@
 //!
 //! The ID is part of the operator's image tag. Binaries for different CPU architectures have the
 //! same ID, so that one DaemonSet can run on all nodes.
-//!
-//! The script also tells the linker to pack the relocations, if the toolchain supports that format.
+
+mod link;
 
 use std::fs;
 use std::io;
@@ -21,19 +21,8 @@ const EXCLUDED: [&str; 3] = ["fake-api", "integration", "target"];
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
-/// A process reads its entire relocation table at startup, and those pages stay resident. Without
-/// this flag, the table of the release binary has 3.4 MiB.
-const PACK_RELOCATIONS: &str = "-Wl,-z,pack-relative-relocs";
-/// C source code that requires glibc 2.36 or later. That version added packed relocations.
-const GLIBC_PROBE: &str = "#include <features.h>
-_Static_assert(__GLIBC_PREREQ(2, 36), \"glibc is too old\");
-int main(void) { return 0; }
-";
-
 fn main() -> io::Result<()> {
-    if supports_packed_relocations()? {
-        println!("cargo::rustc-link-arg={PACK_RELOCATIONS}");
-    }
+    link::configure()?;
 
     let commit = commit().unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=SMARTUP_COMMIT={commit}");
@@ -49,26 +38,6 @@ fn main() -> io::Result<()> {
     }
     println!("cargo::rustc-env=SMARTUP_BUILD_ID={:012x}", hash >> 16);
     Ok(())
-}
-
-/// Returns whether both the linker and the C library of the target support packed relocations.
-fn supports_packed_relocations() -> io::Result<bool> {
-    let variable = |name| std::env::var(name).map_err(io::Error::other);
-    let linker = match variable("RUSTC_LINKER") {
-        Ok(linker) => linker,
-        Err(_) if variable("TARGET")? == variable("HOST")? => "cc".to_owned(),
-        Err(_) => return Ok(false),
-    };
-
-    let source = Path::new(&variable("OUT_DIR")?).join("probe.c");
-    fs::write(&source, GLIBC_PROBE)?;
-
-    // An older linker only warns about the flag.
-    let output = Command::new(linker)
-        .args([PACK_RELOCATIONS, "-Wl,--fatal-warnings", "-o"])
-        .args([source.with_extension(""), source])
-        .output();
-    Ok(output.is_ok_and(|output| output.status.success()))
 }
 
 fn extend_hash(hash: u64, bytes: impl Iterator<Item = u8>) -> u64 {

@@ -68,7 +68,14 @@ mod tests {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// The test binary has the same linker flags from `build.rs` as smartup.
+    /// The test binary has the same linker flags from the build script as smartup.
+    #[test]
+    fn the_binary_can_run_in_the_operator_image() {
+        let binary = std::env::current_exe().unwrap();
+
+        updates_installer::image::StaticBinary::read(&binary).unwrap();
+    }
+
     #[test]
     fn relocations_are_packed_if_glibc_supports_the_format() {
         let version = stdout(Command::new("getconf").arg("GNU_LIBC_VERSION"));

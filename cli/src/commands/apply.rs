@@ -11,7 +11,6 @@ use cluster::apply::watch::apply_changes;
 use cluster::console::ApplyMode;
 use cluster::hosts::deployment::{Deployment, Goal};
 use system::Result;
-use updates_installer::image::operator_image;
 
 use super::args::{ConfirmArgs, parse_duration};
 use super::connect::ConnectArgs;
@@ -114,13 +113,6 @@ impl ApplyArgs {
     /// for a plan.
     fn load(&self, keep: bool) -> Result<Deployment> {
         let remote = self.connect.load_hosts(&self.config.path(), keep)?;
-
-        // The operator is installed last, so refuse a dynamically linked binary before any change.
-        let is_dynamic = cfg!(all(target_os = "linux", not(target_feature = "crt-static")));
-        if is_dynamic && remote.cluster.updates.is_some() && self.connect.binary.is_empty() {
-            operator_image(&remote.workstation)?;
-        }
-
         Deployment::new(remote, Goal::Cluster { prune: self.prune })
     }
 }

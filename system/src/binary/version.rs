@@ -6,7 +6,7 @@ use config::K3sVersion;
 
 use crate::{Error, ErrorReason, Result};
 
-/// The number of hexadecimal digits in a build ID, as `cli/build.rs` generates the ID.
+/// The number of hexadecimal digits in a build ID, as `cli/build/main.rs` generates the ID.
 const ID_LENGTH: usize = 12;
 /// The build of a test binary, which does not call [`set_build`].
 const TEST_BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), "-000000000000");

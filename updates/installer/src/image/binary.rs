@@ -70,9 +70,7 @@ impl StaticBinary {
                     "cannot build the operator image: {} is dynamically linked",
                     path.display()
                 ))
-                .hint(
-                    "use a release binary, or run `cargo install --locked --path cli` in a clone",
-                ));
+                .hint("use a release binary, or a binary from `cargo install`"));
             }
             LinkKind::Unknown => {
                 return Err(Error::failed(format!(
