@@ -1,6 +1,9 @@
 //! Sends reboot, command and rollback requests for nodes to the operator. The operator applies the
 //! same safety checks as for an update.
 
+#[cfg(test)]
+mod pause_tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -114,32 +117,52 @@ fn managed_nodes(
     Ok(nodes)
 }
 
+/// The operator would keep a request that needs a drain waiting for as long as the pause lasts.
+async fn refuse_paused_drains(
+    objects: &UpdateObjects,
+    nodes: &[String],
+    request: &NodeRequest,
+) -> Result<()> {
+    // A pause holds no rollback.
+    if !request.drains() || request.rollback.is_some() {
+        return Ok(());
+    }
+
+    let manager = objects.read_manager().await?;
+    let pauses = describe_pauses(manager.status()?, |node| nodes.contains(node));
+    if pauses.is_empty() {
+        return Ok(());
+    }
+
+    Err(Error::refused(format!(
+        "cannot start the {}, because drains are paused:\n  {}",
+        request.describe(),
+        pauses.join("\n  ")
+    ))
+    .hint("remove the cause of the pause, and run the command again"))
+}
+
 /// Validates `request` with the API server, and describes the actions on each node. `objects` must
 /// be in dry-run mode.
 ///
 /// # Errors
-/// Refuses if a blocker would prevent the start on a node. Fails if the API server rejects the
-/// request or is unavailable.
+/// Refuses if a pause or a blocker would prevent the start on a node. Fails if the API server
+/// rejects the request or is unavailable.
 pub async fn preview_request(
     objects: &UpdateObjects,
     nodes: &[String],
     request: &NodeRequest,
 ) -> Result<Vec<String>> {
+    refuse_paused_drains(objects, nodes, request).await?;
     annotate(objects, nodes, Some(request)).await?;
 
     let manager = objects.read_manager().await?;
     let disruption = Disruption::of(request.drain, request.reboot);
     let disrupted = nodes.iter().map(|node| (node.as_str(), disruption));
     let blockers = find_blockers(objects, manager.valid_spec()?, disrupted.collect()).await?;
-    let mut lines: Vec<_> = blockers.iter().map(ToString::to_string).collect();
+    let lines: Vec<_> = blockers.iter().map(ToString::to_string).collect();
 
-    let mut is_refused = blockers.iter().any(|blocker| blocker.prevents_start);
-    if request.drains() && request.rollback.is_none() {
-        let pauses = describe_pauses(manager.status()?, |node| nodes.contains(node));
-        is_refused |= !pauses.is_empty();
-        lines.extend(pauses);
-    }
-    if is_refused {
+    if blockers.iter().any(|blocker| blocker.prevents_start) {
         let operation = request.describe();
         let lines = lines.join("\n  ");
         return Err(Error::refused(format!(
@@ -200,7 +223,7 @@ fn describe_failure(request: &NodeRequest, run: &UpdateRun) -> Option<String> {
 /// is canceled, the request is withdrawn from the nodes on which the request has not started.
 ///
 /// # Errors
-/// Fails if the request cannot be sent or withdrawn.
+/// Refuses if a pause would hold the request. Fails if the request cannot be sent or withdrawn.
 pub async fn run_request(
     objects: &UpdateObjects,
     nodes: Vec<String>,
@@ -208,6 +231,7 @@ pub async fn run_request(
     stop: &CancellationToken,
     console: &dyn BasicConsole,
 ) -> Result<Vec<RequestResult>> {
+    refuse_paused_drains(objects, &nodes, &request).await?;
     if let Err(e) = annotate(objects, &nodes, Some(&request)).await {
         let withdrawn = withdraw(objects, nodes.clone()).await;
         return Err(match withdrawn {
