@@ -126,9 +126,6 @@ impl ApplyCommand {
             };
             return Box::pin(plan.run(verbose)).await;
         }
-        if !self.confirm.yes {
-            output::require_terminal()?;
-        }
 
         if self.watch {
             let load = || self.common.load(true);
@@ -142,7 +139,12 @@ impl ApplyCommand {
             return Ok(ExitCode::SUCCESS);
         }
 
-        let (code, _) = self.apply_once(&self.common.load(true)?, verbose).await?;
+        let remote = self.common.load(true)?;
+        if !self.confirm.yes {
+            output::require_terminal()?;
+        }
+
+        let (code, _) = self.apply_once(&remote, verbose).await?;
         Ok(code)
     }
 

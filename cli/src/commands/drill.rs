@@ -82,11 +82,11 @@ fn describe_fault(fault: DrillFault) -> &'static str {
 impl DrillCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         let dry_run = self.dry_run.enabled;
+        let remote = self.connect.load_hosts(&self.config.path(), !dry_run)?;
         if !self.confirm.yes && !dry_run {
             output::require_terminal()?;
         }
 
-        let remote = self.connect.load_hosts(&self.config.path(), !dry_run)?;
         let has_vip = remote.cluster.api.vip().is_some();
         let faults = select_faults(&self.faults, has_vip)?;
         remote.survey(&remote.cluster.hosts).await?;

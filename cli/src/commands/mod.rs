@@ -227,6 +227,21 @@ mod tests {
         Cli::command().debug_assert();
     }
 
+    /// The order matters only if stdin is not a terminal.
+    #[tokio::test]
+    async fn a_missing_config_is_reported_before_a_missing_confirmation() {
+        let root = tempfile::tempdir().unwrap();
+        let file = root.path().join("missing.yaml").display().to_string();
+        let machine = Machine::at(root.path());
+
+        for name in ["apply", "drill", "upgrade"] {
+            let words = ["smartup", name, "-f", file.as_str()].map(std::ffi::OsString::from);
+            let cli = parse_command_line(&words).unwrap();
+            let error = Box::pin(run_command(&machine, cli)).await.unwrap_err();
+            assert!(error.message.contains(&file), "{name}: {}", error.chain());
+        }
+    }
+
     /// Returns the visible commands without subcommands, each with its full name.
     fn leaf_commands(name: &str, command: &clap::Command) -> Vec<(String, clap::Command)> {
         if !command.has_subcommands() {

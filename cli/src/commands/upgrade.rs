@@ -103,12 +103,13 @@ pub struct UpgradeCommand {
 
 impl UpgradeCommand {
     pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let remote = self.target.load_remote(!self.dry_run)?;
         if !self.confirm.yes && !self.dry_run {
             output::require_terminal()?;
         }
 
         let progress = self.output.progress(verbose);
-        let hosts: Box<dyn HostSet> = match self.target.load_remote(!self.dry_run)? {
+        let hosts: Box<dyn HostSet> = match remote {
             Some(remote) => Box::new(Deployment::new(remote, Goal::Hosts)?),
             None => Box::new(crate::local::this_host(machine, self.dry_run, progress).await?),
         };
