@@ -295,19 +295,30 @@ impl JoinTarget {
     }
 }
 
-/// Returns the CA bundle that a k3s server at the URL `base` publishes, or `None` if no k3s server
-/// responds. The request contains no credentials. A successful connection is not sufficient,
-/// because a load balancer accepts connections without any backend.
-pub async fn published_ca(k3s: &K3sHost, base: &str) -> Option<Vec<u8>> {
+/// Returns the CA bundle that a k3s server at the URL `base` publishes, or `None` if the connection
+/// is refused. The request contains no credentials.
+///
+/// # Errors
+/// Fails unless the response is a CA bundle. A successful connection is not sufficient, because a
+/// load balancer accepts connections without any backend.
+pub async fn published_ca(k3s: &K3sHost, base: &str) -> Result<Option<Vec<u8>>> {
+    let url = format!("{base}/cacerts");
+    let context = format!("cannot read {url}");
     let server = Destination::Server(ServerTrust::Unverified);
-    let request = HttpRequest::get(format!("{base}/cacerts"));
-    let response = request.send(k3s.connector(), server).await.ok()?;
+    let response = match HttpRequest::get(&url).send(k3s.connector(), server).await {
+        Err(e) if e.is_connection_refused() => return Ok(None),
+        response => response.context(&context)?,
+    };
 
-    let response = response.error_for_status().ok()?;
-    let body = BoundedBody::of(response).bytes().await.ok()?;
+    let response = response.error_for_status().context(&context)?;
+    let body = BoundedBody::of(response).bytes().await.context(&context)?;
     let ca = body.trim_ascii();
-    ca.starts_with(b"-----BEGIN CERTIFICATE-----")
-        .then(|| ca.to_vec())
+    if !ca.starts_with(b"-----BEGIN CERTIFICATE-----") {
+        return Err(Error::failed(format!(
+            "{url} did not return a CA certificate"
+        )));
+    }
+    Ok(Some(ca.to_vec()))
 }
 
 /// The list of etcd members in a response of `/db/info`.
@@ -410,6 +421,7 @@ mod tests {
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\n-----BEGIN CERTIFICATE-----\n", true),
             ("HTTP/1.1 200 OK\r\n\r\n<html>", false),
+            ("HTTP/1.1 503 Service Unavailable\r\n\r\n", false),
             // A load balancer without a backend closes the connection.
             ("", false),
         ] {
@@ -422,11 +434,9 @@ mod tests {
                 while !lines.next_line().await.unwrap().unwrap().is_empty() {}
                 writer.write_all(response.as_bytes()).await.unwrap();
             });
-            assert_eq!(
-                published_ca(&K3sHost::at("/"), &base).await.is_some(),
-                expected,
-                "{response}"
-            );
+            let found = published_ca(&K3sHost::at("/"), &base).await;
+            assert_eq!(found.is_ok(), expected, "{response}");
+            assert!(!matches!(found, Ok(None)), "{response}");
         }
     }
 

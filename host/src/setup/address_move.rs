@@ -50,9 +50,9 @@ impl AddressMove {
             && let Some(own) = k3s.fs.read_text(k3s::paths::ca(k3s, Role::Server))?
         {
             match k3s::published_ca(k3s, &url).await {
-                None => findings.push(k3s::silent_endpoint_warning(&url)),
-                Some(published) if published == own.trim().as_bytes() => {}
-                Some(_) => {
+                Ok(None) | Err(_) => findings.push(k3s::silent_endpoint_warning(&url)),
+                Ok(Some(published)) if published == own.trim().as_bytes() => {}
+                Ok(Some(_)) => {
                     let error = Error::refused(format!(
                         "cannot move the API address: another cluster already responds at {url}"
                     ))

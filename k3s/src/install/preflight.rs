@@ -132,16 +132,20 @@ pub async fn cluster_preflight(
 /// distribute the clients and the joining nodes between both clusters.
 async fn check_endpoint_is_unused(k3s: &K3sHost, settings: &K3sSettings) -> PreflightFinding {
     let url = settings.join_url();
-    if published_ca(k3s, &url).await.is_none() {
-        // The address of this host cannot lead to the servers of another cluster.
-        return if url == ApiHost::Ip(settings.node_ip).url(settings.port) {
-            PreflightFinding::ok(
-                PreflightCheck::Cluster,
-                format!("no other cluster responds at {url}"),
-            )
-        } else {
-            silent_endpoint_warning(&url)
-        };
+    // The address of this host cannot lead to the servers of another cluster.
+    let is_own = url == ApiHost::Ip(settings.node_ip).url(settings.port);
+    match published_ca(k3s, &url).await {
+        Ok(Some(_)) => {}
+        Ok(None) | Err(_) if !is_own => return silent_endpoint_warning(&url),
+        Ok(None) => {
+            let message = format!("no other cluster responds at {url}");
+            return PreflightFinding::ok(PreflightCheck::Cluster, message);
+        }
+        Err(e) => {
+            let message = format!("cannot check for another cluster: {}", e.chain());
+            let hint = "make sure that no other cluster uses the API port of this host";
+            return PreflightFinding::warn(PreflightCheck::Cluster, message, hint);
+        }
     }
 
     let error = Error::refused(format!(
@@ -687,6 +691,32 @@ pub fn check_fsync(machine: &Machine, dir: &Path) -> PreflightFinding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_refused_connection_shows_that_the_own_address_is_unused() {
+        kubernetes::install_tls_provider();
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap();
+
+        let mut settings = crate::settings::desired::tests::settings(Role::Server, true);
+        settings.node_ip = address.ip();
+        settings.port = address.port().to_string().parse().unwrap();
+        settings.api = config::ApiAddress::Endpoint(config::Endpoint {
+            host: ApiHost::Ip(address.ip()),
+            port: None,
+        });
+        let k3s = K3sHost::at("/");
+
+        let finding = check_endpoint_is_unused(&k3s, &settings).await;
+        assert_eq!(finding.outcome, system::PreflightOutcome::Ok);
+
+        // The process on the port closes the connection without a response.
+        let listener = socket.listen(1).unwrap();
+        tokio::spawn(async move { listener.accept().await.map(drop) });
+        let finding = check_endpoint_is_unused(&k3s, &settings).await;
+        assert_eq!(finding.outcome, system::PreflightOutcome::Warn);
+    }
 
     #[test]
     fn a_config_file_must_not_override_the_settings_of_smartup() {

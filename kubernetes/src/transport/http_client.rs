@@ -167,6 +167,22 @@ pub(crate) fn for_destination(destination: Destination) -> Result<Client, HttpEr
 #[error(transparent)]
 pub struct HttpError(#[from] BoxError);
 
+impl HttpError {
+    /// Returns true if the host has refused the connection, as it does if no process listens on the port.
+    pub fn is_connection_refused(&self) -> bool {
+        let mut next: Option<&(dyn std::error::Error + 'static)> = Some(&*self.0);
+        while let Some(error) = next {
+            if let Some(io) = error.downcast_ref::<std::io::Error>()
+                && io.kind() == std::io::ErrorKind::ConnectionRefused
+            {
+                return true;
+            }
+            next = error.source();
+        }
+        false
+    }
+}
+
 impl From<reqwest::Error> for HttpError {
     fn from(error: reqwest::Error) -> Self {
         Self(error.into())
