@@ -11,10 +11,11 @@ pub(crate) const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/samples
 pub(crate) const LATEST_FORMAT: u32 = 2;
 
 /// The samples that format 1 does not have, with the first format that has them.
-const ADDED_LATER: [(&str, u32); 3] = [
+const ADDED_LATER: [(&str, u32); 4] = [
     ("failed-scripts", 2),
     ("k3s-restart", 2),
     ("restrictions", 2),
+    ("unprepared-rollbacks", 3),
 ];
 
 /// A file that the code of an earlier release has written.

@@ -72,6 +72,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn each_stored_record_loads_whole() {
+        for sample in integration_formats::samples("unprepared-rollbacks") {
+            let root = sample.on_host("/var/lib/smartup/updates/unprepared-rollbacks.json");
+            sample.assert_whole(&edit(&Machine::at(root.path()), |_| {}).unwrap());
+        }
+    }
+
+    #[test]
     fn the_first_failure_counts_until_a_success_or_the_installation() {
         let root = tempfile::tempdir().unwrap();
         let host = Machine::at(root.path());
