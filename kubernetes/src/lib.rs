@@ -29,9 +29,9 @@ pub use drain::{
     DrainRules, DrainSession, EvictionGate, Outage, OutageEnd, PodName, Rejection, ReleasedPods,
     Relief, SkipReason, SurgeStep, Surges, check_replacements, clear_stale_cordon, controller_of,
     cordon_node, denied_replacements, drain_node, exclusive_claim, find_kept_pods, find_obstacles,
-    fits_node, forecast_drains, forecast_outages, has_budget, has_stale_cordon, is_cordoned_for,
-    is_pod_finished, is_probe_pod, loses_data, may_move_to, may_run_on, parse_quantity,
-    pod_ready_condition, pod_reports_ready, preview_drain, request_eviction,
+    fits_node, forecast_drains, forecast_outages, has_budget, has_stale_cordon, is_cordon_stale,
+    is_cordoned_for, is_pod_finished, is_probe_pod, loses_data, may_move_to, may_run_on,
+    parse_quantity, pod_ready_condition, pod_reports_ready, preview_drain, request_eviction,
     restore_abandoned_pods, restore_pods, uncordon_during_surge, uncordon_for,
 };
 pub use drain::{

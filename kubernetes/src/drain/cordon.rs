@@ -1,6 +1,8 @@
 //! Cordons and uncordons nodes. An annotation distinguishes smartup's cordons from cordons that
 //! other clients have set.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::Node;
 use kube::{Client, ResourceExt as _};
 use serde_json::json;
@@ -114,7 +116,13 @@ pub async fn uncordon_during_surge(
 /// Returns true if `node` is schedulable but still has the annotation [`CORDON`], which
 /// `kubectl uncordon` keeps. The next cordon of an administrator would count as smartup's.
 pub fn has_stale_cordon(node: &Node) -> bool {
-    CordonOwner::of_node(node) == CordonOwner::None && node.annotations().contains_key(CORDON)
+    let is_unschedulable = CordonOwner::of_node(node) != CordonOwner::None;
+    is_cordon_stale(is_unschedulable, node.annotations())
+}
+
+/// Works like [`has_stale_cordon`], for a caller that keeps only a part of the node.
+pub fn is_cordon_stale(is_unschedulable: bool, annotations: &BTreeMap<String, String>) -> bool {
+    !is_unschedulable && annotations.contains_key(CORDON)
 }
 
 /// Removes the annotation [`CORDON`] if [`has_stale_cordon`] is still true for the node.

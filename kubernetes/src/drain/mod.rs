@@ -37,8 +37,8 @@ use crate::api_error::api_failure;
 pub use admission::{Admission, check_replacements, denied_replacements};
 pub use budget::{Relief, has_budget};
 pub use cordon::{
-    CORDON, CordonOwner, clear_stale_cordon, cordon_node, has_stale_cordon, is_cordoned_for,
-    uncordon_during_surge, uncordon_for,
+    CORDON, CordonOwner, clear_stale_cordon, cordon_node, has_stale_cordon, is_cordon_stale,
+    is_cordoned_for, uncordon_during_surge, uncordon_for,
 };
 pub use eviction::request_eviction;
 pub use forecast::{

@@ -152,8 +152,7 @@ impl NodeView {
             runs_api: Role::runs_api(labels),
             address: status.and_then(PartialStatus::internal_address),
             cordon: NodeCordon::of(node.spec.unschedulable, annotations.get(kubernetes::CORDON)),
-            has_stale_cordon: !node.spec.unschedulable
-                && annotations.contains_key(kubernetes::CORDON),
+            has_stale_cordon: kubernetes::is_cordon_stale(node.spec.unschedulable, annotations),
             awaits_drain: node
                 .spec
                 .taints
