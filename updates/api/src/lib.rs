@@ -61,7 +61,7 @@ pub use node_request::NodeRequest;
 pub use notice::{Distribution, NodeReleases, Notice, NoticeKind};
 pub use notify::{InvalidNotifyUrl, NotifyRequest, NotifyTarget};
 pub use patch_status::{
-    AGENT_REPORT_TIMEOUT, FixReport, LISTING_INTERVAL, MissingFix, PatchStatus,
+    AGENT_REPORT_TIMEOUT, FixReport, LISTING_INTERVAL, MissingFix, PatchStatus, with_dependencies,
 };
 pub use policy::{NodePolicy, UpdateStage};
 pub use restrictions::{Restrictions, Suspension};

@@ -218,6 +218,28 @@ impl<T> UpdateListing<T> {
     }
 }
 
+/// Returns the names of `builds`, and of their direct and indirect dependencies among `available`, each once.
+pub fn with_dependencies<'a>(
+    builds: Vec<&'a AvailableUpdate<PackageId>>,
+    available: &'a [AvailableUpdate<PackageId>],
+) -> impl Iterator<Item = &'a PackageId> {
+    let mut pending = builds;
+    let mut visited = BTreeSet::new();
+    std::iter::from_fn(move || {
+        while let Some(next) = pending.pop() {
+            if visited.insert(&next.name) {
+                pending.extend(
+                    available
+                        .iter()
+                        .filter(|other| next.requires.contains(&other.name)),
+                );
+                return Some(&next.name);
+            }
+        }
+        None
+    })
+}
+
 impl UpdateListing<PackageId> {
     pub fn builds_by_package(&self) -> impl Iterator<Item = &[AvailableUpdate<PackageId>]> {
         self.available
@@ -248,18 +270,7 @@ impl UpdateListing<PackageId> {
         build: &'a AvailableUpdate<PackageId>,
         predicate: impl Fn(&PackageId) -> bool,
     ) -> Option<&'a PackageId> {
-        let mut visited = BTreeSet::new();
-        let mut pending = vec![build];
-        while let Some(next) = pending.pop() {
-            if predicate(&next.name) {
-                return Some(&next.name);
-            }
-            if visited.insert(&next.name) {
-                let available = self.available.iter();
-                pending.extend(available.filter(|other| next.requires.contains(&other.name)));
-            }
-        }
-        None
+        with_dependencies(vec![build], &self.available).find(|&package| predicate(package))
     }
 
     /// Returns what the check leaves open. A package with a known fix counts as missing instead.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use regex::Regex;
 use system::{Error, Machine, Result};
 use updates_api::api::{AvailableUpdate, PackageSelection};
-use updates_api::{NamePattern, PackageId};
+use updates_api::{NamePattern, PackageId, with_dependencies};
 
 use crate::UpdaterPolicy;
 use crate::apt::versions::Source;
@@ -282,20 +282,8 @@ pub(super) async fn manual_command(
 
 /// Returns the newest needed build of each package as `name=version`.
 fn fixes_with_dependencies(available: &[AvailableUpdate<PackageId>]) -> Vec<String> {
-    let mut pending: Vec<_> = available
-        .iter()
-        .filter(|update| update.security.is_some())
-        .collect();
-    let mut needed = BTreeSet::new();
-    while let Some(update) = pending.pop() {
-        if needed.insert(&update.name) {
-            pending.extend(
-                available
-                    .iter()
-                    .filter(|other| update.requires.contains(&other.name)),
-            );
-        }
-    }
+    let fixes = available.iter().filter(|update| update.security.is_some());
+    let needed: BTreeSet<_> = with_dependencies(fixes.collect(), available).collect();
 
     // The builds of a package are listed from the oldest to the newest.
     let newest: BTreeMap<_, _> = available
