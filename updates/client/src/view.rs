@@ -328,9 +328,6 @@ fn describe_progress(reports: &Reports) -> Vec<String> {
     }
 
     lines
-        .iter()
-        .map(|line| line.replace(char::is_control, " "))
-        .collect()
 }
 
 /// Describes the trial boot and the rollback of a node.

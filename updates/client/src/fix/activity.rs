@@ -28,7 +28,7 @@ pub(super) fn describe(
     {
         let phase = describe_phase(t);
         let text = match cause(update, t) {
-            Some(cause) => format!("{phase} ({})", cause.replace(char::is_control, " ")),
+            Some(cause) => format!("{phase} ({cause})"),
             None => phase.to_owned(),
         };
         return (text, describe_times(update, t, rollout, node.now));

@@ -144,7 +144,7 @@ pub(super) fn describe_gaps(nodes: &[NodeRecovery], is_one_update: bool) -> Vec<
             _ => recovery.describe("package rollback"),
         };
         matches!(recovery, Recovery::Partial(_) | Recovery::Unavailable(_))
-            .then(|| format!("{}: {text}", node.node).replace(char::is_control, " "))
+            .then(|| format!("{}: {text}", node.node))
     };
     nodes.iter().filter_map(describe).collect()
 }
@@ -166,10 +166,7 @@ pub(super) fn format_recovery(nodes: &[NodeRecovery]) -> Option<String> {
             .chain([node.kernel_fallback.describe("kernel fallback")])
             .chain(secure_boot)
         {
-            groups
-                .entry(text.replace(char::is_control, " "))
-                .or_default()
-                .push(&node.node);
+            groups.entry(text).or_default().push(&node.node);
         }
     }
 
