@@ -1,5 +1,5 @@
 //! `bench` compares smartup with other tools on lab hosts. See
-//! `docs/development/performance.md`.
+//! `docs/reference/measurements.md`.
 
 mod applications;
 mod apply;

@@ -1,5 +1,5 @@
 //! `soak` injects random faults, one at a time, into a cluster that runs applications and receives
-//! continuous writes. See `docs/development/reliability.md`.
+//! continuous writes. See `docs/reference/measurements.md`.
 
 mod fault;
 mod report;
