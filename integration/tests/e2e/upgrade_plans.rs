@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::common::updating::{Admin, KUBECONFIG, text};
 use crate::common::{Control, SMALL_CLUSTER, WAIT_TIMEOUT, in_parallel, small_cluster, yaml};
 
-const PAGE: &str = include_str!("../../../docs/guides/migration/from-system-upgrade-controller.md");
+const PAGE: &str = include_str!("../../../docs/guides/updates/upgrade-plans.md");
 
 /// A shell script that builds and imports a stub image based on the lab's image. Each stub command
 /// logs the uptime, the Plan and its arguments to `/root/plans` on the host.
