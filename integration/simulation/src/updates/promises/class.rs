@@ -1,5 +1,10 @@
 //! Derives from the commands of a script which promises apply. "Safe", "Calm", "Honest" and "Recovers"
 //! always do. The other promises apply until a command takes the episode out of their class.
+//!
+//! A *fault* is a bad version, or a command that breaks a host, an etcd member, an application or the controller.
+//! Other faults are a manual cordon, an application that needs a person, a PDB that no drain can satisfy, a
+//! volume with one replica, a rebuild of an hour or more, a long shutdown, a long outage of the mirror, a failed
+//! preparation of a rollback, and a request with `--evict-jobs`.
 
 use std::time::Duration;
 

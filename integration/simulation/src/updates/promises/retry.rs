@@ -1,5 +1,9 @@
 //! The retries on another host of a version that breaks the boot, the API or a package script. See
 //! "Canaries" and "Trials find the bad package" in docs/reference/updates.md.
+//!
+//! One other node may try the version if a package script has failed twice on one node, or if a node has not
+//! returned in time. Further nodes may follow only while that node has not failed, and for ten minutes after
+//! its failure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

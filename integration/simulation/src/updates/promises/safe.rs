@@ -124,7 +124,13 @@ impl Judge {
     }
 
     /// Returns true if a host counts against `maxUnavailable`, by "Unavailable nodes" in
-    /// docs/reference/updates.md.
+    /// docs/reference/updates.md. The judge cannot see the state `Broken`, and counts from the failure.
+    ///
+    /// - A node that smartup has cordoned, or that reboots or fails its probes during its own job, counts until
+    ///   24 hours after its first failure, crash or failed package script, even if the drain hides the fault.
+    /// - Outside a job, a node that is down counts for an hour, unless the node is suspended. A rebooting node
+    ///   counts until the boot ends.
+    /// - Any other node is Ready and never counts, even if the node fails its probes.
     fn is_unavailable(&self, scene: &Scene<'_>, id: HostId) -> bool {
         let (host, now) = (&scene.hosts[&id], scene.now);
         if self.is_in_update(scene, id) {

@@ -1,4 +1,12 @@
 //! Undoes: smartup ends the harm of one bad version, and the other fixes still arrive.
+//!
+//! A harm *shows* in these cases, if they occur within a day of the activation of the version:
+//!
+//! - `pod-network`, `dns` and `new-pods`: the node fails its probes.
+//! - `uptime`: the host has crashed twice.
+//! - `application`, `process` and `volume`: a pod fails. With `after`, only a pod counts that was created after
+//!   the fault had started.
+//! - `boot`, `api` and `script`: the effect occurs. Only the spread of these effects is judged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
