@@ -161,7 +161,6 @@ demo: export SMARTUP_STEP = 1/5
 demo: lab
 	@integration/demo/run $(if $(KEEP),--keep)
 
-# The run is recorded in docs/development/verified.md.
 ## Test: Run the core suite with a real k3s (K3S=PATH|VERSION UPGRADE=PATH|VERSION)
 verify:
 	integration/scripts/verify "$(K3S)" "$(UPGRADE)"

@@ -21,7 +21,7 @@ pub struct ReleaseReference {
 
 impl ReleaseReference {
     /// The release that `smartup init` installs on a host without k3s. Keep this value at a version
-    /// with a recorded run in docs/development/verified.md.
+    /// that docs/getting-started/requirements.md lists as tested.
     pub const DEFAULT: &'static str = "v1.36.3+k3s1";
 
     /// Creates a reference to the release `version`. `sha256` is the checksum of the binary in

@@ -1,5 +1,5 @@
 //! Adopts, grows, patches and hands back clusters that the real installers created. These tests
-//! need a real k3s and local copies of the installers. See `docs/development/verified.md`.
+//! need a real k3s and local copies of the installers. See `integration/README.md`.
 
 use std::path::PathBuf;
 use std::process::Command;
