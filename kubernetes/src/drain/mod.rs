@@ -52,7 +52,7 @@ pub use obstacles::{DrainObstacles, Rejection, find_obstacles};
 pub use placement::{exclusive_claim, fits_node, may_move_to, may_run_on};
 pub use pod_filter::loses_data;
 pub use pod_filter::{
-    DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_pod_finished, is_probe_pod,
+    DrainFailure, DrainRules, PodName, SkipReason, can_block_drain, controller_of, is_pod_finished,
     pod_ready_condition, pod_reports_ready,
 };
 pub use progress::DrainProgress;

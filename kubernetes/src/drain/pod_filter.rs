@@ -331,9 +331,15 @@ pub(super) fn is_operator_pod(pod: &Pod) -> bool {
     has_label(pod, "app.kubernetes.io/name", "smartup-operator")
 }
 
+/// Returns true if a label selector of the user can block a drain with this pod. smartup's own pods
+/// are exempt, because the update agent has the label that blocks kured.
+pub fn can_block_drain(pod: &Pod) -> bool {
+    !is_pod_finished(pod) && !is_probe_pod(pod) && !is_operator_pod(pod)
+}
+
 /// Returns true if the pod is a health probe of smartup's operator. A probe never blocks a drain.
 /// A pod of a workload is not a probe, even with the same label.
-pub fn is_probe_pod(pod: &Pod) -> bool {
+fn is_probe_pod(pod: &Pod) -> bool {
     has_label(pod, "app.kubernetes.io/component", "probe")
         && matches!(controller_kind(pod), None | Some("Node"))
 }

@@ -405,9 +405,7 @@ pub async fn observe_pods(
             .fields(&format!("spec.nodeName={node}"))
             .labels(selector.as_str());
         let pods = kubernetes::list_pods(Api::all(client.clone()), on_node).await?;
-        let running = pods
-            .iter()
-            .find(|pod| !kubernetes::is_pod_finished(pod) && !kubernetes::is_probe_pod(pod));
+        let running = pods.iter().find(|pod| kubernetes::can_block_drain(pod));
         blockers.extend(running.map(|pod| {
             PodBlocker::Pod(format!(
                 "pod {}/{} matches the rollout.blockingPods selector {selector}",
@@ -546,6 +544,25 @@ mod tests {
             "spec": { "nodeName": "h1", "containers": [] }, "status": { "phase": phase },
         });
         api.put(&format!("/api/v1/namespaces/n/pods/{name}"), pod);
+    }
+
+    #[tokio::test]
+    async fn the_selector_of_kured_does_not_block_smartup() {
+        let api = FakeApi::default();
+        let labels = json!({ "app.kubernetes.io/name": "smartup-operator", "smartup/blocks-reboot": "true" });
+        api.put(
+            &format!("/api/v1/namespaces/{}/pods/agent", names::NAMESPACE),
+            json!({ "metadata": { "labels": labels }, "spec": { "nodeName": "h1", "containers": [] } }),
+        );
+        let spec = json!({ "rollout": { "blockingPods": ["smartup/blocks-reboot=true"] } });
+        let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
+
+        let (earlier, clock) = (EarlierDrains::default(), Clock::default());
+        let found = observe_pods(&api.client(), "h1", &spec, None, &earlier, &clock)
+            .await
+            .unwrap();
+
+        assert_eq!(found.blockers, []);
     }
 
     #[tokio::test]
