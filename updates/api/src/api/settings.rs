@@ -225,7 +225,7 @@ pub struct HostRules {
     #[serde(default, skip_serializing_if = "PackageSelection::is_default")]
     pub packages: PackageSelection,
     /// Name of an executable in `/etc/smartup/commands` that reboots the host. If unset, the update
-    /// agent runs `systemctl reboot`.
+    /// agent requests the reboot from systemd-logind.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "HostCommand")]
     pub reboot_command: Option<HostCommand>,
