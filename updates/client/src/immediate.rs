@@ -128,8 +128,8 @@ fn describe_obstacle(manager: &StoredManager, labels: &NodeLabels, node: &str) -
     }
 }
 
-/// Returns true if the status describes the current generation of the spec, and the stage that the
-/// node's policy label requests. The label needs a separate check, because a label change creates
+/// Returns true if the status describes the current generation of the spec, the current suspension,
+/// and the stage that the node's policy label requests. A change of an annotation or a label creates
 /// no new generation.
 fn is_status_current(manager: &StoredManager, labels: &NodeLabels, node: &str) -> bool {
     let desired = labels
@@ -140,13 +140,25 @@ fn is_status_current(manager: &StoredManager, labels: &NodeLabels, node: &str) -
         let has_stage = desired
             .zip(status.node(node))
             .is_none_or(|(stage, entry)| entry.stage_name == Some(stage));
-        has_stage && status.observed_generation >= manager.metadata.generation
+        let has_suspension = status.suspended == manager.spec.valid.is_suspended(Timestamp::now());
+        has_stage && has_suspension && status.observed_generation >= manager.metadata.generation
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_status_from_before_a_resume_is_stale() {
+        let manager = StoredManager::parse(json!({
+            "metadata": { "generation": 1 },
+            "spec": {},
+            "status": { "observedGeneration": 1, "suspended": true },
+        }));
+
+        assert!(!is_status_current(&manager, &NodeLabels::new(), "h1"));
+    }
 
     #[test]
     fn reports_a_stale_status_instead_of_no_updates() {
