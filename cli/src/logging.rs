@@ -73,12 +73,12 @@ fn stderr_layer(format: LogFormat, is_plain: bool) -> Box<dyn Layer<Registry> + 
 
 /// Returns the log filter for the given number of `-v` flags.
 fn verbosity_filter(verbose: u8) -> Targets {
+    // kube logs an error for each request while the API server is starting. smartup reports the failures
+    // that matter, with their context.
+    let without_kube = Targets::new().with_target("kube_client", LevelFilter::OFF);
     match verbose {
-        // The errors that kube logs while the API server is starting are not useful to the user.
-        0 => Targets::new()
-            .with_default(Level::WARN)
-            .with_target("kube_client", LevelFilter::OFF),
-        1 => Targets::new().with_default(Level::INFO),
+        0 => without_kube.with_default(Level::WARN),
+        1 => without_kube.with_default(Level::INFO),
         2 => smartup_debug_filter().with_default(Level::INFO),
         _ => Targets::new().with_default(Level::DEBUG),
     }
@@ -128,6 +128,7 @@ mod tests {
         }
         assert!(!verbosity_filter(2).would_enable("russh", &Level::DEBUG));
         assert!(!verbosity_filter(0).would_enable("kube_client::client", &Level::ERROR));
+        assert!(!verbosity_filter(1).would_enable("kube_client::client", &Level::ERROR));
         assert!(!smartup_debug_filter().would_enable("kube_client::client", &Level::ERROR));
     }
 }
