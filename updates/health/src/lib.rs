@@ -137,6 +137,16 @@ impl HealthGate {
         (matches!(result, SampleResult::Passed(_)) || self.prober.keeps_failing()).then_some(result)
     }
 
+    /// Starts the sample again, and returns true. Returns false and changes nothing if a probe has not passed,
+    /// because the sample must then confirm or refute that result.
+    pub fn restart_sample(&mut self) -> bool {
+        let is_clean = !self.prober.has_unsuccessful_probe();
+        if is_clean {
+            self.prober.reset();
+        }
+        is_clean
+    }
+
     /// Returns the current state of the node and its workloads as a baseline.
     ///
     /// # Errors

@@ -292,6 +292,30 @@ async fn a_baseline_ignores_the_failures_before_a_long_pause() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sample_starts_again_only_while_no_probe_has_failed() {
+    for has_failure in [false, true] {
+        let api = FakeApi::default();
+        let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
+        api.put("/api/v1/nodes/h1", node.clone());
+        if has_failure {
+            probes_report_dns(&api, &json!({ "Failed": "timed out" }));
+        } else {
+            probes_have_state(&api, json!({ "running": {} }));
+        }
+        let node: Node = serde_json::from_value(node).unwrap();
+        let mut gate = HealthGate::new(api.client(), Clock::default(), "h1", Some("image".into()));
+        gate.prober.latest_results(&node).await.unwrap();
+
+        assert_eq!(gate.restart_sample(), !has_failure);
+
+        gate.prober.latest_results(&node).await.unwrap();
+        let changes = api.changes();
+        let rounds = changes.iter().filter(|change| change.starts_with("POST"));
+        assert_eq!(rounds.count(), if has_failure { 1 } else { 2 });
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_probe_pod_has_more_time_than_a_pod_with_an_error() {
     let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
     let node: Node = serde_json::from_value(node).unwrap();

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use updates_api::CronJobName;
 use updates_api::MoveRequest;
 use updates_api::api::Watch;
@@ -46,8 +47,13 @@ pub struct UpdatePlan<'a> {
 /// An action for a watched node. The action needs no update slot.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WatchStep {
-    /// Starts or continues a sample. Contains the names of up to three nodes without the update.
-    Sample(Vec<String>),
+    /// Starts or continues a sample.
+    Sample {
+        /// The names of up to three nodes without the update.
+        references: Vec<String>,
+        /// The last time at which an evicted pod became ready on the node. The drain waits for a later sample.
+        arrival: Option<Timestamp>,
+    },
     /// Changes the `NodeUpdate` in one write.
     Store {
         watch: Option<Box<Watch>>,

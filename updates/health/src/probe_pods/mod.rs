@@ -111,6 +111,11 @@ impl Prober {
         self.failed_rounds >= BASELINE_ROUNDS
     }
 
+    pub(super) fn has_unsuccessful_probe(&self) -> bool {
+        let mut running = self.running.iter();
+        self.failed_rounds > 0 || running.any(|round| !all_passed(&round.results))
+    }
+
     /// Starts or continues a round, and returns the results of the last finished round.
     pub(super) async fn latest_results(
         &mut self,

@@ -336,9 +336,10 @@ impl Watched<'_> {
                 }
                 _ => None,
             });
-        let is_awaited = arrivals
-            .chain(pending_decision(self.node, now))
-            .any(|at| last < at && at <= now);
+        let lacks_sample = |at: &Timestamp| last < *at && *at <= now;
+        let arrival = arrivals.filter(lacks_sample).max();
+        let is_awaited = arrival.is_some()
+            || pending_decision(self.node, now).is_some_and(|at| lacks_sample(&at));
 
         // A further update can have ended the degradation.
         let is_outdated = watch.degraded_since.is_some() && self.sample().is_none();
@@ -349,12 +350,13 @@ impl Watched<'_> {
                 let references = self
                     .nodes_without_update()
                     .filter(|other| other.ready && !may_be_faulty(other));
-                WatchStep::Sample(
-                    references
+                WatchStep::Sample {
+                    references: references
                         .take(MAX_REFERENCES)
                         .map(|other| other.name().to_owned())
                         .collect(),
-                )
+                    arrival,
+                }
             },
         )
     }

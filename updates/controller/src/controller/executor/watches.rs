@@ -70,13 +70,24 @@ impl Watches {
                     executed.update_events.extend(event);
                     beat();
                 }
-                (WatchStep::Sample(references), Some(watch)) => {
-                    let mut running = abandoned.remove(name).unwrap_or_else(|| {
+                (
+                    WatchStep::Sample {
+                        references,
+                        arrival,
+                    },
+                    Some(watch),
+                ) => {
+                    let (mut gate, mut started_at) = abandoned.remove(name).unwrap_or_else(|| {
                         (
                             super::health_checks::new_gate(clients, name),
                             clients.clock.now(),
                         )
                     });
+                    // A second sample would have to follow this one.
+                    if arrival.is_some_and(|at| started_at < at) && gate.restart_sample() {
+                        started_at = clients.clock.now();
+                    }
+                    let mut running = (gate, started_at);
                     samples.push(async move {
                         let sample =
                             continue_sample(clients, spec, (name, watch), references, &mut running)
@@ -84,7 +95,7 @@ impl Watches {
                         (name.clone(), running, sample)
                     });
                 }
-                (WatchStep::Sample(_), None) => {}
+                (WatchStep::Sample { .. }, None) => {}
             }
         }
 

@@ -78,7 +78,11 @@ fn unknown() -> SampleResult {
 fn an_unknown_sample_after_a_failure_changes_nothing_and_is_repeated() {
     for minutes in [1, 9] {
         let step = next_step(failing_canary(minutes, unknown()));
-        assert_eq!(step, Some(WatchStep::Sample(Vec::new())), "{minutes}");
+        let sample = WatchStep::Sample {
+            references: Vec::new(),
+            arrival: None,
+        };
+        assert_eq!(step, Some(sample), "{minutes}");
     }
 }
 
