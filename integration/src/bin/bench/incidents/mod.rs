@@ -1,5 +1,5 @@
 //! Installs updates that imitate public incidents, and measures the effects on applications. See
-//! `docs/concepts/bad-updates.md`.
+//! `docs/reference/measurements.md`.
 
 mod hosts;
 mod incident;
