@@ -546,6 +546,23 @@ fn at_most_one_server_is_down() {
 }
 
 #[test]
+fn the_reboot_of_another_server_is_no_fault() {
+    let rebooting = Host {
+        server: true,
+        ready: false,
+        ..host("s2", &lacks(&["a"])).in_phase("Rebooting", &["a"], &json!({}))
+    };
+    let idle = Host {
+        server: true,
+        ..host("s1", &lacks(&["a"]))
+    };
+
+    let decision = decided(&json!({}), &[idle, rebooting]);
+
+    assert!(decision.starts_with("s1 Queued;"), "{decision}");
+}
+
+#[test]
 fn a_server_waits_unless_the_cluster_is_known_to_be_idle() {
     let spec: UpdateManagerSpec = serde_json::from_value(json!({})).unwrap();
     let decide = |operation: &OperationState, server| {

@@ -91,7 +91,13 @@ pub(super) fn health(goal: &Goal<'_>) -> Option<Wait> {
 fn cluster_wait(goal: &Goal<'_>, reason: Reason, message: &str) -> Wait {
     // The reboot of another server is part of every rollout.
     if let Some(other) = goal.survey.updating {
-        return Wait::after(reason, other);
+        let ctx = goal.ctx;
+        let is_turn = reason == Reason::ClusterUnhealthy
+            && goal.node.server
+            && ctx.nodes.get(other).is_some_and(|other| other.server)
+            && ctx.outages.first_node().is_none()
+            && ctx.alert_hold().is_none();
+        return Wait::after(if is_turn { Reason::Queued } else { reason }, other);
     }
 
     if let Some(other) = goal.ctx.outages.first_node() {

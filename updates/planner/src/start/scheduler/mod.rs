@@ -22,7 +22,7 @@ use crate::start::canary_order::CanaryOrder;
 use crate::start::download::{self, DownloadBudget};
 use crate::start::gates;
 use crate::start::goal::Goal;
-use crate::wait::{Holds, Wait};
+use crate::wait::{End, Holds, Wait};
 use crate::watch;
 
 /// Time after an update attempt during which a rollout still counts as in progress. The time covers
@@ -62,8 +62,13 @@ pub(crate) fn schedule_updates<'c>(
             }
             Err(step) if goal.step.is_some() => steps.push(step),
             Err(step) => {
-                if matches!(&step, NextStep::Wait(wait) if wait.reason == Reason::ClusterUnhealthy)
-                {
+                let is_queued = step.wait().is_some_and(|wait| {
+                    matches!(
+                        (&wait.reason, &wait.end),
+                        (Reason::ClusterUnhealthy, _) | (Reason::Queued, End::After(_))
+                    )
+                });
+                if is_queued {
                     queued.push(at);
                 }
                 steps.push(download::withdraw_request(goal.node).unwrap_or(step));
