@@ -76,7 +76,9 @@ impl NearMiss {
             // As a regular expression, `libc6.*` matches libc6.
             let stem = exclusion.name.strip_suffix(".*");
             let near = pending.iter().find(|update| {
-                stem == Some(update.name.name()) || resembles(&exclusion.name, update)
+                stem == Some(update.name.name())
+                    || resembles(&exclusion.name, update)
+                    || appends_version(&exclusion.name, &update.name)
             })?;
             Some(Self {
                 entry: format!("the exclusion {}", pattern.as_str()),
@@ -104,6 +106,21 @@ fn resembles(name: &str, update: &AvailableUpdate<PackageId>) -> bool {
     }
     let letters = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
     strsim::osa_distance(name, &other) == 1 && letters(name) != letters(&other)
+}
+
+/// Returns true if the lowercase `name` is the name of `build` with a version, as in the name of a file.
+/// A hyphen and a whole number can be part of a name, as in `postgresql-17`.
+fn appends_version(name: &str, build: &PackageId) -> bool {
+    let Some(rest) = name.strip_prefix(lowercase(build.name()).as_ref()) else {
+        return false;
+    };
+
+    let version = build.base_version();
+    match rest.split_at_checked(1) {
+        Some(("_", rest)) => rest.starts_with(|c: char| c.is_ascii_digit()),
+        Some(("-", rest)) => version.contains('.') && rest.starts_with(version),
+        _ => false,
+    }
 }
 
 #[cfg(test)]
@@ -143,6 +160,8 @@ mod tests {
             ("excludedPackages", "openssh-servar", "openssh-server"),
             ("excludedPackages", "opnessl", "openssl"),
             ("excludedPackages", "libc6.*", "libc6"),
+            ("excludedPackages", "libc6_2.41-12_amd64.deb", "libc6"),
+            ("excludedPackages", "openssl-3.5.4-1.el9.x86_64", "openssl"),
         ] {
             assert_eq!(find(field, entry), [meant], "{entry}");
         }
@@ -159,6 +178,7 @@ mod tests {
             ("excludedPackages", "linux"),
             ("excludedPackages", "postgresql-16"),
             ("excludedPackages", "nvidia-*"),
+            ("excludedPackages", "openssl-3"),
         ] {
             assert!(find(field, entry).is_empty(), "{entry}");
         }
