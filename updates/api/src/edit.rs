@@ -217,7 +217,16 @@ impl Editor<'_> {
 
         let bans = &mut self.restrictions.bans;
         bans.retain(|ban| ban.parse().ok().as_ref() != Some(item));
-        Ok(format!("{item} unbanned"))
+
+        let mut remaining = self.bans_in_spec().chain(self.bans_in_annotation());
+        let other = remaining.find(|ban| match (ban, item) {
+            (UpdateItem::Package(ban), UpdateItem::Package(build)) => ban.covers(build),
+            _ => false,
+        });
+        Ok(match other {
+            Some(ban) => format!("removed the ban {item}, but the ban {ban} still withholds it"),
+            None => format!("{item} unbanned"),
+        })
     }
 
     /// Also records a suspension that the spec has, because the owner of the spec can end its own.

@@ -77,6 +77,16 @@ fn combines_several_edits_into_one_patch() {
 }
 
 #[test]
+fn an_unban_names_another_ban_of_the_same_version() {
+    let edits = [ban("ssl:amd64=2"), ban("ssl=2"), unban("ssl=2")];
+    let edited = edit_now(&manager(), &edits).unwrap();
+    assert_eq!(
+        edited.messages.last().unwrap(),
+        "removed the ban ssl=2, but the ban ssl:amd64=2 still withholds it"
+    );
+}
+
+#[test]
 fn edits_without_effect_produce_no_patch() {
     for edits in [
         vec![],
