@@ -269,6 +269,7 @@ scenarios! {
         longhorn_outlasts_a_forced_reboot,
         longhorn_rebuilds_for_hours,
         mirror_is_down_for_hours,
+        mirror_is_down_in_the_window,
         missing_image_hides_no_crash,
         moved_pod_fails_after_a_minute,
         newer_kernel_behind_a_broken_node,

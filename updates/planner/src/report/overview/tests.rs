@@ -222,8 +222,8 @@ fn the_verdict_asks_for_action_only_if_a_cause_does_not_end_by_itself() {
             json!({}),
             &[node("h1", &both, Some(("PodDisruptionBudget", 2)))],
         ),
-        text(json!({}), &[node("h1", &both, Some(("DownloadFailed", 1)))]),
-        text(json!({}), &[node("h1", &both, Some(("DownloadFailed", 5)))]),
+        text(json!({}), &[node("h1", &both, Some(("DownloadFailed", 6)))]),
+        text(json!({}), &[node("h1", &both, Some(("DownloadFailed", 7)))]),
         text(
             json!({}),
             &[node("h1", &json!({}), Some(("PodDisruptionBudget", 2)))],

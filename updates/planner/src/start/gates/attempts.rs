@@ -12,8 +12,10 @@ use crate::start::goal::Goal;
 use crate::wait::{GRACE_PERIOD, OPERATION_GRACE_PERIOD, Wait};
 
 /// The number of attempts after which a deferral needs an administrator. With the delays of
-/// `backoff`, five downloads take 75 minutes, and five other attempts take almost four hours.
+/// `backoff`, five attempts take almost four hours.
 const MAX_ATTEMPTS: u32 = 5;
+/// Downloads are repeated sooner. Seven attempts take five hours, or most of a maintenance window.
+const MAX_DOWNLOAD_ATTEMPTS: u32 = 7;
 
 pub(super) fn backoff(goal: &Goal<'_>) -> Option<Wait> {
     if !goal.is_update_due() || goal.is_requested {
@@ -121,13 +123,16 @@ fn attempts_until_alarm(
     failure: &UpdateFailure,
 ) -> Option<u32> {
     let (node, report) = (goal.node, goal.node.status()?);
-    let has_downloaded = report.download.iter().any(|d| d.outcome == Outcome::Done);
+    // The start of an update removes the report of its download. The history has only the failures of updates.
+    let is_in_history = (report.history.iter()).any(|run| run.failure.as_ref() == Some(failure));
+    let has_downloaded = report.download.iter().any(|d| d.outcome == Outcome::Done)
+        || node.transaction().is_some() && !is_in_history;
     let has_drained = node.transaction().is_some() && node.blocked_drain().is_none();
     let needs_reboot = report.reboot.needed == Tristate::Yes;
 
     match &failure.reason {
         _ if retry.cause_gone => None,
-        Reason::DownloadFailed if has_downloaded => None,
+        Reason::DownloadFailed => (!has_downloaded).then_some(MAX_DOWNLOAD_ATTEMPTS),
         // The update of another node can block one drain. The check for blockers reports any other cause.
         reason if reason.blocks_only_drains() => (!has_drained).then_some(2),
         Reason::Unverifiable if node.transaction().is_some_and(|t| t.baseline.is_some()) => None,
