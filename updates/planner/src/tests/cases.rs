@@ -546,18 +546,18 @@ fn at_most_one_server_is_down() {
 }
 
 #[test]
-fn the_reboot_of_another_server_is_no_fault() {
-    let rebooting = Host {
+fn a_server_that_is_down_for_its_update_is_no_fault() {
+    let updating = Host {
         server: true,
         ready: false,
-        ..host("s2", &lacks(&["a"])).in_phase("Rebooting", &["a"], &json!({}))
+        ..host("s2", &lacks(&["a"])).in_phase("Installing", &["a"], &json!({}))
     };
     let idle = Host {
         server: true,
         ..host("s1", &lacks(&["a"]))
     };
 
-    let decision = decided(&json!({}), &[idle, rebooting]);
+    let decision = decided(&json!({}), &[idle, updating]);
 
     assert!(decision.starts_with("s1 Queued;"), "{decision}");
 }
