@@ -41,10 +41,12 @@ impl Workloads {
                 return;
             };
 
+            // If the application has elected a leader, a new pod is a standby, and has never been ready.
+            let is_ready = self.apps[index].leader.is_none();
             let pod = self.create_pod(index, &name, Some(host), started);
             pod.container = Container::Running {
                 started,
-                is_ready: true,
+                is_ready,
                 changed: started,
             };
             pod.shown.container = pod.container.clone();

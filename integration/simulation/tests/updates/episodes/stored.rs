@@ -55,6 +55,7 @@ episodes! {
         seed_508, seed_509, seed_510, seed_511, seed_512, seed_513, seed_514, seed_515,
         seed_516, seed_517, seed_518, seed_519, seed_520, seed_521, seed_522, seed_523,
         seed_524, seed_525, seed_526, seed_527, seed_528, seed_529, seed_530, seed_531,
+        seed_930876,
     ],
     // smartup breaks these conditions. After a fix, move the episode to `full`.
     known_failures: [
