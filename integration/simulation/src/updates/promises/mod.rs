@@ -1,7 +1,7 @@
 //! The judge of the seven promises. `condition.rs` states the conditions of each promise.
 //!
 //! The judge receives only a [`Scene`], the actions on the hosts, and the text that a user sees. None of
-//! them has a phase, a suspect or a timeout of smartup. The judge accepts only what the conditions state.
+//! them has a phase, a suspect or a timeout of smartup. The judge accepts nothing that the docs do not state.
 //! [`Class`] only decides whether an episode belongs to the class of a promise.
 
 mod calm;
