@@ -26,6 +26,14 @@ fn failed_checks(message: &str) -> String {
     }
 }
 
+/// Returns the kind of each I/O error among `error` and its causes.
+pub fn io_error_kinds(
+    error: &(dyn std::error::Error + 'static),
+) -> impl Iterator<Item = std::io::ErrorKind> {
+    std::iter::successors(Some(error), |error| error.source())
+        .filter_map(|error| error.downcast_ref().map(std::io::Error::kind))
+}
+
 /// Returns the message of a Kubernetes API error, or else the innermost cause. The outer errors of
 /// the client only repeat each other.
 pub fn describe_api_error(error: &kube::Error) -> String {

@@ -21,7 +21,7 @@ mod transport;
 mod version;
 mod volumes;
 
-pub use api_error::{api_failure, describe_api_error, is_transient};
+pub use api_error::{api_failure, describe_api_error, io_error_kinds, is_transient};
 pub use api_servers::describe_outside_api_servers;
 pub use drain::{
     ABANDONED_POD_INTERVAL, ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DeploymentName,

@@ -33,22 +33,15 @@ const RETRY_DELAYS: [Duration; 4] = [
 /// Returns true if an established connection was interrupted, as happens to all connections during
 /// a VIP failover. An immediate retry may succeed.
 fn is_connection_lost(error: &kube::Error) -> bool {
-    let mut next = std::error::Error::source(error);
-    while let Some(error) = next {
-        if let Some(io) = error.downcast_ref::<std::io::Error>()
-            && matches!(
-                io.kind(),
-                ErrorKind::ConnectionReset
-                    | ErrorKind::UnexpectedEof
-                    | ErrorKind::BrokenPipe
-                    | ErrorKind::TimedOut
-            )
-        {
-            return true;
-        }
-        next = error.source();
-    }
-    false
+    kubernetes::io_error_kinds(error).any(|kind| {
+        matches!(
+            kind,
+            ErrorKind::ConnectionReset
+                | ErrorKind::UnexpectedEof
+                | ErrorKind::BrokenPipe
+                | ErrorKind::TimedOut
+        )
+    })
 }
 
 /// The step that waits until the Kubernetes API is ready, either on this server or through the VIP

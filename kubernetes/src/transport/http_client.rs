@@ -170,16 +170,7 @@ pub struct HttpError(#[from] BoxError);
 impl HttpError {
     /// Returns true if the host has refused the connection, as it does if no process listens on the port.
     pub fn is_connection_refused(&self) -> bool {
-        let mut next: Option<&(dyn std::error::Error + 'static)> = Some(&*self.0);
-        while let Some(error) = next {
-            if let Some(io) = error.downcast_ref::<std::io::Error>()
-                && io.kind() == std::io::ErrorKind::ConnectionRefused
-            {
-                return true;
-            }
-            next = error.source();
-        }
-        false
+        crate::io_error_kinds(&*self.0).any(|kind| kind == std::io::ErrorKind::ConnectionRefused)
     }
 }
 
