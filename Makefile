@@ -12,9 +12,8 @@ TEST_NO_PROXY := localhost,127.0.0.0/8,::1,$(or $(NO_PROXY),$(no_proxy))
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
-# glibc is linked statically, so the binary does not depend on the host's libraries. Names are resolved without glibc's NSS.
 # A panic aborts the process, so the binary needs no unwind tables.
-BUILD = RUSTFLAGS="-C target-feature=+crt-static -C force-unwind-tables=no" cargo build --target "$$(rustc --print host-tuple)" -p smartup
+BUILD = RUSTFLAGS="-C force-unwind-tables=no" cargo build --target "$$(rustc --print host-tuple)" -p smartup
 
 ## Build: Build target/TRIPLE/release/smartup for this machine (default)
 all:
