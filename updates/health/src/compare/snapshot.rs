@@ -166,12 +166,15 @@ impl PodState {
 
     /// Describes why the pod does not count as ready.
     pub(crate) fn describe(&self) -> String {
-        let reason = match &self.unready {
-            Some(reason) => reason,
-            None if self.works() => "starting",
-            None => "restarting",
-        };
-        format!("pod {} is not ready ({reason})", self.name)
+        let name = &self.name;
+        match &self.unready {
+            Some(reason) => format!("pod {name} is not ready ({reason})"),
+            None if self.works() => {
+                let seconds = super::objects::MIN_READY.as_secs();
+                format!("pod {name} has been ready for less than {seconds} s")
+            }
+            None => format!("pod {name} is not ready (restarting)"),
+        }
     }
 }
 
