@@ -147,6 +147,24 @@ impl HealthGate {
         is_clean
     }
 
+    /// Starts or continues the probes that a later [`Self::record_baseline`] can use for 20 seconds. Stops after an
+    /// unsuccessful round, because the update of another node can be the cause. Errors are only logged.
+    pub async fn probe_early(&mut self, spec: &UpdateManagerSpec) {
+        if excludes_probes(spec) || self.prober.has_failed_round() || !self.prober.has_work() {
+            return;
+        }
+
+        let round = async {
+            let node = Api::<Node>::all(self.client.clone())
+                .get(&self.node)
+                .await?;
+            self.prober.latest_results(&node).await
+        };
+        if let Err(message) = with_timeout(Box::pin(round)).await {
+            tracing::debug!(node = self.node, "cannot run the probes: {message}");
+        }
+    }
+
     /// Returns the current state of the node and its workloads as a baseline.
     ///
     /// # Errors
@@ -252,13 +270,9 @@ impl HealthGate {
         spec: &UpdateManagerSpec,
         baseline: Option<&Baseline>,
     ) -> Result<Snapshot, String> {
-        let query = Box::pin(self.query(spec, baseline));
-        let error = match tokio::time::timeout(SNAPSHOT_TIMEOUT, query).await {
-            Ok(Ok(snapshot)) => return Ok(snapshot),
-            Ok(Err(error)) => kubernetes::describe_api_error(&error),
-            Err(timeout) => timeout.to_string(),
-        };
-        Err(format!("cannot query the node and its workloads: {error}"))
+        with_timeout(Box::pin(self.query(spec, baseline)))
+            .await
+            .map_err(|error| format!("cannot query the node and its workloads: {error}"))
     }
 
     async fn query(
@@ -275,12 +289,7 @@ impl HealthGate {
                 self.prober.probes.extend(&baseline.failed_probes);
             }
         }
-        let skips_probes = spec
-            .health_checks
-            .excluded
-            .iter()
-            .any(|pattern| pattern.matches(Probe::PodStart.as_str()))
-            || self.prober.probes.is_empty();
+        let skips_probes = excludes_probes(spec) || self.prober.probes.is_empty();
 
         // While the probes of a baseline or a sample run, the other results would be discarded.
         let is_comparison = baseline.is_some() && self.prober.references.is_none();
@@ -362,5 +371,19 @@ impl HealthGate {
                 .ok();
         }
         Ok(snapshot)
+    }
+}
+
+/// Returns true if `spec` excludes `pod-start`, which turns off all probes.
+pub fn excludes_probes(spec: &UpdateManagerSpec) -> bool {
+    let mut patterns = spec.health_checks.excluded.iter();
+    patterns.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
+}
+
+/// Returns the result of `query`, or the description of its error.
+async fn with_timeout<T>(query: impl Future<Output = kube::Result<T>>) -> Result<T, String> {
+    match tokio::time::timeout(SNAPSHOT_TIMEOUT, query).await {
+        Ok(result) => result.map_err(|error| kubernetes::describe_api_error(&error)),
+        Err(timeout) => Err(timeout.to_string()),
     }
 }

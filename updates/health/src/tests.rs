@@ -291,6 +291,67 @@ async fn a_baseline_ignores_the_failures_before_a_long_pause() {
     }
 }
 
+/// Returns the number of probe pods that were created.
+fn rounds(api: &FakeApi) -> usize {
+    let changes = api.changes();
+    changes.iter().filter(|c| c.starts_with("POST")).count()
+}
+
+/// Probes a node once per second for 10 seconds, with `dns` as the result of that probe.
+async fn gate_with_early_probes(
+    api: &FakeApi,
+    spec: &UpdateManagerSpec,
+    dns: &Value,
+) -> HealthGate {
+    let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
+    api.put("/api/v1/nodes/h1", node);
+    api.fail("GET", CSI_NODE, 404);
+    probes_report_dns(api, dns);
+
+    let mut gate = HealthGate::new(api.client(), Clock::default(), "h1", Some("image".into()));
+    for _ in 0..10 {
+        gate.probe_early(spec).await;
+        tokio::time::advance(Duration::from_secs(1)).await;
+    }
+    gate
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_baseline_uses_early_probes_until_they_expire() {
+    let spec = UpdateManagerSpec::default();
+    for (pause, expected_rounds) in [(5, 1), (15, 2)] {
+        let api = FakeApi::default();
+        let mut gate = gate_with_early_probes(&api, &spec, &json!("Passed")).await;
+        assert_eq!(rounds(&api), 1);
+
+        tokio::time::advance(Duration::from_secs(pause)).await;
+        let baseline = gate.record_baseline(&spec).await.unwrap();
+
+        assert!(baseline.probes.contains(&Probe::Dns));
+        assert_eq!(rounds(&api), expected_rounds, "after {pause} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_early_failure_does_not_remove_a_probe_from_the_baseline() {
+    let (api, spec) = (FakeApi::default(), UpdateManagerSpec::default());
+    let mut gate = gate_with_early_probes(&api, &spec, &json!({ "Failed": "timed out" })).await;
+    assert_eq!(rounds(&api), 1);
+
+    probes_report_dns(&api, &json!("Passed"));
+    let baseline = gate.record_baseline(&spec).await.unwrap();
+
+    assert!(baseline.probes.contains(&Probe::Dns));
+}
+
+#[tokio::test(start_paused = true)]
+async fn excluded_probes_do_not_run_early() {
+    let spec = json!({ "healthChecks": { "excluded": ["pod-start"] } });
+    let (api, spec) = (FakeApi::default(), serde_json::from_value(spec).unwrap());
+    gate_with_early_probes(&api, &spec, &json!("Passed")).await;
+    assert_eq!(rounds(&api), 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_sample_starts_again_only_while_no_probe_has_failed() {
     for has_failure in [false, true] {
@@ -309,9 +370,7 @@ async fn a_sample_starts_again_only_while_no_probe_has_failed() {
         assert_eq!(gate.restart_sample(), !has_failure);
 
         gate.prober.latest_results(&node).await.unwrap();
-        let changes = api.changes();
-        let rounds = changes.iter().filter(|change| change.starts_with("POST"));
-        assert_eq!(rounds.count(), if has_failure { 1 } else { 2 });
+        assert_eq!(rounds(&api), if has_failure { 1 } else { 2 });
     }
 }
 

@@ -111,23 +111,28 @@ fn run_pass<'a, T>(
     }
 
     // What do the nodes show that serve again?
-    let watches = input
+    let watches: BTreeMap<_, _> = input
         .nodes
         .iter()
         .filter_map(|node| Some((node.name(), watch::next_step(node, &ctx)?)))
         .collect();
 
     let names = || input.nodes.iter().map(NodeInput::name);
-    let awaiting_drain = (0..)
-        .zip(names())
-        .filter(|(at, _)| queue.awaiting_drain.contains(at));
-    let awaiting_drain = awaiting_drain.map(|(_, name)| name).collect();
+    let names_at = |positions: &BTreeSet<usize>| -> BTreeSet<_> {
+        let nodes = positions.iter().filter_map(|at| input.nodes.get(*at));
+        nodes.map(NodeInput::name).collect()
+    };
+    let awaiting_drain = names_at(&queue.awaiting_drain);
+    // A node can run only one round of probes at a time.
+    let mut early_probes = names_at(&queue.successors);
+    early_probes.retain(|name| !watches.contains_key(name));
     let job_checks = (names().zip(goals.iter().zip(&queue.steps)))
         .filter(|(_, (goal, next))| start::gates::jobs::depends_on_jobs(goal, next))
         .map(|(name, _)| name)
         .collect();
     let plan = UpdatePlan {
         job_checks,
+        early_probes,
         queue: queue.order,
         outages: ctx.outages.describe(),
         is_calm: report::is_calm(&ctx, &queue.steps),

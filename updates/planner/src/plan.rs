@@ -38,6 +38,8 @@ pub struct UpdatePlan<'a> {
     /// Nodes whose running Jobs the controller must list. Each of them either waits for Jobs, or has the action
     /// `Start`, which the controller replaces with `spec.jobWait` if a Job is running.
     pub job_checks: BTreeSet<&'a str>,
+    /// Nodes that probably start within seconds. The probes of their baselines run in advance.
+    pub early_probes: BTreeSet<&'a str>,
     /// Positions of the nodes that only wait in the queue, or that start now. The first node goes first.
     pub queue: Vec<usize>,
     /// Next step of each watch that has something to do, by node name.

@@ -111,16 +111,17 @@ impl Prober {
         self.failed_rounds >= BASELINE_ROUNDS
     }
 
-    pub(super) fn has_unsuccessful_probe(&self) -> bool {
-        let mut running = self.running.iter();
-        self.failed_rounds > 0 || running.any(|round| !all_passed(&round.results))
+    pub(super) fn has_failed_round(&self) -> bool {
+        self.failed_rounds > 0
     }
 
-    /// Starts or continues a round, and returns the results of the last finished round.
-    pub(super) async fn latest_results(
-        &mut self,
-        node: &Node,
-    ) -> kube::Result<Option<ProbeResults>> {
+    pub(super) fn has_unsuccessful_probe(&self) -> bool {
+        let mut running = self.running.iter();
+        self.has_failed_round() || running.any(|round| !all_passed(&round.results))
+    }
+
+    /// Returns true if a round runs or is due.
+    pub(super) fn has_work(&self) -> bool {
         let retry_delay = Duration::from_secs(self.failed_rounds.into()).min(MAX_RETRY_DELAY);
         let is_due = self.latest.as_ref().is_none_or(|(at, results)| {
             at.elapsed()
@@ -130,7 +131,15 @@ impl Prober {
                     retry_delay
                 }
         });
-        if is_due && self.running.is_none() {
+        is_due || self.running.is_some()
+    }
+
+    /// Starts or continues a round, and returns the results of the last finished round.
+    pub(super) async fn latest_results(
+        &mut self,
+        node: &Node,
+    ) -> kube::Result<Option<ProbeResults>> {
+        if self.running.is_none() && self.has_work() {
             // An expired success is no evidence, but a failure stays visible during the retry.
             self.latest.take_if(|(_, results)| all_passed(results));
 

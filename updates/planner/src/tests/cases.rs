@@ -3,6 +3,7 @@
 mod canaries;
 mod disruption;
 mod downloads;
+mod early_probes;
 mod etcd_members;
 mod health_gate;
 mod jobs;

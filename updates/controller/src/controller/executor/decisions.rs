@@ -29,6 +29,8 @@ pub(in crate::controller) struct NodeDecisions {
     pub(super) is_calm: bool,
     /// The nodes whose start or whose wait depends on their running Jobs.
     pub(super) job_checks: BTreeSet<String>,
+    /// The nodes on which the probes of the baseline run before the update starts.
+    pub(super) early_probes: BTreeSet<String>,
     pub(super) unlock: Vec<u32>,
     pub(super) watches: BTreeMap<String, WatchStep>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
@@ -57,6 +59,7 @@ impl NodeDecisions {
             awaiting_drain,
             avoided,
             job_checks,
+            early_probes,
             watches,
             queue: _,
         } = decision;
@@ -91,6 +94,7 @@ impl NodeDecisions {
             outages,
             notices: Vec::new(),
             job_checks: job_checks.into_iter().map(str::to_owned).collect(),
+            early_probes: early_probes.into_iter().map(str::to_owned).collect(),
             is_calm,
             watches: watches
                 .into_iter()

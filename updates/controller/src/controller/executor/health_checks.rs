@@ -53,11 +53,11 @@ impl HealthChecks {
         }
     }
 
-    /// Observes each node once. Calls `beat` after each node. Returns true if a node has a new
-    /// baseline, or passes its checks and did not pass them before.
+    /// Observes each node once. `first_gate` returns the gate for a node that has none yet. Calls `beat` after
+    /// each node. Returns true if a node has a new baseline, or passes its checks and did not pass them before.
     pub(super) async fn observe(
         &mut self,
-        clients: &ClusterClients,
+        mut first_gate: impl FnMut(&str) -> HealthGate,
         spec: &UpdateManagerSpec,
         nodes: Vec<(&str, &UpdateTransaction, Option<&Watch>)>,
         beat: impl Fn(),
@@ -66,7 +66,7 @@ impl HealthChecks {
         let checks = nodes.into_iter().map(|(node, transaction, watch)| {
             let gate = match self.0.remove(node) {
                 Some(check) => check.gate,
-                None => new_gate(clients, node),
+                None => first_gate(node),
             };
             async move {
                 (
@@ -183,11 +183,7 @@ fn pod_start_failure(
     transaction: &UpdateTransaction,
 ) -> Option<String> {
     let may_start = baseline.probes.contains(&Probe::PodStart)
-        || spec
-            .health_checks
-            .excluded
-            .iter()
-            .any(|pattern| pattern.matches(Probe::PodStart.as_str()))
+        || updates_health::excludes_probes(spec)
         || matches!(transaction.work, Work::Rollback | Work::Check)
         || transaction.request.is_some();
     if may_start {
@@ -246,21 +242,15 @@ mod tests {
         });
         let transaction: UpdateTransaction = serde_json::from_value(transaction).unwrap();
 
-        let (client, spec) = (api.client(), UpdateManagerSpec::default());
+        let (clients, spec) = (
+            ClusterClients::for_test(api.client()),
+            UpdateManagerSpec::default(),
+        );
+        let gate = |node: &str| new_gate(&clients, node);
         let mut checks = HealthChecks::default();
         for is_new in [true, false] {
             let nodes = vec![("h1", &transaction, None)];
-            assert_eq!(
-                checks
-                    .observe(
-                        &ClusterClients::for_test(client.clone()),
-                        &spec,
-                        nodes,
-                        || ()
-                    )
-                    .await,
-                is_new
-            );
+            assert_eq!(checks.observe(gate, &spec, nodes, || ()).await, is_new);
         }
 
         // The number of passed checks stays the same, because h1 no longer passes. The new scope
@@ -269,16 +259,7 @@ mod tests {
         recovering.step = updates_api::api::Step::Recovering;
         api.fail("GET", "/api/v1/nodes/h1", 500);
         let nodes = vec![("h1", &recovering, None), ("h2", &transaction, None)];
-        assert!(
-            checks
-                .observe(
-                    &ClusterClients::for_test(client.clone()),
-                    &spec,
-                    nodes,
-                    || ()
-                )
-                .await
-        );
+        assert!(checks.observe(gate, &spec, nodes, || ()).await);
         assert_ne!(checks.result("h1"), Some(&HealthResult::Passed));
     }
 }

@@ -9,6 +9,7 @@ pub(super) mod announcements;
 mod api_writes;
 mod blockers;
 mod decisions;
+mod early_probes;
 mod etcd;
 mod events;
 mod health_checks;
@@ -40,6 +41,7 @@ use updates_planner::{AlertState, EtcdState, JobObservation, NextStep, PlanActio
 use updates_runtime::ClusterClients;
 
 use self::api_writes::WriteResult;
+use self::early_probes::EarlyProbes;
 use self::health_checks::HealthChecks;
 use self::notifier::Notifier;
 use self::stall_detector::StallDetector;
@@ -74,6 +76,7 @@ pub(super) struct Executor {
     /// belong, by node name.
     observed_phases: BTreeMap<String, (TransactionId, Step, Timestamp)>,
     health: HealthChecks,
+    early_probes: EarlyProbes,
     moves: moves::Moves,
     watches: watches::Watches,
     stalls: StallDetector,
@@ -186,6 +189,7 @@ impl Executor {
             job_observations: BTreeMap::new(),
             observed_phases: BTreeMap::new(),
             health: HealthChecks::default(),
+            early_probes: EarlyProbes::default(),
             moves: moves::Moves::default(),
             watches: watches::Watches::default(),
             stalls: StallDetector::default(),
@@ -359,12 +363,26 @@ impl Executor {
             )
             .await;
 
-        let checked = decided.health_checks(cluster);
-        executed.has_new_result |= self
-            .health
-            .observe(&self.clients, spec, checked, &beat)
-            .await;
+        executed.has_new_result |= self.check_health(cluster, spec, decided, &beat).await;
         executed
+    }
+
+    /// Continues the health checks, and then the early probes. Returns true if a check has a new result.
+    async fn check_health(
+        &mut self,
+        cluster: &ObservedCluster,
+        spec: &UpdateManagerSpec,
+        decided: &NodeDecisions,
+        beat: impl Fn(),
+    ) -> bool {
+        let (clients, early) = (&self.clients, &mut self.early_probes);
+        let checked = decided.health_checks(cluster);
+        let first_gate = |node: &str| early.take_gate(clients, node);
+        let has_new_result = self.health.observe(first_gate, spec, checked, &beat).await;
+
+        let nodes = &decided.early_probes;
+        early.advance(clients, spec, nodes, &beat).await;
+        has_new_result
     }
 
     /// Removes the annotations that `kubectl uncordon` has left. Errors are only logged.

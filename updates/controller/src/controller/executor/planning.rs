@@ -183,7 +183,10 @@ impl Executor {
             .alerts
             .as_ref()
             .map_or(&AlertState::Quiet, |(_, alerts)| alerts);
-        self.plan_nodes(cluster, slots, (etcd, &operation, alerts), now)
+        let decided = self.plan_nodes(cluster, slots, (etcd, &operation, alerts), now);
+        self.early_probes
+            .end_obsolete(|node| decided.watches.contains_key(node));
+        decided
     }
 
     /// Restarts the timeouts of all updates, after a time in which no update could advance.

@@ -130,6 +130,7 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
     NodeDecisions {
         is_calm: false,
         job_checks: BTreeSet::new(),
+        early_probes: BTreeSet::new(),
         watches: BTreeMap::new(),
         assessments: BTreeMap::new(),
         webhook: WebhookStatus::default(),

@@ -3,6 +3,7 @@
 mod candidate;
 mod group_budget;
 mod start_budget;
+mod successors;
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -38,6 +39,8 @@ pub(crate) struct ScheduleResult {
     pub(crate) awaiting_drain: BTreeSet<usize>,
     /// The value of `UpdatePlan::queue`.
     pub(crate) order: Vec<usize>,
+    /// The positions of the nodes that probably start within seconds.
+    pub(crate) successors: BTreeSet<usize>,
 }
 
 /// Decides which of the nodes without a transaction start an update, and why the others wait.
@@ -126,6 +129,7 @@ pub(crate) fn schedule_updates<'c>(
             .filter(|candidate| candidate.order_hold.is_none())
             .map(|candidate| candidate.at)
             .collect(),
+        successors: successors::successors(&candidates, &steps, &budget.canaries, ctx),
         steps,
         turns,
     }

@@ -35,7 +35,7 @@ pub(super) struct StartBudget<'i> {
     server_plan: bool,
     /// Remaining capacity of the node groups and topology domains.
     groups: GroupBudget<'i>,
-    canaries: CanaryOrder<'i>,
+    pub(super) canaries: CanaryOrder<'i>,
 }
 
 impl<'i> StartBudget<'i> {
