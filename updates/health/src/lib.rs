@@ -67,6 +67,7 @@ pub struct HealthGate {
     progress: Option<ComparisonProgress>,
     prefers_uncordon: bool,
     has_rebooted: bool,
+    stops_early_probes: bool,
 }
 
 struct ComparisonProgress {
@@ -90,6 +91,7 @@ impl HealthGate {
             progress: None,
             prefers_uncordon: false,
             has_rebooted: false,
+            stops_early_probes: false,
         }
     }
 
@@ -147,10 +149,10 @@ impl HealthGate {
         is_clean
     }
 
-    /// Starts or continues the probes that a later [`Self::record_baseline`] can use for 20 seconds. Stops after an
-    /// unsuccessful round, because the update of another node can be the cause. Errors are only logged.
+    /// Starts or continues the probes of a later [`Self::record_baseline`]. Stops after an error or an unsuccessful
+    /// probe, because the update of another node can be the cause. The baseline then runs its own probes.
     pub async fn probe_early(&mut self, spec: &UpdateManagerSpec) {
-        if excludes_probes(spec) || self.prober.has_failed_round() || !self.prober.has_work() {
+        if self.stops_early_probes || excludes_probes(spec) || !self.prober.has_work() {
             return;
         }
 
@@ -160,8 +162,14 @@ impl HealthGate {
                 .await?;
             self.prober.latest_results(&node).await
         };
-        if let Err(message) = with_timeout(Box::pin(round)).await {
+        let result = with_timeout(Box::pin(round)).await;
+        if let Err(message) = &result {
             tracing::debug!(node = self.node, "cannot run the probes: {message}");
+        }
+        if result.is_err() || self.prober.has_unsuccessful_probe() {
+            self.prober.delete_pods().await;
+            self.prober.reset();
+            self.stops_early_probes = true;
         }
     }
 

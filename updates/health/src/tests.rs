@@ -47,7 +47,14 @@ fn probes_have_state(api: &FakeApi, state: Value) {
 }
 
 fn probes_report_dns(api: &FakeApi, result: &Value) {
-    let message = json!({ "pod-start": "Passed", "network/dns": result }).to_string();
+    probes_report(
+        api,
+        &json!({ "pod-start": "Passed", "network/dns": result }),
+    );
+}
+
+fn probes_report(api: &FakeApi, results: &Value) {
+    let message = results.to_string();
     probes_have_state(
         api,
         json!({ "terminated": { "exitCode": 0, "message": message } }),
@@ -297,16 +304,16 @@ fn rounds(api: &FakeApi) -> usize {
     changes.iter().filter(|c| c.starts_with("POST")).count()
 }
 
-/// Probes a node once per second for 10 seconds, with `dns` as the result of that probe.
+/// Probes a node once per second for 10 seconds, where each round has these `results`.
 async fn gate_with_early_probes(
     api: &FakeApi,
     spec: &UpdateManagerSpec,
-    dns: &Value,
+    results: &Value,
 ) -> HealthGate {
     let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
     api.put("/api/v1/nodes/h1", node);
     api.fail("GET", CSI_NODE, 404);
-    probes_report_dns(api, dns);
+    probes_report(api, results);
 
     let mut gate = HealthGate::new(api.client(), Clock::default(), "h1", Some("image".into()));
     for _ in 0..10 {
@@ -319,9 +326,10 @@ async fn gate_with_early_probes(
 #[tokio::test(start_paused = true)]
 async fn a_baseline_uses_early_probes_until_they_expire() {
     let spec = UpdateManagerSpec::default();
+    let passed = json!({ "pod-start": "Passed", "network/dns": "Passed" });
     for (pause, expected_rounds) in [(5, 1), (15, 2)] {
         let api = FakeApi::default();
-        let mut gate = gate_with_early_probes(&api, &spec, &json!("Passed")).await;
+        let mut gate = gate_with_early_probes(&api, &spec, &passed).await;
         assert_eq!(rounds(&api), 1);
 
         tokio::time::advance(Duration::from_secs(pause)).await;
@@ -334,21 +342,26 @@ async fn a_baseline_uses_early_probes_until_they_expire() {
 
 #[tokio::test(start_paused = true)]
 async fn an_early_failure_does_not_remove_a_probe_from_the_baseline() {
-    let (api, spec) = (FakeApi::default(), UpdateManagerSpec::default());
-    let mut gate = gate_with_early_probes(&api, &spec, &json!({ "Failed": "timed out" })).await;
-    assert_eq!(rounds(&api), 1);
+    for probe in [Probe::Dns, Probe::HostDns] {
+        let (api, spec) = (FakeApi::default(), UpdateManagerSpec::default());
+        let failed = json!({ "pod-start": "Passed", probe.as_str(): { "Failed": "timed out" } });
+        let mut gate = gate_with_early_probes(&api, &spec, &failed).await;
+        let early_rounds = rounds(&api);
+        assert!(!gate.prober.has_unsuccessful_probe(), "{probe}");
 
-    probes_report_dns(&api, &json!("Passed"));
-    let baseline = gate.record_baseline(&spec).await.unwrap();
+        probes_report_dns(&api, &json!("Passed"));
+        let baseline = gate.record_baseline(&spec).await.unwrap();
 
-    assert!(baseline.probes.contains(&Probe::Dns));
+        assert_eq!((early_rounds, rounds(&api)), (1, 2), "{probe}");
+        assert!(baseline.probes.contains(&Probe::Dns));
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn excluded_probes_do_not_run_early() {
     let spec = json!({ "healthChecks": { "excluded": ["pod-start"] } });
     let (api, spec) = (FakeApi::default(), serde_json::from_value(spec).unwrap());
-    gate_with_early_probes(&api, &spec, &json!("Passed")).await;
+    gate_with_early_probes(&api, &spec, &json!({})).await;
     assert_eq!(rounds(&api), 0);
 }
 

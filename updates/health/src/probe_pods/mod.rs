@@ -111,13 +111,9 @@ impl Prober {
         self.failed_rounds >= BASELINE_ROUNDS
     }
 
-    pub(super) fn has_failed_round(&self) -> bool {
-        self.failed_rounds > 0
-    }
-
     pub(super) fn has_unsuccessful_probe(&self) -> bool {
         let mut running = self.running.iter();
-        self.has_failed_round() || running.any(|round| !all_passed(&round.results))
+        self.failed_rounds > 0 || running.any(|round| !all_passed(&round.results))
     }
 
     /// Returns true if a round runs or is due.

@@ -52,36 +52,18 @@ impl EarlyProbes {
         self.0.extend(gates);
     }
 
+    #[cfg(test)]
+    pub(super) fn nodes(&self) -> Vec<&str> {
+        self.0.keys().map(String::as_str).collect()
+    }
+
     /// Ends the probes of each node whose update has not started in time, or whose watch needs the probes.
-    pub(super) fn end_obsolete(&mut self, is_sampled: impl Fn(&str) -> bool) {
+    pub(super) async fn end_obsolete(&mut self, is_sampled: impl Fn(&str) -> bool) {
         let obsolete = self.0.extract_if(.., |node, (_, used_at)| {
             used_at.elapsed() >= START_TIMEOUT || is_sampled(node)
         });
-        for (_, (gate, _)) in obsolete {
-            tokio::spawn(gate.close());
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use kubernetes_fake_api::FakeApi;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn the_probes_end_for_a_sample_and_if_no_update_starts() {
-        let clients = ClusterClients::for_test(FakeApi::default().client());
-        let nodes = ["h1", "h2"].map(str::to_owned).into();
-        let mut early = EarlyProbes::default();
-        let spec = UpdateManagerSpec::default();
-        early.advance(&clients, &spec, &nodes, || ()).await;
-
-        early.end_obsolete(|node| node == "h1");
-        assert!(early.0.keys().eq(["h2"]));
-
-        tokio::time::advance(START_TIMEOUT).await;
-        early.end_obsolete(|_| false);
-        assert!(early.0.is_empty());
+        // The next gate of the node creates a Service with the same name.
+        let closing: Vec<_> = obsolete.map(|(_, (gate, _))| gate.close()).collect();
+        futures::future::join_all(closing).await;
     }
 }

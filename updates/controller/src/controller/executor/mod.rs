@@ -380,8 +380,11 @@ impl Executor {
         let first_gate = |node: &str| early.take_gate(clients, node);
         let has_new_result = self.health.observe(first_gate, spec, checked, &beat).await;
 
-        let nodes = &decided.early_probes;
-        early.advance(clients, spec, nodes, &beat).await;
+        // A slow API must not delay the use of a result.
+        if !has_new_result {
+            let nodes = &decided.early_probes;
+            early.advance(clients, spec, nodes, &beat).await;
+        }
         has_new_result
     }
 

@@ -123,6 +123,9 @@ impl Executor {
             now,
         );
 
+        let is_sampled = |node: &str| preliminary.watches.contains_key(node);
+        self.early_probes.end_obsolete(is_sampled).await;
+
         let needs_alerts = preliminary
             .nodes
             .iter()
@@ -183,10 +186,7 @@ impl Executor {
             .alerts
             .as_ref()
             .map_or(&AlertState::Quiet, |(_, alerts)| alerts);
-        let decided = self.plan_nodes(cluster, slots, (etcd, &operation, alerts), now);
-        self.early_probes
-            .end_obsolete(|node| decided.watches.contains_key(node));
-        decided
+        self.plan_nodes(cluster, slots, (etcd, &operation, alerts), now)
     }
 
     /// Restarts the timeouts of all updates, after a time in which no update could advance.

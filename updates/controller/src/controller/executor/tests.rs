@@ -1,3 +1,4 @@
+mod early_probes;
 mod jobs;
 
 use std::cell::Cell;
