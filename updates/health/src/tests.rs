@@ -47,14 +47,7 @@ fn probes_have_state(api: &FakeApi, state: Value) {
 }
 
 fn probes_report_dns(api: &FakeApi, result: &Value) {
-    probes_report(
-        api,
-        &json!({ "pod-start": "Passed", "network/dns": result }),
-    );
-}
-
-fn probes_report(api: &FakeApi, results: &Value) {
-    let message = results.to_string();
+    let message = json!({ "pod-start": "Passed", "network/dns": result }).to_string();
     probes_have_state(
         api,
         json!({ "terminated": { "exitCode": 0, "message": message } }),
@@ -304,16 +297,16 @@ fn rounds(api: &FakeApi) -> usize {
     changes.iter().filter(|c| c.starts_with("POST")).count()
 }
 
-/// Probes a node once per second for 10 seconds, where each round has these `results`.
+/// Probes a node once per second for 10 seconds, with `dns` as the result of that probe.
 async fn gate_with_early_probes(
     api: &FakeApi,
     spec: &UpdateManagerSpec,
-    results: &Value,
+    dns: &Value,
 ) -> HealthGate {
     let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
     api.put("/api/v1/nodes/h1", node);
     api.fail("GET", CSI_NODE, 404);
-    probes_report(api, results);
+    probes_report_dns(api, dns);
 
     let mut gate = HealthGate::new(api.client(), Clock::default(), "h1", Some("image".into()));
     for _ in 0..10 {
@@ -326,10 +319,9 @@ async fn gate_with_early_probes(
 #[tokio::test(start_paused = true)]
 async fn a_baseline_uses_early_probes_until_they_expire() {
     let spec = UpdateManagerSpec::default();
-    let passed = json!({ "pod-start": "Passed", "network/dns": "Passed" });
     for (pause, expected_rounds) in [(5, 1), (15, 2)] {
         let api = FakeApi::default();
-        let mut gate = gate_with_early_probes(&api, &spec, &passed).await;
+        let mut gate = gate_with_early_probes(&api, &spec, &json!("Passed")).await;
         assert_eq!(rounds(&api), 1);
 
         tokio::time::advance(Duration::from_secs(pause)).await;
@@ -341,27 +333,22 @@ async fn a_baseline_uses_early_probes_until_they_expire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_early_failure_does_not_remove_a_probe_from_the_baseline() {
-    for probe in [Probe::Dns, Probe::HostDns] {
-        let (api, spec) = (FakeApi::default(), UpdateManagerSpec::default());
-        let failed = json!({ "pod-start": "Passed", probe.as_str(): { "Failed": "timed out" } });
-        let mut gate = gate_with_early_probes(&api, &spec, &failed).await;
-        let early_rounds = rounds(&api);
-        assert!(!gate.prober.has_unsuccessful_probe(), "{probe}");
+async fn a_baseline_does_not_count_an_early_failure() {
+    let (api, spec) = (FakeApi::default(), UpdateManagerSpec::default());
+    let mut gate = gate_with_early_probes(&api, &spec, &json!({ "Failed": "timed out" })).await;
+    assert_eq!(rounds(&api), 1);
 
-        probes_report_dns(&api, &json!("Passed"));
-        let baseline = gate.record_baseline(&spec).await.unwrap();
-
-        assert_eq!((early_rounds, rounds(&api)), (1, 2), "{probe}");
-        assert!(baseline.probes.contains(&Probe::Dns));
+    while gate.record_baseline(&spec).await.is_err() {
+        tokio::time::advance(Duration::from_secs(20)).await;
     }
+    assert_eq!(rounds(&api), 1 + 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn excluded_probes_do_not_run_early() {
     let spec = json!({ "healthChecks": { "excluded": ["pod-start"] } });
     let (api, spec) = (FakeApi::default(), serde_json::from_value(spec).unwrap());
-    gate_with_early_probes(&api, &spec, &json!({})).await;
+    gate_with_early_probes(&api, &spec, &json!("Passed")).await;
     assert_eq!(rounds(&api), 0);
 }
 
