@@ -64,6 +64,20 @@ fn mixed() -> Vec<SimulatedNode> {
         .collect()
 }
 
+/// Returns nodes with a kernel that waits for the canary, and with a security fix that needs no drain.
+fn with_fixes() -> Vec<SimulatedNode> {
+    let mut nodes: Vec<_> = (0..8)
+        .map(|n| node(n, "fast", 10, Some("zsh-5-1.noarch")))
+        .collect();
+    for node in &mut nodes {
+        let status = node.update.as_mut().unwrap().status.as_mut().unwrap();
+        let zsh = &mut status.packages.as_mut().unwrap().available[1];
+        zsh.installed = "zsh-4-1.noarch".parse().ok();
+        zsh.security = serde_json::from_value(json!({ "names": ["CVE-2026-1000"] })).unwrap();
+    }
+    nodes
+}
+
 fn forecast(spec: &UpdateManagerSpec, nodes: Vec<SimulatedNode>) -> UpdateForecast {
     let status = UpdateManagerStatus::default();
     simulate_updates(spec, status, nodes, Vec::new(), now())
@@ -128,6 +142,17 @@ fn passes_over_a_few_nodes_give_the_plan_of_passes_over_all_nodes() {
             assert_eq!(by_node(forecast(&spec, nodes).planned), exact, "{settings}");
         }
     }
+}
+
+#[test]
+fn passes_over_a_few_nodes_respect_the_wait_for_a_canary() {
+    let spec: UpdateManagerSpec =
+        serde_json::from_value(json!({ "maintenanceWindows": nightly() })).unwrap();
+    let exact = exact_forecast(&spec, with_fixes());
+    let counts: Vec<_> = exact.iter().map(|update| update.packages.len()).collect();
+    assert_eq!(counts, [2, 1, 1, 1, 1, 1, 1, 1]);
+
+    assert_eq!(forecast(&spec, with_fixes()).planned[..8], exact);
 }
 
 #[test]

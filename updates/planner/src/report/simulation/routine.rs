@@ -71,6 +71,14 @@ impl Simulation<'_> {
         }
 
         let servers: Vec<_> = self.positions(|node| node.server).collect();
+        // The wait of a canary limits what the other nodes install.
+        let canaries: Vec<_> = self
+            .positions(|node| {
+                NodeInput::from(node)
+                    .watch()
+                    .is_some_and(|w| w.hold.is_some())
+            })
+            .collect();
         // The rules differ if no other node can run pods.
         let mut peer = self
             .positions(|node| {
@@ -85,6 +93,7 @@ impl Simulation<'_> {
             let acting: BTreeSet<_> = updating.iter().chain(next).copied().collect();
             let mut selected = acting.clone();
             selected.extend(peer);
+            selected.extend(&canaries);
             if servers.iter().any(|at| acting.contains(at)) {
                 selected.extend(&servers);
             }
