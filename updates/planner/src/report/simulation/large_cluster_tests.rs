@@ -64,16 +64,16 @@ fn mixed() -> Vec<SimulatedNode> {
         .collect()
 }
 
-/// Returns nodes with a kernel that waits for the canary, and with a security fix that needs no drain.
+/// Returns nodes with two security fixes. Only the kernel waits for the canary's night.
 fn with_fixes() -> Vec<SimulatedNode> {
     let mut nodes: Vec<_> = (0..8)
         .map(|n| node(n, "fast", 10, Some("zsh-5-1.noarch")))
         .collect();
     for node in &mut nodes {
         let status = node.update.as_mut().unwrap().status.as_mut().unwrap();
-        let zsh = &mut status.packages.as_mut().unwrap().available[1];
-        zsh.installed = "zsh-4-1.noarch".parse().ok();
-        zsh.security = serde_json::from_value(json!({ "names": ["CVE-2026-1000"] })).unwrap();
+        for build in &mut status.packages.as_mut().unwrap().available {
+            build.security = serde_json::from_value(json!({ "names": ["CVE-2026-1000"] })).unwrap();
+        }
     }
     nodes
 }
