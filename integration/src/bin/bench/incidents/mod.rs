@@ -99,7 +99,7 @@ fn updater_of<'a>(
             is_requested: side == Side::RunAll,
         })),
         (Side::Script, _) => Some(Box::new(Script)),
-        (Side::Kured, Some(kured)) => Some(Box::new(Peer { kured })),
+        (Side::Kured, Some(kured)) => Some(Box::new(Peer::new(kured))),
         (Side::Kured, None) => {
             eprintln!("warning: skipping unattended-upgrades with kured; hint: pass --kured");
             None

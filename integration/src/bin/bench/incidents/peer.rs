@@ -1,8 +1,11 @@
 //! Updates the nodes with unattended-upgrades, and reboots the nodes with kured.
 
+use std::cell::Cell;
+use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use integration::clock::now;
 use integration::report::row;
 use serde_json::Value;
 
@@ -14,12 +17,25 @@ use crate::binary::Binary;
 use crate::peers::kured;
 
 const KURED_PERIOD: Duration = Duration::from_secs(10);
+/// The longest wait of a new kured pod before its first check.
+const START_DELAY: Duration = Duration::from_secs(90);
 const DAEMON_SET: &str = "/apis/apps/v1/namespaces/kube-system/daemonsets/kured";
 const LOCK_ANNOTATION: &str = "weave.works/kured-node-lock";
 
 #[derive(Debug)]
 pub struct Peer<'a> {
-    pub kured: &'a Binary,
+    kured: &'a Binary,
+    /// The time from which kured checks for a required reboot.
+    active_at: Cell<Duration>,
+}
+
+impl<'a> Peer<'a> {
+    pub fn new(kured: &'a Binary) -> Self {
+        Self {
+            kured,
+            active_at: Cell::default(),
+        }
+    }
 }
 
 /// Returns the name, the value and the default of each shortened setting.
@@ -52,7 +68,9 @@ impl Updater for Peer<'_> {
                 .context("cannot install unattended-upgrades")?;
             host.sh(include_str!("../../../../fixtures/apt-repository.sh"))?;
         }
-        kured::start(scene.servers(), self.kured, KURED_PERIOD)
+        kured::start(scene.servers(), self.kured, KURED_PERIOD)?;
+        self.active_at.set(now() + START_DELAY);
+        Ok(())
     }
 
     /// Does nothing, because the timers of apt are masked on lab hosts.
@@ -61,7 +79,9 @@ impl Updater for Peer<'_> {
     }
 
     fn prepare(&self, scene: &Scene, _: Incident) -> Result<()> {
-        super::hosts::refresh_package_lists(&scene.lab)
+        super::hosts::refresh_package_lists(&scene.lab)?;
+        sleep(self.active_at.get().saturating_sub(now()));
+        Ok(())
     }
 
     fn start(&self, scene: &Scene) -> Result<()> {

@@ -10,48 +10,7 @@ use crate::binary::Binary;
 /// The default interval at which kured checks whether the host requires a reboot.
 pub const DEFAULT_PERIOD: Duration = Duration::from_secs(3600);
 
-/// The lab has no registry, so the pod runs the host's binary in the busybox image.
-const MANIFEST: &str = "
-apiVersion: v1
-kind: ServiceAccount
-metadata: {name: kured, namespace: kube-system}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata: {name: kured}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cluster-admin}
-subjects: [{kind: ServiceAccount, name: kured, namespace: kube-system}]
----
-apiVersion: apps/v1
-kind: DaemonSet
-metadata: {name: kured, namespace: kube-system}
-spec:
-  selector: {matchLabels: {name: kured}}
-  template:
-    metadata: {labels: {name: kured}}
-    spec:
-      serviceAccountName: kured
-      hostPID: true
-      affinity:
-        nodeAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms:
-            - matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [HOSTS]}]
-      tolerations: [{operator: Exists}]
-      containers:
-      - name: kured
-        image: docker.io/library/busybox:test
-        imagePullPolicy: Never
-        command: [/usr/bin/kured, --reboot-sentinel=/sentinel/reboot-required, --period=PERIOD]
-        env: [{name: KURED_NODE_ID, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
-        securityContext: {privileged: true}
-        volumeMounts:
-        - {name: binary, mountPath: /usr/bin/kured, readOnly: true}
-        - {name: sentinel, mountPath: /sentinel, readOnly: true}
-      volumes:
-      - {name: binary, hostPath: {path: /usr/local/bin/kured, type: File}}
-      - {name: sentinel, hostPath: {path: /run, type: Directory}}
-";
+const MANIFEST: &str = include_str!("../../../../fixtures/kured.yaml");
 
 /// Starts `kured`, which must be statically linked, on `servers`, and waits for the pods. kured
 /// checks for a required reboot once per `period`.
