@@ -38,8 +38,10 @@ remove_operator() {
   logged keep_output disable smartup disable --yes
 }
 
+# patch_spec JSON
+patch_spec() { logged kubectl -n "$NAMESPACE" patch updatemanager default --type=merge -p "{\"spec\": $1}"; }
 # set_timeouts JSON
-set_timeouts() { logged kubectl -n "$NAMESPACE" patch updatemanager default --type=merge -p "{\"spec\": {\"timeouts\": $1}}"; }
+set_timeouts() { patch_spec "{\"timeouts\": $1}"; }
 
 # updater_is own|smartup HOST…: succeeds if systemd would run unattended-upgrades on all hosts, or on none of them.
 updater_is() {

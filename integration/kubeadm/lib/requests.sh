@@ -16,9 +16,13 @@ start_requests() {
 
 responds() { [[ $(workstation "$@") == *200* ]]; }
 
-expect_no_failed_request() {
+stop_requests() {
   rm "$WORK/measuring"
   wait "$CLIENT"
+}
+
+expect_no_failed_request() {
+  stop_requests
   expect "none of $(wc -l < "$WORK/requests") requests has failed" \
     awk '!/ 200/ { print; failed++ } END { print failed + 0, "failed"; exit failed || NR == 0 }' "$WORK/requests"
 }
