@@ -27,7 +27,7 @@ pub(super) fn describe(
         && let Some(t) = &update.spec.transaction
     {
         let phase = describe_phase(t);
-        let text = match cause(update, t) {
+        let text = match cause(update, t).filter(|cause| *cause != phase) {
             Some(cause) => format!("{phase} ({cause})"),
             None => phase.to_owned(),
         };
@@ -88,7 +88,7 @@ fn describe_times(
 
     match left {
         Some(left) if t.step.evicts() && left.is_positive() && !evicts_jobs => format!(
-            "{so_far}, and evicts any running Job in {}",
+            "{so_far}, and evicts any running Job in {} (at once with --evict-jobs)",
             duration_text(left)
         ),
         _ => so_far,
@@ -171,6 +171,7 @@ mod tests {
             step("Downloading", None),
             step("Downloading", Some("the probe pod is starting")),
             step("Draining", Some("Job n/backup is still running")),
+            step("Rebooting", Some("rebooting")),
             line(&Value::Null, Reason::ClusterUnhealthy, &["h2"]),
             line(&Value::Null, Reason::from("Cause".to_owned()), &["h2"]),
         ];
@@ -178,7 +179,8 @@ mod tests {
         insta::assert_snapshot!(lines.join("\n"), @"
         downloading, for 5 min
         recording what works before the update (the probe pod is starting), for 5 min
-        draining (Job n/backup is still running), for 5 min, and evicts any running Job in 25 min
+        draining (Job n/backup is still running), for 5 min, and evicts any running Job in 25 min (at once with --evict-jobs)
+        rebooting, for 5 min
         waiting for the update of h2, 5 min since the request
         waiting (Cause), 5 min since the request
         ");

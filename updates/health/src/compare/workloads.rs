@@ -74,12 +74,8 @@ impl PodHistory {
             .collect();
     }
 
-    /// Returns true if `pod` has been observed for long enough to count as recovered.
-    fn is_proven(&self, pod: &PodState, before: &WorkloadBaseline, elapsed: Duration) -> bool {
-        let Some(record) = self.pods.get(&pod.uid) else {
-            return false;
-        };
-
+    /// Returns the time from the start of the comparison for which `pod` must be observed.
+    fn watch_time(&self, pod: &PodState, before: &WorkloadBaseline) -> Duration {
         // The readiness of a pod that kept running can predate the update. So can a status that the kubelet
         // has not replaced since the reboot.
         let has_restarted = self
@@ -93,9 +89,18 @@ impl PodHistory {
         } else {
             pod.detection_seconds
         };
-        let watch = MIN_READY
+        MIN_READY
             .max(Duration::from_secs(seconds.into()))
-            .min(self.max_watch);
+            .min(self.max_watch)
+    }
+
+    /// Returns true if `pod` has been observed for long enough to count as recovered.
+    fn is_proven(&self, pod: &PodState, before: &WorkloadBaseline, elapsed: Duration) -> bool {
+        let Some(record) = self.pods.get(&pod.uid) else {
+            return false;
+        };
+
+        let watch = self.watch_time(pod, before);
         if before.flapping {
             return record.last_ready.is_some_and(|at| at >= watch);
         }
@@ -140,10 +145,11 @@ impl PodHistory {
             Some(pod) if self.keeps_restarting(pod) && !before.flapping => {
                 Some(failure(now, format!("pod {} keeps restarting", pod.name)))
             }
-            Some(_) => Some(Problem::waiting(
-                &now.name,
-                "checking that the pods stay ready",
-            )),
+            Some(pod) => {
+                let seconds = self.watch_time(pod, before).as_secs();
+                let message = format!("checking that the pods stay ready for at least {seconds} s");
+                Some(Problem::waiting(&now.name, message))
+            }
             None => (elapsed < REPLACEMENT_TIMEOUT.min(self.max_watch) && may_return(before, now))
                 .then(|| Problem::waiting(&now.name, "a pod has not been replaced yet")),
         }
