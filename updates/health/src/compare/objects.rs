@@ -1,7 +1,5 @@
 //! Reduces Kubernetes objects to the values of a snapshot.
 
-use std::time::Duration;
-
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container, ContainerStateTerminated, ContainerStatus, Node, NodeCondition, Pod,
@@ -11,7 +9,7 @@ use kube::ResourceExt as _;
 use kubernetes::RESTARTING_OWNERS;
 use updates_api::api::WorkloadName;
 
-use super::snapshot::{NodeState, Placement, PodState, Stability};
+use super::snapshot::{MIN_READY, NodeState, Placement, PodState, Stability};
 
 /// Time for which a restart or a change of readiness marks a pod as flapping. The kubelet resets
 /// its restart backoff after the same time.
@@ -20,9 +18,6 @@ const FLAP_TTL: SignedDuration = SignedDuration::from_mins(10);
 const CRASH_LOOP_RUN: SignedDuration = SignedDuration::from_secs(30);
 /// Run time below which a container has no meaningful history.
 const MIN_RUN: SignedDuration = SignedDuration::from_secs(5);
-/// Time for which a pod must stay ready. A container without a readiness probe is ready until it
-/// exits. The kubelet's first restart backoff is also 10 s.
-pub(super) const MIN_READY: Duration = Duration::from_secs(10);
 /// Maximum length of an object name. The API does not limit the fields of an owner reference.
 const MAX_NAME_BYTES: usize = 253;
 /// Time that the kubelet needs to publish the result of a probe, in seconds.

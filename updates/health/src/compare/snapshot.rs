@@ -1,10 +1,15 @@
 //! The state of a node and its workloads at one point in time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use updates_api::api::{Baseline, Probe, WorkloadName};
+
+/// Time for which a pod must stay ready. A container without a readiness probe is ready until it
+/// exits. The kubelet's first restart backoff is also 10 s.
+pub(super) const MIN_READY: Duration = Duration::from_secs(10);
 
 /// One observation of a node and of the workloads that use the node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -170,7 +175,7 @@ impl PodState {
         match &self.unready {
             Some(reason) => format!("pod {name} is not ready ({reason})"),
             None if self.works() => {
-                let seconds = super::objects::MIN_READY.as_secs();
+                let seconds = MIN_READY.as_secs();
                 format!("pod {name} has been ready for less than {seconds} s")
             }
             None => format!("pod {name} is not ready (restarting)"),

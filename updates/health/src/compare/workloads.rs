@@ -7,9 +7,8 @@ use std::time::Duration;
 use updates_api::Fault;
 use updates_api::api::{WorkloadBaseline, WorkloadName};
 
-use super::objects::MIN_READY;
 use super::problem::Problem;
-use super::snapshot::{Placement, PodState, Workload};
+use super::snapshot::{MIN_READY, Placement, PodState, Workload};
 
 /// Time for which a pod must stay ready after a container has restarted during the comparison.
 const MIN_READY_AFTER_RESTART: Duration = Duration::from_secs(60);
