@@ -142,7 +142,7 @@ pub(super) fn status_due(
         .missing_fact
         .clone_from(&input.observation.missing_fact);
     status.etcd.clone_from(&input.observation.etcd);
-    report_recovery(&mut status, object, input);
+    report_recovery(&mut status, input);
     status.boot_id = Some(input.observation.boot.clone());
     status.crashed_at = input.crashed_at.map(Time);
     status.has_vip = input.observation.has_vip;
@@ -185,7 +185,7 @@ fn is_stored(status: &NodeUpdateStatus, stored: &NodeUpdateStatus) -> bool {
 }
 
 /// Adds the trial boot, the rollbacks and the state of the host guard to the status.
-fn report_recovery(status: &mut NodeUpdateStatus, object: &NodeUpdate, input: ReportInput<'_>) {
+fn report_recovery(status: &mut NodeUpdateStatus, input: ReportInput<'_>) {
     if let Some(outlook) = input.listings.and_then(|found| found.recovery.as_ref()) {
         status.rollback_forecast.clone_from(&outlook.forecast);
         status.boot = Some(BootStatus {
@@ -208,12 +208,7 @@ fn report_recovery(status: &mut NodeUpdateStatus, object: &NodeUpdate, input: Re
             .clone_from(trial_boot);
     }
     status.rollbacks.clone_from(rollbacks);
-
-    // systemd stops responding during a shutdown, which says nothing about the guard.
-    let transaction = object.spec.transaction.as_ref();
-    if transaction.is_none_or(|t| t.phase() != Phase::Rebooting) {
-        status.guard_error.clone_from(guard_error);
-    }
+    status.guard_error.clone_from(guard_error);
 }
 
 /// Returns true if a status was reported less than `interval` ago.

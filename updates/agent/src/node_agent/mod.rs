@@ -183,7 +183,14 @@ impl NodeAgent {
         let mut guard_error = None;
         if let Err(e) = guard_link::sync_guard(&host, object, trial_boot).await {
             tracing::warn!("cannot configure the host guard: {}", e.chain());
-            if guard_link::GuardOrders::of_node(object, trial_boot).is_some() {
+            let phase = object
+                .spec
+                .transaction
+                .as_ref()
+                .map(UpdateTransaction::phase);
+            if guard_link::GuardOrders::of_node(object, trial_boot).is_some()
+                && !guard_link::is_shutdown(phase, host.systemd.is_stopping().await.ok())
+            {
                 guard_error = Some(e);
             }
         }

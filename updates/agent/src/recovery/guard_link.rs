@@ -284,6 +284,12 @@ pub(crate) async fn sync_guard(
     Ok(())
 }
 
+/// Returns true if a shutdown explains an error of [`sync_guard`]. `is_stopping` is `None` if systemd does not
+/// respond, which is normal only during a reboot.
+pub(crate) fn is_shutdown(phase: Option<Phase>, is_stopping: Option<bool>) -> bool {
+    is_stopping.unwrap_or(phase == Some(Phase::Rebooting))
+}
+
 /// Writes and enables the unit. Unlike `systemctl enable`, this function syncs the link to disk.
 fn write_unit(machine: &Machine, binary: &str) -> Result<()> {
     let files = &machine.fs;
@@ -361,6 +367,14 @@ mod tests {
         assert_eq!(contact(Some(false)), (None, false));
         assert_eq!(contact(Some(true)), (Some(uptime), true));
         assert_eq!(contact(None), (Some(uptime), false));
+    }
+
+    #[test]
+    fn only_a_shutdown_excuses_an_error_of_the_guard() {
+        assert!(is_shutdown(Some(Phase::Rebooting), None));
+        assert!(is_shutdown(Some(Phase::Installing), Some(true)));
+        assert!(!is_shutdown(Some(Phase::Rebooting), Some(false)));
+        assert!(!is_shutdown(Some(Phase::Installing), None));
     }
 
     #[test]

@@ -378,16 +378,6 @@ fn progress_is_reported_every_minute_and_keeps_the_download_result() {
 }
 
 #[test]
-fn a_shutdown_is_no_error_of_the_guard() {
-    let host = HostObservation {
-        guard_error: Some("failed to receive message".to_owned()),
-        ..observation("6.1", 1)
-    };
-    let status = status_due(&object(Some(Phase::Rebooting)), minimal_input(&host), at(0));
-    assert_eq!(status.unwrap().guard_error, None);
-}
-
-#[test]
 fn a_guard_that_cannot_start_is_reported_until_it_runs() {
     let mut object = object(Some(Phase::Installing));
     for guard_error in [None, Some("the unit is masked".to_owned()), None] {
