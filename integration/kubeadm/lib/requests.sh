@@ -21,8 +21,12 @@ stop_requests() {
   wait "$CLIENT"
 }
 
+# Prints the failed requests, and then their number. Fails if there is such a request, or no request at all.
+check_requests() {
+  awk '!/ 200/ { print; failed++ } END { print failed + 0, "of", NR, "requests have failed"; exit failed || NR == 0 }' "$WORK/requests"
+}
+
 expect_no_failed_request() {
   stop_requests
-  expect "none of $(wc -l < "$WORK/requests") requests has failed" \
-    awk '!/ 200/ { print; failed++ } END { print failed + 0, "failed"; exit failed || NR == 0 }' "$WORK/requests"
+  expect "none of $(wc -l < "$WORK/requests") requests has failed" check_requests
 }

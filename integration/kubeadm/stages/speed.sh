@@ -32,7 +32,7 @@ time_kured() {
   KURED_SECONDS=$((SECONDS - start))
 
   stop_requests
-  note "$(awk '!/ 200/ { failed++ } END { print failed + 0, "of", NR, "requests have failed" }' "$WORK/requests")"
+  note "$(check_requests | tail -n 1)"
   expect "both nodes have $name=2" has 'h1 h2' "$name=2"
   remove_kured
 }
