@@ -84,6 +84,10 @@ impl NextStep {
             Self::Act(_) | Self::Banned | Self::UpToDate => None,
         }
     }
+
+    pub fn is_start(&self) -> bool {
+        matches!(self, Self::Act(PlanAction::Start { .. }))
+    }
 }
 
 /// An action that the controller runs for a node. Every action is idempotent, and runs only if a

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -17,8 +18,53 @@ use crate::values::string_type::text_type;
 /// the architecture `any`.
 ///
 /// Clones share one allocation, because thousands of nodes report the same packages.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PackageId(Arc<NameForm>);
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PackageId(Arc<HashedName>);
+
+/// A pass of the planner looks up every package of every node several times.
+#[derive(PartialEq, Eq)]
+struct HashedName {
+    hash: u64,
+    form: NameForm,
+}
+
+impl HashedName {
+    fn of(form: NameForm) -> Self {
+        Self {
+            hash: BuildHasherDefault::<DefaultHasher>::new().hash_one(&form),
+            form,
+        }
+    }
+}
+
+impl fmt::Debug for HashedName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.form.fmt(f)
+    }
+}
+
+impl Hash for PackageId {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.0.hash);
+    }
+}
+
+impl Ord for PackageId {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        if Arc::ptr_eq(&self.0, &other.0) {
+            return Ordering::Equal;
+        }
+        self.0.form.cmp(&other.0.form)
+    }
+}
+
+impl PartialOrd for PackageId {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum NameForm {
@@ -71,14 +117,14 @@ impl PackageId {
 
     /// Returns the package name without the version and the architecture, e.g. `bash`.
     pub fn name(&self) -> &str {
-        match &*self.0 {
+        match &self.0.form {
             NameForm::Rpm { name, .. } | NameForm::Debian { name, .. } => name,
         }
     }
 
     /// Returns the full version, including the epoch and the release, e.g. `2:8.0-19.el8`.
     pub fn version(&self) -> String {
-        match &*self.0 {
+        match &self.0.form {
             NameForm::Debian { version, .. } => version.clone(),
             NameForm::Rpm {
                 epoch,
@@ -95,7 +141,7 @@ impl PackageId {
     /// Compares only the versions of two builds, by the rules of dpkg or rpm. Arch Linux builds
     /// follow the rules of rpm, although pacman sorts `1.0rc1` before `1.0`.
     pub fn cmp_version(&self, other: &Self) -> Ordering {
-        match (&*self.0, &*other.0) {
+        match (&self.0.form, &other.0.form) {
             (NameForm::Debian { version: a, .. }, NameForm::Debian { version: b, .. }) => {
                 deb_version::compare_versions(a, b)
             }
@@ -139,14 +185,14 @@ impl PackageId {
     }
 
     pub fn package(&self) -> (&str, Option<&str>) {
-        match &*self.0 {
+        match &self.0.form {
             NameForm::Rpm { name, arch, .. } => (name, Some(arch)),
             NameForm::Debian { name, arch, .. } => (name, arch.as_deref()),
         }
     }
 
     pub(super) fn epoch(&self) -> Option<u32> {
-        match &*self.0 {
+        match &self.0.form {
             NameForm::Rpm { epoch, .. } => *epoch,
             NameForm::Debian { version, .. } => split_epoch(version)?.0,
         }
@@ -158,7 +204,7 @@ impl PackageId {
 
     /// Returns the upstream version without any suffix, e.g. `3.5.4` for `1:3.5.4+dfsg-1`.
     pub(crate) fn base_version(&self) -> &str {
-        let (NameForm::Rpm { version, .. } | NameForm::Debian { version, .. }) = &*self.0;
+        let (NameForm::Rpm { version, .. } | NameForm::Debian { version, .. }) = &self.0.form;
         let version = strip_epoch(version);
         version
             .split_once(['-', '+', '~'])
@@ -313,14 +359,14 @@ impl FromStr for PackageId {
             Some((name, version)) => Self::parse_debian(name, version),
             None => Self::parse_rpm(s),
         };
-        form.map(|form| Self(Arc::new(form)))
+        form.map(|form| Self(Arc::new(HashedName::of(form))))
             .map_err(|reason| InvalidInput::new("package", s, reason))
     }
 }
 
 impl fmt::Display for PackageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &*self.0 {
+        match &self.0.form {
             NameForm::Rpm {
                 name,
                 epoch,

@@ -1,5 +1,7 @@
 //! Eligibility of a node for an update, and the transaction that is due on it.
 
+use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::collections::HashMap;
 
 use jiff::Timestamp;
@@ -13,9 +15,9 @@ use updates_api::{PackageId, PatchName, TransactionId};
 use crate::due::backoff;
 use crate::due::filter::{NodeScope, UpdateFilter};
 use crate::due::permission::{Choice, Permission};
-use crate::due::selection;
+use crate::due::selection::{self, Decision};
 use crate::input::NodeInput;
-use crate::input::{listed_updates, package_sets, versions};
+use crate::input::{last_known, listed_updates, package_sets, versions};
 
 /// The update of a node that is closest to its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,14 +137,15 @@ pub(crate) fn pending(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Option<Pending> {
-    let decisions = selection::decide(listed_updates(status.packages.as_ref()), scope, rules);
-    if let Some(choices) = scope.choices {
-        choices.get_or_init(|| decisions.iter().map(|decision| decision.choice).collect());
+    if let Some(decisions) = scope.decisions {
+        let known = last_known(status.packages.as_ref());
+        decisions.get_or_init(|| selection::decide(known, scope, rules));
     }
 
     // Among the updates within their delay, the one that becomes due first is the most relevant.
     let patches = listed_updates(status.patches.as_ref()).iter();
-    let installation = (decisions.iter().map(|decision| decision.permission))
+    let installation = listed_builds(status, scope, rules)
+        .map(|(_, decision)| decision.permission)
         .chain(patches.map(|patch| rules.patch_permission(patch, scope)))
         .min();
 
@@ -191,10 +194,8 @@ fn due_builds<'r>(
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
 ) -> impl Iterator<Item = &'r AvailableUpdate<PackageId>> {
-    listed_updates(status.packages.as_ref())
-        .iter()
-        .zip(choices(status, scope, rules))
-        .filter_map(|(build, (_, choice))| (choice != Choice::Omitted).then_some(build))
+    listed_builds(status, scope, rules)
+        .filter_map(|(build, decision)| (decision.choice != Choice::Omitted).then_some(build))
 }
 
 /// Returns the due packages of the next update. The packages that no automatic rollback would undo
@@ -228,20 +229,29 @@ fn next_packages(
     due.iter().map(|build| build.name.clone()).collect()
 }
 
-/// Returns the listed builds of a node, each with its choice. Reuses the result of
-/// [`pending`].
-pub(crate) fn choices<'r>(
-    status: &'r NodeUpdateStatus,
+/// Returns each build that a node has last listed with its decision, even if a later check has failed. Reuses the
+/// result of [`pending`].
+pub(crate) fn known_builds<'s, 'r>(
+    status: &'s NodeUpdateStatus,
     scope: NodeScope<'r>,
-    rules: &'r UpdateFilter<'_>,
-) -> impl Iterator<Item = (&'r PackageId, Choice)> {
-    let listed = listed_updates(status.packages.as_ref());
-    let known = scope.choices.and_then(|choices| choices.get().cloned());
-    let choices = known.unwrap_or_else(|| {
-        let decisions = selection::decide(listed, scope, rules);
-        decisions.iter().map(|decision| decision.choice).collect()
-    });
-    listed.iter().map(|item| &item.name).zip(choices)
+    rules: &UpdateFilter<'_>,
+) -> impl Iterator<Item = (&'s AvailableUpdate<PackageId>, Decision)> + use<'s, 'r> {
+    let known = last_known(status.packages.as_ref());
+    let decisions = match scope.decisions.and_then(OnceCell::get) {
+        Some(decisions) => Cow::Borrowed(decisions),
+        None => Cow::Owned(selection::decide(known, scope, rules)),
+    };
+    let builds = known.iter().enumerate();
+    builds.map_while(move |(at, build)| Some((build, *decisions.get(at)?)))
+}
+
+/// Like [`known_builds`], but returns nothing after a failed check.
+pub(crate) fn listed_builds<'s, 'r>(
+    status: &'s NodeUpdateStatus,
+    scope: NodeScope<'r>,
+    rules: &UpdateFilter<'_>,
+) -> impl Iterator<Item = (&'s AvailableUpdate<PackageId>, Decision)> + use<'s, 'r> {
+    known_builds(status, scope, rules).take(listed_updates(status.packages.as_ref()).len())
 }
 
 /// Returns the newest due live patch. Each live patch includes all earlier patches.

@@ -22,8 +22,9 @@ use self::lost_canary::LostCanaries;
 use self::requested_fix::RequestedFix;
 use crate::diagnosis::Diagnosis;
 use crate::due::group_rules::GroupRules;
-use crate::due::permission::{Choice, Permission};
+use crate::due::permission::Permission;
 use crate::due::recall::{self, FailingWorkload, Recall};
+use crate::due::selection::Decision;
 use crate::input::outage::is_set_aside;
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::{is_agent_silent, takes_updates};
@@ -54,8 +55,8 @@ pub(crate) struct UpdateFilter<'a> {
     groups: Vec<GroupRules<'a>>,
     ungrouped: GroupRules<'a>,
     security_delays: StageDelays,
-    /// Storage for [`NodeScope::choices`], by node name.
-    choices: HashMap<&'a str, OnceCell<Vec<Choice>>>,
+    /// Storage for [`NodeScope::decisions`], by node name.
+    decisions: HashMap<&'a str, OnceCell<Vec<Decision>>>,
     pub(crate) now: Timestamp,
 }
 
@@ -92,9 +93,9 @@ pub(crate) struct NodeScope<'h> {
     pub(crate) fix: RequestedFix<'h>,
     /// The names of the packages that belong to the tool that upgrades Kubernetes.
     kubernetes_packages: &'h [String],
-    /// The choice for each listed build, which a pass computes only once. `None` for a node that is
+    /// The decision for each listed build, which a pass computes only once. `None` for a node that is
     /// not part of the input.
-    pub(crate) choices: Option<&'h OnceCell<Vec<Choice>>>,
+    pub(crate) decisions: Option<&'h OnceCell<Vec<Decision>>>,
 }
 
 impl NodeScope<'_> {
@@ -215,7 +216,7 @@ impl<'a> UpdateFilter<'a> {
                 .collect(),
             ungrouped: GroupRules::new(spec, None, rollout_statuses, now),
             security_delays: spec.security_delays.within(&spec.stage_delays),
-            choices: (input.nodes.iter())
+            decisions: (input.nodes.iter())
                 .map(|node| (node.name(), OnceCell::new()))
                 .collect(),
             now,
@@ -266,7 +267,7 @@ impl<'a> UpdateFilter<'a> {
             fix,
             kubernetes_packages: (node.status().and_then(|status| status.packages.as_ref()))
                 .map_or(&[], |listing| &listing.kubernetes_packages),
-            choices: self.choices.get(node.name()),
+            decisions: self.decisions.get(node.name()),
         }
     }
 

@@ -92,6 +92,12 @@ pub(crate) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[Availab
         .map_or_default(|l| l.available.as_slice())
 }
 
+/// Returns the available updates that the last successful check on a node found, even if a later
+/// check failed.
+pub(crate) fn last_known<T>(listing: Option<&UpdateListing<T>>) -> &[AvailableUpdate<T>] {
+    listing.map_or_default(|l| l.available.as_slice())
+}
+
 /// The state of one cluster node, as input to the planner.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeInput<'a> {

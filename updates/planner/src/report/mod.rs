@@ -10,12 +10,11 @@ mod suspects;
 pub(crate) use self::suspects::diagnosis_status;
 use crate::context::PlanContext;
 use crate::input::outage::is_set_aside;
-use crate::plan::{NextStep, PlanAction};
+use crate::plan::NextStep;
 
 pub(crate) fn is_calm(ctx: &PlanContext<'_, '_>, steps: &[NextStep]) -> bool {
     ctx.input.nodes.iter().zip(steps).all(|(node, next)| {
-        let is_idle = node.transaction().is_none()
-            && !matches!(next, NextStep::Act(PlanAction::Start { .. }));
+        let is_idle = node.transaction().is_none() && !next.is_start();
         is_idle && node.is_available(ctx.now) || is_set_aside(node, ctx.now)
     })
 }

@@ -1,7 +1,5 @@
 //! The work that a node would start if no gate refused.
 
-use std::cell::OnceCell;
-
 use jiff::Timestamp;
 use updates_api::api::{
     AvailableUpdate, BlockCause, BlockedUpdate, Disruption, Drain, DrainBlocker, NodeUpdateStatus,
@@ -16,7 +14,6 @@ use crate::due::eligibility::{self, Pending};
 use crate::due::filter::NodeScope;
 use crate::due::permission::Permission;
 use crate::due::recall::{self, Recall};
-use crate::due::selection;
 use crate::due::trial::DueTrial;
 use crate::due::undo::Undo;
 use crate::due::unprepared::rollback_optional;
@@ -70,7 +67,6 @@ pub(crate) struct Goal<'g> {
     pub(crate) step: Option<&'g NextStep>,
     /// The wait that the scheduler or the step has added. `None` until all nodes are scheduled.
     pub(crate) turn: Option<Wait>,
-    permissions: OnceCell<Vec<Permission>>,
 }
 
 impl<'g> Goal<'g> {
@@ -98,7 +94,6 @@ impl<'g> Goal<'g> {
             is_requested: has_request || scope.fix.is_released(),
             step,
             turn: None,
-            permissions: OnceCell::new(),
         };
 
         if scope.is_managed && step.is_none() {
@@ -257,21 +252,13 @@ impl<'g> Goal<'g> {
     pub(crate) fn builds(
         &self,
     ) -> impl Iterator<Item = (&'g AvailableUpdate<PackageId>, Permission)> {
-        let (listed, rules) = (
-            self.listing().map_or(&[][..], |l| &l.available),
-            self.ctx.rules,
-        );
-        let permissions = self.permissions.get_or_init(|| {
-            (listed
-                .iter()
-                .zip(selection::decide(listed, self.scope, rules)))
-            .map(|(build, decision)| match decision.permission {
-                Permission::TooNew(_) if rules.is_banned(&build.name) => Permission::Banned,
-                permission => permission,
-            })
-            .collect()
-        });
-        listed.iter().zip(permissions.iter().copied())
+        let (scope, rules) = (self.scope, self.ctx.rules);
+        let statuses = self.node.status().into_iter();
+        let builds = statuses.flat_map(move |s| eligibility::known_builds(s, scope, rules));
+        builds.map(move |(build, decision)| match decision.permission {
+            Permission::TooNew(_) if rules.is_banned(&build.name) => (build, Permission::Banned),
+            permission => (build, permission),
+        })
     }
 
     /// Returns the time since which the node has lacked its oldest update that is not banned.

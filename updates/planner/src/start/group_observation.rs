@@ -7,9 +7,7 @@ use std::hash::Hash;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates_api::api::{
-    GroupReboots, GroupStatus, GroupUpdates, Phase, RolloutStatuses, UpdateListing, Version,
-};
+use updates_api::api::{GroupReboots, GroupStatus, GroupUpdates, Phase, RolloutStatuses, Version};
 use updates_api::{
     AGENT_REPORT_TIMEOUT, GroupName, PackageId, PatchName, UpstreamCluster, WindowDuration,
 };
@@ -21,8 +19,8 @@ use crate::due::group_rules::overtaking::newest_tested;
 use crate::due::group_rules::{find_group_status, soak_time, soaked_at};
 use crate::due::permission::Permission;
 use crate::due::selection;
-use crate::input::NodeInput;
 use crate::input::outage::is_set_aside;
+use crate::input::{NodeInput, last_known};
 use crate::node_status::{Hold, hold_reasons, is_agent_silent};
 
 /// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
@@ -504,12 +502,6 @@ impl<'a> GroupObservation<'a> {
             updates: updates.into_values().collect(),
         }
     }
-}
-
-/// Returns the available updates that the last successful check on a node found, even if a later
-/// check failed.
-fn last_known<T>(listing: Option<&UpdateListing<T>>) -> &[updates_api::api::AvailableUpdate<T>] {
-    listing.map_or_default(|l| l.available.as_slice())
 }
 
 /// Rollout state of an update in a group. Updates that a node still lacks sort first.

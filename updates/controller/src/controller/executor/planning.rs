@@ -9,9 +9,7 @@ use tokio::time::Instant;
 use updates_api::UpdateSlot;
 use updates_api::api::{DrainMode, Phase, Step};
 use updates_api::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, due_plan};
-use updates_planner::{
-    AlertState, EtcdState, NextStep, OperationState, PlanAction, PlanInput, node_status,
-};
+use updates_planner::{AlertState, EtcdState, NextStep, OperationState, PlanInput, node_status};
 
 use super::decisions::NodeDecisions;
 use super::{Executor, alerts, etcd, spec_of, transaction_of};
@@ -129,7 +127,7 @@ impl Executor {
         let needs_alerts = preliminary
             .nodes
             .iter()
-            .any(|(name, next)| starts_update(next) || depends_on_alerts(cluster, name));
+            .any(|(name, next)| next.is_start() || depends_on_alerts(cluster, name));
         let rules = if needs_alerts {
             spec.and_then(|s| s.alerts.blocking.as_ref())
         } else {
@@ -301,10 +299,6 @@ pub(super) fn etcd_expiry(state: &EtcdState, started: Instant, finished: Instant
     }
 }
 
-fn starts_update(next: &NextStep) -> bool {
-    matches!(next, NextStep::Act(PlanAction::Start { .. }))
-}
-
 /// Returns true if a node's update depends on the alert state. Alerts are checked only before the
 /// update changes the node and at the end of the update.
 fn depends_on_alerts(cluster: &ObservedCluster, name: &str) -> bool {
@@ -318,5 +312,5 @@ fn depends_on_alerts(cluster: &ObservedCluster, name: &str) -> bool {
 /// reached its last step.
 fn is_updating_server(cluster: &ObservedCluster, name: &str, next: &NextStep) -> bool {
     cluster.is_server(name)
-        && (starts_update(next) || transaction_of(cluster, name).is_some_and(|t| !t.is_ending()))
+        && (next.is_start() || transaction_of(cluster, name).is_some_and(|t| !t.is_ending()))
 }

@@ -101,6 +101,12 @@ impl<'c> UpdateCandidate<'c> {
         self.node.server && self.status.has_vip
     }
 
+    /// If the server that holds the VIP is next in the queue, another server starts instead, so that the VIP
+    /// moves only once.
+    pub(super) fn may_replace_vip_holder(&self) -> bool {
+        self.node.server && !self.has_vip() && self.order_hold.is_none()
+    }
+
     /// Returns the sort key: requested updates first, then the nodes with the oldest last attempt,
     /// then by name. Sorting by the last attempt prevents a node that never installs anything from
     /// starving the nodes behind it.

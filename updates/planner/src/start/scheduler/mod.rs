@@ -18,7 +18,7 @@ use crate::due::eligibility;
 use crate::due::permission::Choice;
 use crate::input::outage::is_set_aside;
 use crate::input::{NodeInput, versions};
-use crate::plan::{NextStep, PlanAction};
+use crate::plan::NextStep;
 use crate::start::canary_order::CanaryOrder;
 use crate::start::download::{self, DownloadBudget};
 use crate::start::gates;
@@ -177,7 +177,6 @@ fn nodes_awaiting_drain(
     next: &[NextStep],
     ctx: &PlanContext<'_, '_>,
 ) -> BTreeSet<usize> {
-    let is_start = |step: &NextStep| matches!(step, NextStep::Act(PlanAction::Start { .. }));
     let is_active = |node: &NodeInput<'_>| {
         let finished = node.status().and_then(NodeUpdateStatus::last_attempt_at);
         let retry = node.spec().and_then(|spec| spec.retry.as_ref());
@@ -185,7 +184,8 @@ fn nodes_awaiting_drain(
         node.transaction().is_some_and(|t| !t.is_broken())
             || attempts.any(|at| ctx.now.duration_since(at).abs() < ROLLOUT_IDLE_TIMEOUT)
     };
-    let is_in_progress = next.iter().any(is_start) || ctx.input.nodes.iter().any(is_active);
+    let is_in_progress =
+        next.iter().any(NextStep::is_start) || ctx.input.nodes.iter().any(is_active);
     if !ctx.spec.drain.prefer_no_schedule_taint || !is_in_progress {
         return BTreeSet::new();
     }
@@ -214,9 +214,9 @@ fn order_candidates<'c>(
     let overdue: HashSet<_> = candidates
         .iter()
         .filter(|c| c.task.is_none() && c.refusal.is_none())
-        .flat_map(|c| eligibility::choices(c.status, c.scope, ctx.rules))
-        .filter(|(_, choice)| *choice == Choice::Overdue)
-        .filter_map(|(name, _)| versions::of_package(name))
+        .flat_map(|c| eligibility::listed_builds(c.status, c.scope, ctx.rules))
+        .filter(|(_, decision)| decision.choice == Choice::Overdue)
+        .filter_map(|(build, _)| versions::of_package(&build.name))
         .collect();
 
     // Other nodes wait only for a node that will start without the help of an administrator.

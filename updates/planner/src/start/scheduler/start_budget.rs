@@ -106,13 +106,10 @@ impl<'i> StartBudget<'i> {
         ctx: &PlanContext<'i, 'i>,
         slots: &mut FreeSlots,
     ) -> Vec<(usize, NextStep)> {
-        // If the server that holds the VIP is next in the queue, another server starts instead, so
-        // that the VIP moves only once.
         let substitute = candidates
             .iter()
             .enumerate()
-            .filter(|(_, c)| c.node.server && !c.has_vip() && !self.is_group_held(c))
-            .filter(|(_, c)| c.order_hold.is_none())
+            .filter(|(_, c)| c.may_replace_vip_holder() && !self.is_group_held(c))
             .min_by_key(|(_, c)| c.awaits_download())
             .map(|(index, _)| index);
 

@@ -8,7 +8,7 @@ use updates_api::api::{Step, UpdateTransaction};
 use super::candidate::UpdateCandidate;
 use crate::context::PlanContext;
 use crate::input::NodeInput;
-use crate::plan::{NextStep, PlanAction};
+use crate::plan::NextStep;
 use crate::start::canary_order::CanaryOrder;
 
 /// The time after the uncordon in which an update usually ends. A later end is not predictable.
@@ -35,16 +35,12 @@ pub(super) fn successors(
     }
 
     let waiting = candidates.iter().filter(|c| {
-        let starts = matches!(
-            steps.get(c.at),
-            Some(NextStep::Act(PlanAction::Start { .. }))
-        );
+        let starts = steps.get(c.at).is_some_and(NextStep::is_start);
         // Only a request skips the wait that follows the update of a canary.
         let awaits_canary = !c.is_requested && !c.is_fix() && canaries.has_canary(c.versions());
         !starts && !awaits_canary && c.order_hold.is_none() && !c.awaits_download()
     });
-    // Another server starts instead of the server that holds the VIP.
-    let substitute = waiting.clone().find(|c| c.node.server && !c.has_vip());
+    let substitute = waiting.clone().find(|c| c.may_replace_vip_holder());
     waiting
         .take(ending)
         .map(|c| substitute.filter(|_| c.has_vip()).unwrap_or(c).at)
