@@ -9,8 +9,8 @@ use updates_api::api::UpdateManagerSpec;
 use updates_health::HealthGate;
 use updates_runtime::ClusterClients;
 
-use super::MAX_CONCURRENT_NODES;
 use super::health_checks::new_gate;
+use super::run_on_nodes;
 
 /// The time for which a gate waits for the start of the update, after the planner has last expected that start.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,11 +44,7 @@ impl EarlyProbes {
             }
         });
 
-        let gates: Vec<_> = futures::stream::iter(probes)
-            .buffer_unordered(MAX_CONCURRENT_NODES)
-            .inspect(|_| beat())
-            .collect()
-            .await;
+        let gates: Vec<_> = run_on_nodes(probes, beat).collect().await;
         self.0.extend(gates);
     }
 

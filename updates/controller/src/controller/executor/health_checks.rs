@@ -76,11 +76,7 @@ impl HealthChecks {
             }
         });
 
-        let checks: Vec<_> = futures::stream::iter(checks)
-            .buffer_unordered(super::MAX_CONCURRENT_NODES)
-            .inspect(|_| beat())
-            .collect()
-            .await;
+        let checks: Vec<_> = super::run_on_nodes(checks, beat).collect().await;
         self.0.extend(checks);
         !self.passed_nodes().is_subset(&passed_before)
     }

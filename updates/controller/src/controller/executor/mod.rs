@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use kubernetes::OperationWatch;
@@ -150,6 +150,17 @@ async fn within_pod_check_timeout<T>(
         })
 }
 
+/// Runs the work of several nodes concurrently, and yields each result when it is ready. Calls `beat` after each node.
+fn run_on_nodes<F: Future>(
+    work: impl IntoIterator<Item = F>,
+    beat: impl Fn(),
+) -> impl Stream<Item = F::Output> + Unpin {
+    let work: Vec<_> = work.into_iter().collect();
+    futures::stream::iter(work)
+        .buffer_unordered(MAX_CONCURRENT_NODES)
+        .inspect(move |_| beat())
+}
+
 fn spec_of(cluster: &ObservedCluster) -> Option<&UpdateManagerSpec> {
     cluster.manager.as_ref()?.spec.as_ref().ok()
 }
@@ -245,10 +256,8 @@ impl Executor {
             Some(write_conditions(client, (name, uid), before, *desired, now).right_future())
         });
 
-        let mut written =
-            futures::stream::iter(taints.chain(conditions)).buffer_unordered(MAX_CONCURRENT_NODES);
+        let mut written = run_on_nodes(taints.chain(conditions), &beat);
         while let Some(written) = written.next().await {
-            beat();
             executed.keep_failure(written);
         }
 
@@ -318,7 +327,7 @@ impl Executor {
         let work = steps
             .into_iter()
             .map(|(step, drain)| step.execute(client, drain));
-        let mut work = futures::stream::iter(work).buffer_unordered(MAX_CONCURRENT_NODES);
+        let mut work = run_on_nodes(work, &beat);
         while let Some(TransitionResult {
             node,
             result,
@@ -327,7 +336,6 @@ impl Executor {
             drain,
         }) = work.next().await
         {
-            beat();
             let event = executed.keep_failure(result).flatten();
             executed.update_events.extend(event);
 
@@ -432,8 +440,7 @@ impl Executor {
             ))
         });
 
-        let checks: Vec<_> = checks.collect();
-        let mut results = futures::stream::iter(checks).buffer_unordered(MAX_CONCURRENT_NODES);
+        let mut results = run_on_nodes(checks, || {});
         while let Some(result) = results.next().await {
             let event = executed.keep_failure(result).flatten();
             executed.update_events.extend(event);

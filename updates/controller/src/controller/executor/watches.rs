@@ -14,7 +14,7 @@ use updates_planner::WatchStep;
 use updates_runtime::ClusterClients;
 
 use super::api_writes::{self, DecidedNode, WriteResult};
-use super::{ExecutionResult, MAX_CONCURRENT_NODES, UpdateEvent, spec_of, transaction_of};
+use super::{ExecutionResult, UpdateEvent, run_on_nodes, spec_of, transaction_of};
 use crate::controller::observed::ObservedCluster;
 
 /// The samples, by node name.
@@ -99,9 +99,8 @@ impl Watches {
             }
         }
 
-        let mut samples = futures::stream::iter(samples).buffer_unordered(MAX_CONCURRENT_NODES);
+        let mut samples = run_on_nodes(samples, &beat);
         while let Some((name, running, sample)) = samples.next().await {
-            beat();
             if let Some(sample) = sample {
                 self.latest.insert(name.clone(), sample);
                 abandoned.insert(name, running);
