@@ -290,6 +290,17 @@ fn a_slow_probe_is_watched_for_half_of_the_timeout() {
 }
 
 #[test]
+fn the_progress_names_the_time_for_which_the_pods_are_observed() {
+    let healthy = healthy();
+    let baseline = healthy.to_baseline(&[], at(10)).unwrap();
+    let mut comparison = Comparison::new(Scope::Workloads, Duration::from_secs(160));
+
+    let result = comparison.observe(&baseline, &healthy, &[], Duration::ZERO);
+    let text = format!("{result:?}");
+    assert!(text.contains("stay ready for at least 33 s"), "{text}");
+}
+
+#[test]
 fn a_rejected_probe_pod_fails_unless_the_drain_has_stopped_a_workload() {
     let rejected = |s: &mut Snapshot, _| {
         set_probe(s, Probe::PodStart, ProbeResult::Prevented("webhook".into()));
