@@ -25,12 +25,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The labels of all nodes, by node name.
 type NodeLabels = BTreeMap<String, BTreeMap<String, String>>;
 
-/// Requests a check for updates on all nodes. `report` receives a description of the change.
+/// Requests a check for updates on all nodes, and waits briefly until the verdict mentions that check.
+/// `report` receives a description of the change.
 ///
 /// # Errors
 /// Fails if the `UpdateManager` does not exist, or if an API request fails.
 pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Result<()> {
-    objects.read_manager().await?;
+    let manager = objects.read_manager().await?;
+    let before = verdict(&manager).map(str::to_owned);
 
     // The patch changes only the annotation, so the patch needs no `resourceVersion`.
     let now = Timestamp::now().to_string();
@@ -40,7 +42,29 @@ pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Re
         .await?
         .ok_or_else(missing_manager)?;
     report(&objects.describe_change("requested a check for updates on all nodes"));
+
+    if !objects.dry_run && before.is_some() {
+        await_status(objects, manager, |now| verdict(now) != before.as_deref()).await?;
+    }
     Ok(())
+}
+
+fn verdict(manager: &StoredManager) -> Option<&str> {
+    Some(&manager.status().ok()?.overview.as_ref()?.verdict)
+}
+
+/// Reads the `UpdateManager` again until it `is_current`, for at most [`STATUS_TIMEOUT`].
+async fn await_status(
+    objects: &UpdateObjects,
+    mut manager: StoredManager,
+    is_current: impl Fn(&StoredManager) -> bool,
+) -> Result<StoredManager> {
+    let started_at = Instant::now();
+    while started_at.elapsed() < STATUS_TIMEOUT && !is_current(&manager) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        manager = objects.read_manager().await?;
+    }
+    Ok(manager)
 }
 
 /// Requests an update of `nodes` that does not wait for a maintenance window. An empty `nodes`
@@ -58,19 +82,16 @@ pub async fn request_update(
     confirm: impl FnOnce(&str) -> Result<()>,
     report: impl Fn(&str),
 ) -> Result<()> {
-    let mut manager = objects.read_manager().await?;
+    let manager = objects.read_manager().await?;
     let nodes = select_nodes(objects, nodes).await?;
     let known = objects.node_labels().await?;
 
-    let started_at = Instant::now();
-    while started_at.elapsed() < STATUS_TIMEOUT
-        && !nodes
+    let is_current = |manager: &StoredManager| {
+        nodes
             .iter()
-            .all(|node| is_status_current(&manager, &known, node))
-    {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        manager = objects.read_manager().await?;
-    }
+            .all(|node| is_status_current(manager, &known, node))
+    };
+    let manager = await_status(objects, manager, is_current).await?;
 
     let status = manager.status()?;
     let waits_for_delay = |node: &String| {

@@ -108,7 +108,7 @@ Examples:
     Resume(WithDryRun<nodes::ResumeCommand>),
     /// Check for available updates on all nodes now
     ///
-    /// The command returns immediately. Run `smartup updates status` to see the results.
+    /// The command does not wait for the results. Run `smartup updates status` to see them.
     #[command(after_help = "\
 Examples:
   # Request a check, and watch the results
