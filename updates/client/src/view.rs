@@ -109,17 +109,26 @@ fn closing_line(
     findings: &[Finding],
     view: StatusView<'_>,
 ) -> Option<String> {
+    let lacks_fixes = nodes.iter().any(|node| node.missing_fixes.is_some());
+    let describe_remedy = |reason: &Reason, node: &str| match reason {
+        Reason::WindowClosed | Reason::WaitingForStageDelay if lacks_fixes => {
+            "To install the fixes now, run `smartup updates run --all --security`.".to_owned()
+        }
+        _ => reason.remedy(node),
+    };
+
     let mut sentences = Vec::new();
     if nodes.iter().all(|node| node.next_update.is_none()) {
         sentences.extend(describe_window_state(&view.manager.spec, view.now));
     } else if view.has_controller {
         sentences.extend(nodes.iter().find_map(|node| {
             let reason = shown_reason(node, findings)?;
-            (is_routine(reason) && *reason != Reason::HostManaged).then(|| reason.remedy(&node.id))
+            (is_routine(reason) && *reason != Reason::HostManaged)
+                .then(|| describe_remedy(reason, &node.id))
         }));
     }
 
-    if nodes.iter().any(|node| node.missing_fixes.is_some()) {
+    if lacks_fixes {
         sentences.push("To list the missing fixes, run `smartup updates report`.".to_owned());
     }
     (!sentences.is_empty()).then(|| sentences.join(" "))

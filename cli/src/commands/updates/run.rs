@@ -19,12 +19,13 @@ use crate::signals::stop_on_signal;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("fix").args(["security", "package", "cve"]).multiple(true))]
+#[command(group = ArgGroup::new("selection").args(["nodes", "all"]).required(true))]
 pub struct RunUpdateCommand {
     /// Names of the nodes to update
-    #[arg(value_name = "NODE", required_unless_present = "all")]
+    #[arg(value_name = "NODE")]
     nodes: Vec<String>,
     /// Update all nodes, or all nodes of the pilot
-    #[arg(long, conflicts_with = "nodes")]
+    #[arg(long)]
     all: bool,
     /// Install only the missing security fixes, regardless of their delay, with at most one reboot per node
     #[arg(long)]

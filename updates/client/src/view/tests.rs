@@ -145,7 +145,7 @@ fn a_healthy_cluster_has_one_table_and_one_more_line() {
     n1     WindowClosed           1               Sat 2026-11-21 13:00 UTC   Sat 2026-11-21 13:00 UTC   dev
     n2     WaitingForStageDelay   1               Sat 2026-11-21 13:00 UTC   Sat 2026-11-21 13:00 UTC   dev
 
-    To update now, run `smartup updates run --all`. To list the missing fixes, run `smartup updates report`.
+    To install the fixes now, run `smartup updates run --all --security`. To list the missing fixes, run `smartup updates report`.
     ");
 
     let group = json!({ "name": "dev", "nodes": 2, "unhealthyReason": "n1 is down", "reboots": { "needed": false, "since": at } });
