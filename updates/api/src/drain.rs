@@ -99,7 +99,9 @@ pub enum PodBlocker {
     Unevictable(String),
     /// A workload whose recovery from an earlier drain is overdue, or a drain that would repeat an outage.
     RepeatedHarm(String),
-    /// A condition that normally ends by itself, such as a running Job or a terminating pod.
+    /// A Job for which a drain would wait.
+    RunningJob(String),
+    /// A condition that normally ends by itself, such as a terminating pod.
     Transient(String),
 }
 
@@ -113,6 +115,7 @@ impl PodBlocker {
             Self::Budget(_)
             | Self::ExhaustedBudget(_)
             | Self::FixedBudget(_)
+            | Self::RunningJob(_)
             | Self::Transient(_) => false,
         }
     }
@@ -121,7 +124,11 @@ impl PodBlocker {
     pub fn is_lasting(&self, force_reboot: bool) -> bool {
         match self {
             Self::FixedBudget(_) | Self::Unevictable(_) | Self::RepeatedHarm(_) => !force_reboot,
-            Self::Budget(_) | Self::ExhaustedBudget(_) | Self::Pod(_) | Self::Transient(_) => false,
+            Self::Budget(_)
+            | Self::ExhaustedBudget(_)
+            | Self::Pod(_)
+            | Self::RunningJob(_)
+            | Self::Transient(_) => false,
         }
     }
 
@@ -137,7 +144,7 @@ impl PodBlocker {
             | Self::FixedBudget(_)
             | Self::RepeatedHarm(_) => Reason::PodDisruptionBudget,
             Self::Pod(_) => Reason::Deferred,
-            Self::Unevictable(_) | Self::Transient(_) => Reason::DrainFailed,
+            Self::Unevictable(_) | Self::RunningJob(_) | Self::Transient(_) => Reason::DrainFailed,
         };
         let texts: Vec<_> = all.into_iter().map(Self::as_str).collect();
         Some((reason, config::shorten_list(&texts, MAX_LISTED, "; ")))
@@ -152,6 +159,7 @@ impl PodBlocker {
             | Self::Pod(message)
             | Self::Unevictable(message)
             | Self::RepeatedHarm(message)
+            | Self::RunningJob(message)
             | Self::Transient(message) => message,
         }
     }

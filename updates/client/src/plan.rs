@@ -3,6 +3,7 @@
 pub(super) mod blockers;
 mod completion;
 mod recovery;
+mod requested_fixes;
 mod run_notes;
 pub mod run_preview;
 
@@ -17,7 +18,8 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use system::{Error, Result};
 use updates_api::api::{
-    Approval, NodeUpdate, PlannedReboot, Reason, UpdateManagerSpec, UpdateManagerStatus,
+    Approval, FixRollouts, NodeUpdate, PlannedReboot, Reason, UpdateManagerSpec,
+    UpdateManagerStatus,
 };
 use updates_api::edit::ManagerEdit;
 use updates_api::{
@@ -33,6 +35,7 @@ use updates_planner::simulation::{
 use self::blockers::{Blocker, Disruption, describe_pauses, find_blockers};
 use self::completion::{Completion, capacity_warning};
 use self::recovery::{NodeRecovery, format_recovery, predict_recovery};
+use self::requested_fixes::RequestedFixes;
 use super::edits::patch_manager;
 use super::objects::{UpdateObjects, api_error};
 use super::readiness::outside_api_servers;
@@ -44,13 +47,17 @@ use super::readiness::outside_api_servers;
 pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
     let mut shown = ShownPlan::of(&sources);
-    let disruptions = disruptions(&shown.updates);
+    let disruptions = disruptions(shown.running.iter().chain(&shown.updates));
     let drained: Vec<_> = disruptions
         .iter()
         .filter(|(_, disruption)| **disruption >= Disruption::Drain)
         .map(|(node, _)| *node)
         .collect();
     shown.blockers = find_blockers(objects, &sources.spec, disruptions).await?;
+    let requests = sources.requested_fixes();
+    shown
+        .blockers
+        .retain(|blocker| !(blocker.is_job && requests.evicts_jobs(&blocker.node)));
 
     let (client, clock) = (
         objects.nodes.clone().into_client(),
@@ -121,6 +128,7 @@ pub(super) struct PlanSources {
     pub(super) status: UpdateManagerStatus,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
+    fixes: FixRollouts,
     /// The time of the API server, because the clock of this machine may be wrong.
     pub(super) now: Timestamp,
 }
@@ -174,8 +182,13 @@ impl PlanSources {
             status,
             nodes,
             locks: leases.items.iter().filter_map(UpdateSlot::of).collect(),
+            fixes: manager.fix_requests(),
             now,
         })
+    }
+
+    fn requested_fixes(&self) -> RequestedFixes {
+        RequestedFixes::new(self.fixes.0.iter().cloned(), self.now)
     }
 
     /// Returns the status and the missing security fixes of each node, by node name.
@@ -185,9 +198,14 @@ impl PlanSources {
 }
 
 /// Returns the worst disruption of each node, including a reboot that an installation may require.
-fn disruptions(updates: &[PlannedUpdate]) -> BTreeMap<&str, Disruption> {
+fn disruptions<'a>(
+    updates: impl IntoIterator<Item = &'a PlannedUpdate>,
+) -> BTreeMap<&'a str, Disruption> {
     let mut nodes = BTreeMap::new();
-    for planned in updates {
+    for planned in updates
+        .into_iter()
+        .filter(|update| !update.is_disruption_over)
+    {
         let disruption = Disruption::of(planned.drain_first, planned.reboot != PlannedReboot::No);
         let worst = nodes.entry(planned.node.as_str()).or_insert(disruption);
         *worst = disruption.max(*worst);
@@ -238,6 +256,9 @@ pub struct ShownPlan {
     plan: String,
     /// True if the plan requires approval before the updates can start.
     needs_approval: bool,
+    /// The updates that have already started, and that the plan ID does not cover.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    running: Vec<PlannedUpdate>,
     updates: Vec<PlannedUpdate>,
     waiting: Vec<WaitingNode>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -324,6 +345,7 @@ impl ShownPlan {
             ..sources.spec.clone()
         };
         let UpdateForecast {
+            running,
             planned,
             waiting,
             more,
@@ -331,7 +353,7 @@ impl ShownPlan {
         } = simulate_updates(
             &spec,
             sources.status.clone(),
-            sources.nodes.clone(),
+            sources.requested_fixes().apply(&sources.nodes),
             sources.locks.clone(),
             now,
         );
@@ -370,7 +392,8 @@ impl ShownPlan {
             plan: String::new(),
             needs_approval: false,
             recovery: predict_recovery(&sources.nodes, &planned, spec.host.rollback),
-            completion: Completion::of(&planned, &extrapolation),
+            completion: Completion::of(running.iter().chain(&planned), &extrapolation),
+            running,
             updates: planned,
             waiting: waiting.collect(),
             blockers: Vec::new(),
@@ -459,14 +482,15 @@ fn plan_id(items: &BTreeSet<UpdateItem>, boots: &BTreeSet<BootId>) -> String {
 pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
     let mut text = Vec::new();
 
-    if shown.updates.is_empty() {
+    if shown.running.is_empty() && shown.updates.is_empty() {
         text.push("No updates are planned for the next 7 days.".to_owned());
     } else {
-        let rows = shown
-            .updates
-            .iter()
-            .map(|u| plan_row(u, &shown.in_window_zone(now, &u.node, Some(u.start_time))))
-            .collect();
+        let running = shown.running.iter().map(|u| plan_row(u, "started".into()));
+        let planned = shown.updates.iter().map(|u| {
+            let now = shown.in_window_zone(now, &u.node, Some(u.start_time));
+            plan_row(u, start_cell(u.start_time, &now))
+        });
+        let rows = running.chain(planned).collect();
         text.push(compact_table(
             &[
                 "start",
@@ -567,13 +591,16 @@ fn disruption_cells(planned: &PlannedUpdate) -> [&'static str; 2] {
     }
 }
 
-fn plan_row(planned: &PlannedUpdate, now: &Zoned) -> Vec<String> {
-    let [drain, reboot] = disruption_cells(planned);
-    let starts = if planned.start_time <= now.timestamp() {
+fn start_cell(start: Timestamp, now: &Zoned) -> String {
+    if start <= now.timestamp() {
         "now".into()
     } else {
-        time_format::in_zone(planned.start_time, now.time_zone())
-    };
+        time_format::in_zone(start, now.time_zone())
+    }
+}
+
+fn plan_row(planned: &PlannedUpdate, starts: String) -> Vec<String> {
+    let [drain, reboot] = disruption_cells(planned);
     let numbers = [
         planned.packages.len().to_string(),
         Some(planned.patches.len())
@@ -615,6 +642,7 @@ mod tests {
                 PlannedReboot::IfNeeded
             },
             boot_id: serde_json::from_value(v["bootId"].clone()).unwrap(),
+            is_disruption_over: false,
         };
         let updates: Vec<_> = updates
             .as_array()
@@ -634,6 +662,7 @@ mod tests {
             plan: String::new(),
             needs_approval,
             completion: Completion::of(&updates, &Extrapolation::default()),
+            running: Vec::new(),
             updates,
             waiting,
             blockers: Vec::new(),
@@ -705,6 +734,23 @@ mod tests {
     }
 
     #[test]
+    fn the_plan_lists_an_update_that_has_started() {
+        let updates = json!([
+            { "node": "h1", "stage": "fast", "startTime": "2026-11-21T11:55:00Z", "endTime": "2026-11-21T12:05:00Z", "packages": ["bash=5"], "patches": [], "reboot": true },
+        ]);
+        let mut plan = shown(&updates, false);
+        plan.running = std::mem::take(&mut plan.updates);
+        plan.waiting.clear();
+
+        insta::assert_snapshot!(format_plan(&plan, &"2026-11-21T12:00:00Z[UTC]".parse().unwrap()), @"
+        START     NODE   STAGE   DURATION   PACKAGES   DRAIN   REBOOT
+        started   h1     fast    10 min     1          yes     yes
+
+        Estimated completion: Sat 2026-11-21 12:05 UTC
+        ");
+    }
+
+    #[test]
     fn formats_the_plan_and_derives_a_stable_id() {
         let updates = json!([
             { "node": "h1", "stage": "fast", "startTime": "2026-11-21T12:00:00Z", "endTime": "2026-11-21T12:20:00Z", "packages": ["bash-5-1.noarch", "kernel-6-1.noarch"], "patches": ["1-2-r3"], "drainFirst": true },
@@ -753,6 +799,7 @@ mod tests {
         let mut blocked = shown(&json!([]), false);
         blocked.blockers = vec![Blocker {
             is_lasting: false,
+            is_job: false,
             node: "h2".into(),
             message: "n/db".into(),
             prevents_start: true,

@@ -9,7 +9,10 @@ use kube::api::ObjectMeta;
 use serde::Deserialize;
 use serde_json::Value;
 use system::{Error, Result};
-use updates_api::api::{BlockedUpdate, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+use updates_api::api::{
+    BlockedUpdate, FixRollouts, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus,
+};
+use updates_api::names::FIX_ANNOTATION;
 use updates_api::{StoredSpec, migration};
 
 /// The cluster's `UpdateManager`, whose spec or status can be invalid.
@@ -24,6 +27,12 @@ pub struct StoredManager {
 }
 
 impl StoredManager {
+    /// Returns the requests of `smartup updates run` for specific fixes, including the expired ones.
+    pub(crate) fn fix_requests(&self) -> FixRollouts {
+        let annotations = self.metadata.annotations.as_ref();
+        annotations.map_or_default(|all| FixRollouts::read(all, FIX_ANNOTATION))
+    }
+
     pub(super) fn parse(json: Value) -> Self {
         // The operator can be of an earlier release.
         let mut status = json["status"].clone();

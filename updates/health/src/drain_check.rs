@@ -465,7 +465,7 @@ pub async fn observe_pods(
         };
         blockers.extend(recovery_blockers(check, earlier).await?);
     }
-    blockers.extend(found.jobs.into_iter().map(PodBlocker::Transient));
+    blockers.extend(found.jobs.into_iter().map(PodBlocker::RunningJob));
 
     Ok(DrainObservation {
         at,

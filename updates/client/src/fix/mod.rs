@@ -198,8 +198,7 @@ async fn observe(objects: &UpdateObjects, own: &FixRollout) -> Result<Observatio
     let updates = objects.read_node_updates().await?;
     let updates: BTreeMap<_, _> = updates.iter().map(|u| (u.name_any(), u)).collect();
 
-    let annotations = manager.metadata.annotations.as_ref();
-    let mut stored = annotations.map_or_default(|all| FixRollouts::read(all, FIX_ANNOTATION));
+    let mut stored = manager.fix_requests();
     stored.remove_expired(now);
 
     let running: BTreeMap<_, _> = updates

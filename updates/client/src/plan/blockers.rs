@@ -44,6 +44,8 @@ pub(crate) struct Blocker {
     pub prevents_start: bool,
     /// True if the obstacle is not expected to go away by itself.
     pub is_lasting: bool,
+    #[serde(skip)]
+    pub is_job: bool,
 }
 
 impl std::fmt::Display for Blocker {
@@ -137,6 +139,7 @@ fn blockers_of(
         message: message.into(),
         prevents_start,
         is_lasting,
+        is_job: false,
     };
 
     let mut found = Vec::new();
@@ -157,8 +160,9 @@ fn blockers_of(
     }
 
     let force_reboot = spec.drain.force_reboot;
-    found.extend(pods.iter().map(|pod| {
-        blocker(
+    found.extend(pods.iter().map(|pod| Blocker {
+        is_job: matches!(pod, PodBlocker::RunningJob(_)),
+        ..blocker(
             pod.as_str(),
             pod.prevents_start(force_reboot),
             pod.is_lasting(force_reboot),

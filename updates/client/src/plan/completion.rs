@@ -24,8 +24,13 @@ pub(super) struct Completion {
 
 impl Completion {
     /// Returns `None` if no update has a date.
-    pub(super) fn of(planned: &[PlannedUpdate], later: &Extrapolation) -> Option<Self> {
-        let listed = planned.iter().map(|u| (u.end_time, &u.node, u.start_time));
+    pub(super) fn of<'a>(
+        listed: impl IntoIterator<Item = &'a PlannedUpdate>,
+        later: &'a Extrapolation,
+    ) -> Option<Self> {
+        let listed = listed
+            .into_iter()
+            .map(|u| (u.end_time, &u.node, u.start_time));
         let others = later.updates.iter();
         let others = others.map(|u| (u.end_time, &u.node, u.start_time));
         let (time, node, start) = listed.chain(others).max()?;

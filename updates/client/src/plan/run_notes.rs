@@ -113,18 +113,22 @@ pub(super) fn describe_overrides(
         .collect()
 }
 
-/// Describes what a drain does to each running Job among `losses`. `timeout` is the longest wait of a drain.
+/// Describes what a drain does to each running Job among `losses`. `evicts` is true for a node that does not
+/// wait. `timeout` is the longest wait of a drain.
 pub(super) fn describe_jobs(
     losses: &[Loss],
-    fix: Option<&FixRequest>,
+    evicts: impl Fn(&str) -> bool,
+    is_fix: bool,
     timeout: SignedDuration,
 ) -> Vec<String> {
-    let evicts = fix.is_some_and(|fix| fix.evict_jobs);
-    let mut lines: Vec<_> = losses
-        .iter()
-        .filter(|loss| loss.cause == LossCause::RunningJob)
+    let jobs = || {
+        losses
+            .iter()
+            .filter(|loss| loss.cause == LossCause::RunningJob)
+    };
+    let mut lines: Vec<_> = jobs()
         .map(|Loss { node, workload, .. }| {
-            if evicts {
+            if evicts(node) {
                 format!("{node}: a drain evicts the pods of {workload} without waiting")
             } else {
                 let timeout = duration_text(timeout);
@@ -135,7 +139,7 @@ pub(super) fn describe_jobs(
         })
         .collect();
 
-    if fix.is_some() && !evicts && !lines.is_empty() {
+    if is_fix && jobs().any(|job| !evicts(&job.node)) {
         lines.push("To evict running Jobs without waiting, add --evict-jobs.".into());
     }
     lines
@@ -177,13 +181,8 @@ mod tests {
             workload: "Job n/backup".into(),
             cause,
         });
-        let lines = [false, true].map(|evict_jobs| {
-            let fix = FixRequest {
-                evict_jobs,
-                ..FixRequest::new(Timestamp::UNIX_EPOCH)
-            };
-            describe_jobs(&losses, Some(&fix), SignedDuration::from_mins(30))
-        });
+        let lines = [false, true]
+            .map(|evicts| describe_jobs(&losses, |_| evicts, true, SignedDuration::from_mins(30)));
 
         insta::assert_snapshot!(lines.concat().join("\n"), @"
         h1: a drain waits up to 30 min for Job n/backup, and then evicts its pods

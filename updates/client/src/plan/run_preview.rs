@@ -2,17 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use config::format_table;
+use config::{format_table, shorten_names};
 use jiff::Timestamp;
 use system::Result;
-use updates_api::api::{AvailableUpdate, FixBuilds, FixLookup, FixRequest, NodeUpdate, Reason};
-use updates_api::{PackageId, later};
+use updates_api::api::{FixRequest, FixRollout, Reason};
+use updates_api::later;
 use updates_health::drain_check::drain_rules;
 use updates_planner::REQUEST_TTL;
 use updates_planner::simulation::{PassedOver, PlannedUpdate, UpdateForecast, simulate_updates};
 
 use super::blockers::{Disruption, describe_pauses, describe_unnamed, find_blockers};
 use super::recovery::{describe_gaps, predict_recovery};
+use super::requested_fixes::{RequestedFixes, installing, is_selected, lacks_requested_fix};
 use super::run_notes::{
     NodeRun, describe_jobs, describe_overrides, describe_reboots, offer_all_fixes,
 };
@@ -38,13 +39,19 @@ pub async fn preview_run(
 
     let mut lines = describe_forecast(&sources, nodes, fix, &forecast, &runs);
     // The operator checks again, so a user who may not evict pods can still request an update.
-    match Box::pin(describe_pods(objects, &sources, fix, &forecast)).await {
+    match Box::pin(describe_pods(objects, &sources, (nodes, fix), &forecast)).await {
         Ok(found) => lines.extend(found),
         Err(error) if objects.dry_run => return Err(error),
         Err(error) => lines.push(format!("The blockers are unknown: {}", error.chain())),
     }
     lines.extend(offer_all_fixes(&runs, fix));
     Ok(lines.join("\n"))
+}
+
+/// Returns the next update of `node`, or else its update in progress, which can serve the request too.
+fn update_of<'a>(forecast: &'a UpdateForecast, node: &str) -> Option<&'a PlannedUpdate> {
+    let mut updates = forecast.planned.iter().chain(&forecast.running);
+    updates.find(|update| update.node == node)
 }
 
 /// Returns the selected nodes that have a listing. A truncated forecast does not cover the other nodes.
@@ -59,7 +66,7 @@ fn node_runs<'a>(
             Some(NodeRun {
                 name: &node.name,
                 listing: node.update.as_ref()?.status.as_ref()?.packages.as_ref()?,
-                planned: forecast.planned.iter().find(|p| p.node == node.name),
+                planned: update_of(forecast, &node.name),
             })
         })
         .filter(|run| !forecast.more || run.planned.is_some())
@@ -75,6 +82,13 @@ fn describe_forecast(
     runs: &[NodeRun<'_>],
 ) -> Vec<String> {
     let mut lines = vec![format_forecast(forecast, nodes, runs)];
+    if !forecast.running.is_empty() {
+        let nodes: Vec<_> = forecast.running.iter().map(|u| u.node.as_str()).collect();
+        lines.push(format!(
+            "An update is already running on {}.",
+            shorten_names(&nodes)
+        ));
+    }
     lines.extend(describe_reboots(runs));
 
     let selected = sources.nodes.iter().filter(|own| nodes.contains(&own.name));
@@ -103,10 +117,10 @@ fn describe_forecast(
 async fn describe_pods(
     objects: &UpdateObjects,
     sources: &PlanSources,
-    fix: Option<&FixRequest>,
+    (nodes, fix): (&[String], Option<&FixRequest>),
     forecast: &UpdateForecast,
 ) -> Result<Vec<String>> {
-    let disruptions = disruptions(&forecast.planned);
+    let disruptions = disruptions(forecast.updates());
     let drained: Vec<_> = disruptions
         .iter()
         .filter(|(_, disruption)| **disruption >= Disruption::Drain)
@@ -120,17 +134,37 @@ async fn describe_pods(
         .await
         .map_err(|e| api_error("cannot check for running Jobs", e))?;
 
-    let jobs = describe_jobs(&losses, fix, sources.spec.timeouts.drain.get());
-    let blockers = blockers.iter().map(ToString::to_string);
-    Ok(blockers.chain(jobs).collect())
+    let requests = requests_with(sources, nodes, fix);
+    let evicts = |node: &str| requests.evicts_jobs(node);
+    let jobs = describe_jobs(
+        &losses,
+        evicts,
+        fix.is_some(),
+        sources.spec.timeouts.drain.get(),
+    );
+    let others = blockers.iter().filter(|blocker| !blocker.is_job);
+    Ok(others.map(ToString::to_string).chain(jobs).collect())
 }
 
 /// Returns the time from which no node starts the request.
 fn expiry(fix: Option<&FixRequest>, now: Timestamp) -> Timestamp {
     match fix {
-        Some(fix) => installing(fix).expires_at(),
+        Some(fix) => installing(fix.clone()).expires_at(),
         None => later(now, REQUEST_TTL),
     }
+}
+
+/// Returns the stored requests, which `fix` would join.
+fn requests_with(
+    sources: &PlanSources,
+    nodes: &[String],
+    fix: Option<&FixRequest>,
+) -> RequestedFixes {
+    let own = fix.map(|fix| FixRollout {
+        nodes: nodes.iter().cloned().collect(),
+        request: fix.clone(),
+    });
+    RequestedFixes::new(sources.fixes.0.iter().cloned().chain(own), sources.now)
 }
 
 /// Returns the updates of `nodes` that would start while the request is valid.
@@ -140,18 +174,13 @@ fn forecast_request(
     fix: Option<&FixRequest>,
 ) -> UpdateForecast {
     let now = sources.now;
-    let mut all = sources.nodes.clone();
+    let mut all = requests_with(sources, nodes, fix).apply(&sources.nodes);
     let mut requested = Vec::new();
     for node in all.iter_mut().filter(|node| nodes.contains(&node.name)) {
-        let has_work = if let Some(fix) = fix {
-            node.update
-                .as_mut()
-                .is_some_and(|update| request_fix(update, fix))
-        } else {
+        if fix.is_none() {
             node.run_requested = Some(now);
-            true
-        };
-        if has_work {
+        }
+        if fix.is_none() || lacks_requested_fix(node) {
             requested.push(node.name.clone());
         }
     }
@@ -164,6 +193,9 @@ fn forecast_request(
         now,
     );
     let end = expiry(fix, now);
+    forecast
+        .running
+        .retain(|update| nodes.contains(&update.node));
     forecast
         .planned
         .retain(|planned| requested.contains(&planned.node) && planned.start_time <= end);
@@ -191,67 +223,9 @@ fn omitted_packages(sources: &PlanSources, nodes: &[String], fix: &FixRequest) -
     omitted.into_iter().map(describe_unnamed).collect()
 }
 
-fn installing(fix: &FixRequest) -> FixRequest {
-    FixRequest {
-        install: true,
-        ..fix.clone()
-    }
-}
-
-/// Adds a request for `fix`, and the answer that follows from the node's last check. Returns false if that
-/// check has found no such fix.
-fn request_fix(update: &mut NodeUpdate, fix: &FixRequest) -> bool {
-    let Some(status) = &mut update.status else {
-        return false;
-    };
-    let Some(listing) = &status.packages else {
-        return false;
-    };
-
-    let missing: Vec<_> = listing
-        .available
-        .iter()
-        .filter(|build| is_selected(fix, build))
-        .map(|build| build.name.clone())
-        .collect();
-    // The planner needs the name of each target, but not which build belongs to which target.
-    let builds = |target: &str| match target {
-        FixRequest::SECURITY_TARGET => FixBuilds::of_security(listing),
-        _ => FixBuilds {
-            missing: missing.clone(),
-            ..FixBuilds::new(target)
-        },
-    };
-    let lookup = FixLookup {
-        request: fix.at.clone(),
-        targets: fix.targets().map(builds).collect(),
-    };
-
-    let has_work =
-        listing.available.iter().any(|b| lookup.selects(fix, b)) || status.must_reboot_for(fix);
-    update.spec.fix = Some(installing(fix));
-    status.fix = Some(lookup);
-    has_work
-}
-
-/// Returns true if a package name or an ID of `fix` matches `update`.
-fn is_selected(fix: &FixRequest, update: &AvailableUpdate<PackageId>) -> bool {
-    fix.packages
-        .iter()
-        .any(|name| name.matches(update.name.name()) || name.matches(update.fix_source()))
-        || update
-            .security
-            .iter()
-            .flat_map(|security| &security.names)
-            .any(|id| fix.cves.iter().any(|cve| cve.as_str() == id.as_str()))
-}
-
 fn format_forecast(forecast: &UpdateForecast, nodes: &[String], runs: &[NodeRun<'_>]) -> String {
     let row = |node: &String| {
-        let planned = forecast
-            .planned
-            .iter()
-            .find(|planned| planned.node == *node);
+        let planned = update_of(forecast, node);
         let wait = forecast
             .waiting
             .iter()
@@ -309,10 +283,10 @@ mod tests {
     use k8s_openapi::api::core::v1::Node;
     use serde_json::json;
 
-    use updates_api::api::{UpdateManagerSpec, UpdateManagerStatus};
+    use updates_api::api::{FixRollouts, UpdateManagerSpec, UpdateManagerStatus};
     use updates_planner::simulation::SimulatedNode;
 
-    use super::super::simulated_node;
+    use super::super::{ShownPlan, simulated_node};
     use super::*;
 
     const AT: &str = "2026-11-21T12:00:00Z";
@@ -356,6 +330,7 @@ mod tests {
             status: UpdateManagerStatus::default(),
             nodes: vec![h1],
             locks: Vec::new(),
+            fixes: FixRollouts::default(),
             now: AT.parse().unwrap(),
         };
 
@@ -387,6 +362,7 @@ mod tests {
             status: UpdateManagerStatus::default(),
             nodes: vec![h1],
             locks: Vec::new(),
+            fixes: FixRollouts::default(),
             now: AT.parse().unwrap(),
         };
         let preview = |request| {
@@ -417,6 +393,33 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_request_counts_before_the_nodes_have_received_it() {
+        let request = json!({ "at": AT, "security": true, "evictJobs": true });
+        let stored = json!([{ "nodes": ["h1"], "request": request }]);
+        let window = json!({ "schedule": "0 3 * * *", "duration": "1h" });
+        let sources = PlanSources {
+            spec: serde_json::from_value(json!({ "maintenanceWindows": [window] })).unwrap(),
+            status: UpdateManagerStatus::default(),
+            nodes: vec![node("h1", "web", "no")],
+            locks: Vec::new(),
+            fixes: FixRollouts(serde_json::from_value(stored).unwrap()),
+            now: AT.parse().unwrap(),
+        };
+        let plan = ShownPlan::of(&sources);
+        assert_eq!(plan.updates[0].start_time, sources.now);
+
+        let names = ["h1".to_owned()];
+        let fix = serde_json::from_value(json!({ "at": AT, "packages": ["openssl"] })).unwrap();
+        let forecast = forecast_request(&sources, &names, Some(&fix));
+        assert_eq!(forecast.planned[0].packages.len(), 2);
+        let runs = node_runs(&sources, &names, &forecast);
+        assert_eq!(offer_all_fixes(&runs, Some(&fix)), None);
+
+        let requests = requests_with(&sources, &names, Some(&fix));
+        assert!(requests.evicts_jobs("h1") && !requests.evicts_jobs("h2"));
+    }
+
+    #[test]
     fn a_fix_follows_the_reboot_policy_and_a_pending_reboot() {
         let group = json!({ "name": "db", "nodeSelector": { "group": "db" }, "reboot": "never" });
         let spec: UpdateManagerSpec = serde_json::from_value(json!({ "groups": [group] })).unwrap();
@@ -432,6 +435,7 @@ mod tests {
             status: UpdateManagerStatus::default(),
             nodes,
             locks: Vec::new(),
+            fixes: FixRollouts::default(),
             now: AT.parse().unwrap(),
         };
 

@@ -92,14 +92,15 @@ pub fn simulate_updates(
         planned: Vec::new(),
     };
 
-    let (first, last) = simulation.run_until(later(now, FORECAST_PERIOD));
-    let waiting = first
-        .into_iter()
-        .filter(|waiting| !simulation.planned.iter().any(|p| p.node == waiting.node))
-        .collect();
+    let running = simulation.running_updates();
+    let (mut waiting, last) = simulation.run_until(later(now, FORECAST_PERIOD));
+    let updates = running.iter().chain(&simulation.planned);
+    let listed: HashSet<_> = updates.map(|update| update.node.as_str()).collect();
+    waiting.retain(|waiting| !listed.contains(waiting.node.as_str()));
     UpdateForecast {
         more: simulation.exceeds_limit(&last),
-        extrapolation: simulation.extrapolate(&last),
+        extrapolation: simulation.extrapolate(&last, &listed),
+        running,
         planned: simulation.planned,
         waiting,
     }
@@ -267,6 +268,23 @@ impl Simulation<'_> {
         };
 
         (first.unwrap_or_default(), last)
+    }
+
+    fn running_updates(&self) -> Vec<PlannedUpdate> {
+        let running = self.nodes.iter().enumerate().filter_map(|(at, node)| {
+            let (update, t) = (node.update.as_ref()?, self.update_in_progress(at)?);
+            let mut running = planned_update(&node.name, update, t, t.started_at.0);
+            running.end_time = later(t.started_at.0, self.duration_of(update)).max(self.now);
+            if !t.has_step(Phase::Installing) {
+                let will_reboot = t.has_step(Phase::Rebooting);
+                running.is_disruption_over = !will_reboot && !t.will_drain();
+                running.reboot = PlannedReboot::of(t.reboot, false, will_reboot || t.rebooted());
+                running.drain_first = running.reboot != PlannedReboot::Yes
+                    && (t.will_drain() || t.remaining_pods.is_some());
+            }
+            Some(running)
+        });
+        running.collect()
     }
 
     fn exceeds_limit(&self, decided: &SimulatedDecision) -> bool {
@@ -509,6 +527,7 @@ fn planned_update(
         drain_first: builds.into_iter().any(AvailableUpdate::disrupts_pods)
             || reboot != PlannedReboot::Yes && transaction.will_drain(),
         reboot,
+        is_disruption_over: false,
         boot_id: if is_reboot_only {
             update
                 .status

@@ -1,6 +1,6 @@
 //! Extrapolates the updates that follow the end of the simulation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{NodeUpdateStatus, Reason, Tristate};
@@ -18,9 +18,13 @@ const MAX_WAIT: SignedDuration = SignedDuration::from_hours(366 * 24);
 const MAX_CHAIN_LENGTH: usize = 16;
 
 impl Simulation<'_> {
-    /// Returns the next update of each node that has no planned update, or that has another one due. `last` is the
-    /// final decision for all nodes.
-    pub(super) fn extrapolate(&self, last: &SimulatedDecision) -> Extrapolation {
+    /// Returns the next update of each node that is not among the `listed` nodes, or that has another one due.
+    /// `last` is the final decision for all nodes.
+    pub(super) fn extrapolate(
+        &self,
+        last: &SimulatedDecision,
+        listed: &HashSet<&str>,
+    ) -> Extrapolation {
         let name = |at: &usize| Some(self.nodes.get(*at)?.name.as_str());
         let waits: BTreeMap<_, _> = last
             .waits
@@ -34,7 +38,6 @@ impl Simulation<'_> {
             .filter(|(_, action)| matches!(action, PlanAction::Start { .. }))
             .map(|(at, _)| *at)
             .collect();
-        let planned: BTreeSet<_> = self.planned.iter().map(|p| p.node.as_str()).collect();
         let waves: Vec<_> = self.spec.groups.iter().map(|(_, wave)| wave).collect();
 
         let (mut running, mut queue, mut undated) = (Vec::new(), Vec::new(), 0);
@@ -50,7 +53,7 @@ impl Simulation<'_> {
             let wait = waits.get(input.name());
             let is_due = starting.contains(&at)
                 || wait.is_some_and(|w| matches!(w.reason, Reason::Queued | Reason::WindowClosed));
-            let is_waiting = wait.is_some() && !planned.contains(input.name());
+            let is_waiting = wait.is_some() && !listed.contains(input.name());
             if !(is_due || is_waiting && may_lack_update(&input)) {
                 continue;
             }

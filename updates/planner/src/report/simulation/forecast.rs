@@ -79,6 +79,9 @@ pub struct PlannedUpdate {
     /// Boot ID of the host before a reboot-only update. `None` if the update installs anything.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub boot_id: Option<BootId>,
+    /// True for a running update that will neither drain nor reboot its node again.
+    #[serde(skip)]
+    pub is_disruption_over: bool,
 }
 
 /// A node that does not start an update now.
@@ -92,13 +95,22 @@ pub struct PassedOver {
 
 #[derive(Debug)]
 pub struct UpdateForecast {
+    /// The updates that are already in progress.
+    pub running: Vec<PlannedUpdate>,
     /// Predicted updates, ordered by start time.
     pub planned: Vec<PlannedUpdate>,
-    /// The nodes that lack an update, and have no predicted update.
+    /// The nodes that lack an update, and have neither a running nor a predicted update.
     pub waiting: Vec<PassedOver>,
     /// True if the forecast was truncated, and more updates would follow.
     pub more: bool,
     pub extrapolation: Extrapolation,
+}
+
+impl UpdateForecast {
+    /// Returns the running updates, and then the predicted updates.
+    pub fn updates(&self) -> impl Iterator<Item = &PlannedUpdate> {
+        self.running.iter().chain(&self.planned)
+    }
 }
 
 /// The updates that follow the predicted ones.

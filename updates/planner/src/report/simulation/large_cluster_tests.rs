@@ -83,10 +83,8 @@ fn forecast(spec: &UpdateManagerSpec, nodes: Vec<SimulatedNode>) -> UpdateForeca
     simulate_updates(spec, status, nodes, Vec::new(), now())
 }
 
-/// Runs every pass over all nodes, without any limit.
-fn exact_forecast(spec: &UpdateManagerSpec, nodes: Vec<SimulatedNode>) -> Vec<PlannedUpdate> {
-    let count = nodes.len();
-    let mut simulation = Simulation {
+fn simulation(spec: &UpdateManagerSpec, nodes: Vec<SimulatedNode>) -> Simulation<'_> {
+    Simulation {
         spec,
         rollout_statuses: RolloutStatuses::default(),
         drain_pause: None,
@@ -97,7 +95,13 @@ fn exact_forecast(spec: &UpdateManagerSpec, nodes: Vec<SimulatedNode>) -> Vec<Pl
         default_duration: DEFAULT_DURATION,
         now: now(),
         planned: Vec::new(),
-    };
+    }
+}
+
+/// Runs every pass over all nodes, without any limit.
+fn exact_forecast(spec: &UpdateManagerSpec, nodes: Vec<SimulatedNode>) -> Vec<PlannedUpdate> {
+    let count = nodes.len();
+    let mut simulation = simulation(spec, nodes);
     while simulation.planned.len() < count || !simulation.locks.is_empty() {
         let decided = simulation.decide_next();
         if simulation.complete_downloads(&decided) {
@@ -153,6 +157,29 @@ fn passes_over_a_few_nodes_respect_the_wait_for_a_canary() {
     assert_eq!(counts, [2, 1, 1, 1, 1, 1, 1, 1]);
 
     assert_eq!(forecast(&spec, with_fixes()).planned[..8], exact);
+}
+
+#[test]
+fn an_update_in_progress_is_neither_planned_nor_waiting() {
+    let spec = UpdateManagerSpec::default();
+    let mut simulation = simulation(&spec, alike(2));
+    while simulation.planned.is_empty() {
+        let decided = simulation.decide_next();
+        if !simulation.complete_downloads(&decided) {
+            simulation.apply_actions(&decided);
+        }
+    }
+
+    let (status, Simulation { nodes, locks, .. }) = (UpdateManagerStatus::default(), simulation);
+    let found = simulate_updates(&spec, status, nodes, locks, now());
+    let updates: Vec<_> = found
+        .updates()
+        .map(|u| (u.node.as_str(), u.packages.len()))
+        .collect();
+    assert_eq!(updates, [("n0000", 1), ("n0001", 1)]);
+    assert_eq!((found.running.len(), found.waiting.len()), (1, 0));
+    assert_eq!(found.extrapolation.undated, 0);
+    assert_ne!(found.running[0].reboot, PlannedReboot::No);
 }
 
 #[test]
