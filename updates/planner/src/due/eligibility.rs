@@ -14,8 +14,8 @@ use updates_api::{PackageId, PatchName, TransactionId};
 
 use crate::due::backoff;
 use crate::due::filter::{NodeScope, UpdateFilter};
-use crate::due::permission::{Choice, Permission};
-use crate::due::selection::{self, Decision};
+use crate::due::permission::{Choice, Decision, Permission};
+use crate::due::selection;
 use crate::input::NodeInput;
 use crate::input::{last_known, listed_updates, package_sets, versions};
 

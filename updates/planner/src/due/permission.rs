@@ -61,3 +61,11 @@ impl Permission {
         matches!(self, Self::HostManaged | Self::ClusterManaged)
     }
 }
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Decision {
+    /// Permission to install the build together with its dependencies.
+    pub(crate) permission: Permission,
+    /// The next update installs at most one build of a package.
+    pub(crate) choice: Choice,
+}

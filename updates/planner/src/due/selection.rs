@@ -7,16 +7,8 @@ use updates_api::api::AvailableUpdate;
 use updates_api::{PackageId, WindowGate};
 
 use crate::due::filter::{NodeScope, UpdateFilter};
-use crate::due::permission::{Choice, Permission};
+use crate::due::permission::{Choice, Decision, Permission};
 use crate::input::graph::Graph;
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Decision {
-    /// Permission to install the build together with its dependencies.
-    pub(crate) permission: Permission,
-    /// The next update installs at most one build of a package.
-    pub(crate) choice: Choice,
-}
 
 struct Build<'l> {
     item: &'l AvailableUpdate<PackageId>,
