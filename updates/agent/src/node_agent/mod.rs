@@ -183,15 +183,9 @@ impl NodeAgent {
         let mut guard_error = None;
         if let Err(e) = guard_link::sync_guard(&host, object, trial_boot).await {
             tracing::warn!("cannot configure the host guard: {}", e.chain());
-            let phase = object
-                .spec
-                .transaction
-                .as_ref()
-                .map(UpdateTransaction::phase);
-            if guard_link::GuardOrders::of_node(object, trial_boot).is_some()
-                && !guard_link::is_shutdown(phase, host.systemd.is_stopping().await.ok())
-            {
-                guard_error = Some(e);
+            if guard_link::GuardOrders::of_node(object, trial_boot).is_some() {
+                let is_stopping = host.systemd.is_stopping().await.ok();
+                guard_error = guard_link::error_to_report(object, &e, is_stopping);
             }
         }
 
@@ -204,7 +198,7 @@ impl NodeAgent {
         }
 
         let mut status =
-            self.due_report(object, &reading, report.as_ref(), guard_error.as_ref())?;
+            self.due_report(object, &reading, report.as_ref(), guard_error.as_deref())?;
         if let Some(status) = &mut status {
             history::record_result(&host, object, &mut status.history);
             history::apply_rollbacks(&mut status.history, &status.rollbacks);

@@ -63,7 +63,7 @@ impl NodeAgent {
         object: &NodeUpdate,
         reading: &HostReading,
         report: Option<&ProgressReport>,
-        guard_error: Option<&system::Error>,
+        guard_error: Option<&str>,
     ) -> Result<Option<NodeUpdateStatus>> {
         let transaction = object.spec.transaction.as_ref();
         let [update, _] = reading.tasks();
@@ -77,7 +77,7 @@ impl NodeAgent {
             etcd: reading.facts.etcd.clone(),
             trial_boot: reading.recovery.trial_boot.clone(),
             rollbacks: reading.recovery.rollbacks.clone(),
-            guard_error: guard_error.map(|e| shorten_text(&e.chain_with_hint())),
+            guard_error: guard_error.map(shorten_text),
             has_vip: reading.has_vip(object)?,
             api_endpoint: reading.api_endpoint.clone(),
             certificates_expire_at: reading.inventory.certificates_expire_at,

@@ -11,7 +11,7 @@ use system::{ActiveState, Context as _, Error, Host, Machine, Result};
 use templates::operator::GuardService;
 use updates_api::api::{
     Change, HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, Step,
-    TrialBootState, UpdateManager, Work,
+    TrialBootState, UpdateManager, UpdateTransaction, Work,
 };
 use updates_api::{StoredSpec, TransactionId, names};
 
@@ -284,9 +284,27 @@ pub(crate) async fn sync_guard(
     Ok(())
 }
 
+/// Returns the guard's error for the status after [`sync_guard`] has failed. During a shutdown, the state of the
+/// guard is unknown, so the last report stands.
+pub(crate) fn error_to_report(
+    object: &NodeUpdate,
+    error: &Error,
+    is_stopping: Option<bool>,
+) -> Option<String> {
+    let phase = object
+        .spec
+        .transaction
+        .as_ref()
+        .map(UpdateTransaction::phase);
+    if is_shutdown(phase, is_stopping) {
+        return object.status.as_ref()?.guard_error.clone();
+    }
+    Some(error.chain_with_hint())
+}
+
 /// Returns true if a shutdown explains an error of [`sync_guard`]. `is_stopping` is `None` if systemd does not
 /// respond, which is normal only during a reboot.
-pub(crate) fn is_shutdown(phase: Option<Phase>, is_stopping: Option<bool>) -> bool {
+fn is_shutdown(phase: Option<Phase>, is_stopping: Option<bool>) -> bool {
     is_stopping.unwrap_or(phase == Some(Phase::Rebooting))
 }
 
@@ -375,6 +393,27 @@ mod tests {
         assert!(is_shutdown(Some(Phase::Installing), Some(true)));
         assert!(!is_shutdown(Some(Phase::Rebooting), Some(false)));
         assert!(!is_shutdown(Some(Phase::Installing), None));
+    }
+
+    #[test]
+    fn a_shutdown_neither_adds_nor_clears_an_error_of_the_guard() {
+        let error = Error::failed("no reply");
+        for earlier in [None, Some("the unit is masked")] {
+            let object = serde_json::from_value(serde_json::json!({
+                "metadata": {},
+                "spec": { "stage": "fast", "requestedStage": "fast", "check": "a" },
+                "status": {
+                    "agentVersion": "1", "reportedAt": "2026-11-21T12:00:00Z", "kernel": "6.1", "check": "a",
+                    "guardError": earlier,
+                },
+            }))
+            .unwrap();
+
+            let report = |is_stopping| error_to_report(&object, &error, is_stopping);
+            assert_eq!(report(Some(true)).as_deref(), earlier);
+            assert_eq!(report(Some(false)).as_deref(), Some("no reply"));
+            assert_eq!(report(None).as_deref(), Some("no reply"));
+        }
     }
 
     #[test]
