@@ -248,23 +248,22 @@ fn response_date(headers: &http::HeaderMap) -> Option<Timestamp> {
 /// with the API server's status message, or with the reason why the request failed.
 pub fn api_error(context: impl Into<String>, error: kube::Error) -> Error {
     let context = context.into();
-    match error {
-        kube::Error::Api(status) => {
-            let message = format!("{context}: {}", status.message);
-            if status.code == 422 {
-                Error::invalid(message)
-            } else {
-                Error::failed(message)
-            }
-        }
-        e => {
-            let error = Error::failed(format!("{context}: {}", kubernetes::describe_api_error(&e)));
-            if kubernetes::is_transient(&e) {
-                error.hint("run `smartup status --local` on a server to check the Kubernetes API")
-            } else {
-                error
-            }
-        }
+    let (cause, code) = match &error {
+        kube::Error::Api(status) => (status.message.clone(), Some(status.code)),
+        other => (kubernetes::describe_api_error(other), None),
+    };
+    let message = format!("{context}: {cause}");
+
+    match code {
+        Some(422) => Error::invalid(message),
+        Some(401 | 403) => Error::failed(message).hint(
+            "use an administrator's kubeconfig. If the API server has just started, try again",
+        ),
+        _ if kubernetes::is_transient(&error) => Error::failed(message).hint(
+            "if a control plane node is rebooting, try again later. Otherwise, check the API \
+             server and its address",
+        ),
+        _ => Error::failed(message),
     }
 }
 
@@ -291,8 +290,19 @@ mod tests {
         .replace(&address.to_string(), "10.0.0.10:9443");
         insta::assert_snapshot!(message, @"
         cannot query the Kubernetes API at http://10.0.0.10:9443: Connection refused (os error 111)
-        hint: run `smartup status --local` on a server to check the Kubernetes API
+        hint: if a control plane node is rebooting, try again later. Otherwise, check the API server and its address
         ");
+    }
+
+    #[test]
+    fn a_starting_api_server_gets_a_hint() {
+        let hint = |code| {
+            let status = kube::core::Status::failure("no", "Reason").with_code(code);
+            api_error("cannot read", kube::Error::Api(status.boxed())).hint
+        };
+        assert!(hint(403).unwrap().contains("has just started"));
+        assert!(hint(503).unwrap().contains("is rebooting"));
+        assert_eq!(hint(404), None);
     }
 
     #[tokio::test]
