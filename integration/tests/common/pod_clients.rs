@@ -8,6 +8,7 @@ use integration::clock::now;
 use integration::outage::{Request, longest_pause};
 use integration::requests::{POD_LOG, from_pods};
 use integration::{Host, until};
+use serde_json::Value;
 
 use super::WAIT_TIMEOUT;
 use super::updating::{Admin, text};
@@ -19,10 +20,9 @@ const STABLE_PERIOD: Duration = Duration::from_secs(4);
 /// without a drain would fail a third of the requests until the pod is replaced.
 const MAX_FAILED_PERCENT: usize = 1;
 
-/// Waits until the cluster DNS is ready. If a real k3s names another version of the image, the
-/// lab's build runs under that name.
-pub fn wait_for_dns(admin: &Admin<'_>, nodes: &[&Host]) -> Result<()> {
-    let deployment = || admin.get("-n kube-system deployment coredns");
+/// Gives the lab's DNS image the name that the `deployment` of the cluster DNS expects. A real k3s
+/// can name another version.
+pub fn tag_dns_image(deployment: &dyn Fn() -> Result<Value>, nodes: &[&Host]) -> Result<()> {
     let spec = until("CoreDNS is deployed", WAIT_TIMEOUT, || {
         Ok(Some(deployment()?["spec"]["template"]["spec"].clone()))
     })?;
@@ -34,6 +34,13 @@ pub fn wait_for_dns(admin: &Admin<'_>, nodes: &[&Host]) -> Result<()> {
              k3s ctr images tag docker.io/library/coredns:test docker.io/{image}"
         ))?;
     }
+    Ok(())
+}
+
+/// Calls [`tag_dns_image`], and waits until the cluster DNS is ready.
+pub fn wait_for_dns(admin: &Admin<'_>, nodes: &[&Host]) -> Result<()> {
+    let deployment = || admin.get("-n kube-system deployment coredns");
+    tag_dns_image(&deployment, nodes)?;
 
     until("CoreDNS is ready", WAIT_TIMEOUT, || {
         let found = deployment()?;

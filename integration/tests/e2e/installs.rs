@@ -11,6 +11,7 @@ use crate::common::installer::{
     is_active, kubectl, kubelet_settings, main_pid, original_files, smartup_files, start_unit,
     wait_for_nodes, wait_for_vip, workstation,
 };
+use crate::common::pod_clients::tag_dns_image;
 use crate::common::updating::text;
 use crate::common::{
     Control, FILE, VIP, WAIT_TIMEOUT, smartup_ok, status, vip_holders, wait_for_healthy_cluster,
@@ -170,6 +171,11 @@ fn node(server: &Host, name: &str) -> Result<Value> {
     Ok(serde_json::from_str(&json)?)
 }
 
+fn dns_deployment(server: &Host) -> Result<Value> {
+    let json = kubectl(server, "get deployment coredns -n kube-system -o json")?;
+    Ok(serde_json::from_str(&json)?)
+}
+
 /// Returns the arguments that k3s reports for a node. A flag and its value are separate items.
 fn node_args(server: &Host, name: &str) -> Result<Vec<String>> {
     let node = node(server, name)?;
@@ -309,6 +315,8 @@ fn a_dual_stack_server_with_custom_paths_survives_failed_adoptions() -> Result<(
     let env = format!("{variables}K3S_TOKEN={TOKEN}\n");
     install(h1, "server", &[], &env, "")?;
     wait_for_nodes(h1, 1)?;
+    // `smartup doctor` fails if a system pod cannot pull its image.
+    tag_dns_image(&|| dns_deployment(h1), &[h1])?;
     let (arguments, files) = (node_args(h1, "other")?, original_files(h1)?);
 
     let control = workstation(&lab, "h2")?;
