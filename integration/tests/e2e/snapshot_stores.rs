@@ -74,7 +74,9 @@ fn snapshots_do_not_depend_on_the_backup_settings_of_k3s() -> Result<()> {
     server.write(drop_in, 0o600, K3S_BACKUP_SETTINGS)?;
     server.sh("systemctl restart k3s-server")?;
     common::wait_for_healthy_cluster(&[server], &[])?;
-    let own = server.exec(["k3s", "etcd-snapshot", "save"])?;
+    // With its default port, the command would fail regardless of the bucket.
+    let address = "--etcd-server=https://127.0.0.1:9443";
+    let own = server.exec(["k3s", "etcd-snapshot", "save", address])?;
     ensure!(own.code != 0, "k3s saves a snapshot without its bucket");
     create_secret(server, "kept")?;
 
