@@ -248,9 +248,10 @@ fn response_date(headers: &http::HeaderMap) -> Option<Timestamp> {
 /// with the API server's status message, or with the reason why the request failed.
 pub fn api_error(context: impl Into<String>, error: kube::Error) -> Error {
     let context = context.into();
-    let (cause, code) = match &error {
-        kube::Error::Api(status) => (status.message.clone(), Some(status.code)),
-        other => (kubernetes::describe_api_error(other), None),
+    let is_transient = kubernetes::is_transient(&error);
+    let (cause, code) = match error {
+        kube::Error::Api(status) => (status.message, Some(status.code)),
+        other => (kubernetes::describe_api_error(&other), None),
     };
     let message = format!("{context}: {cause}");
 
@@ -259,7 +260,7 @@ pub fn api_error(context: impl Into<String>, error: kube::Error) -> Error {
         Some(401 | 403) => Error::failed(message).hint(
             "use an administrator's kubeconfig. If the API server has just started, try again",
         ),
-        _ if kubernetes::is_transient(&error) => Error::failed(message).hint(
+        _ if is_transient => Error::failed(message).hint(
             "if a control plane node is rebooting, try again later. Otherwise, check the API \
              server and its address",
         ),
