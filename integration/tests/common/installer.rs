@@ -95,11 +95,17 @@ pub fn kubectl(server: &Host, line: &str) -> Result<String> {
     server.sh(&format!("k3s kubectl {line}"))
 }
 
+/// Returns the result of `kubectl get` for `description`.
+pub fn kubectl_get(server: &Host, description: &str) -> Result<Value> {
+    let json = kubectl(server, &format!("get {description} -o json"))?;
+    Ok(serde_json::from_str(&json)?)
+}
+
 /// Waits until the cluster has exactly `count` nodes that are Ready and have reported their
 /// arguments.
 pub fn wait_for_nodes(server: &Host, count: usize) -> Result<()> {
     until(&format!("{count} nodes are Ready"), WAIT_TIMEOUT, || {
-        let list: Value = serde_json::from_str(&kubectl(server, "get nodes -o json")?)?;
+        let list = kubectl_get(server, "nodes")?;
         let nodes = list["items"].as_array().context("no list of nodes")?;
         let is_up = |node: &Value| {
             updating::is_ready(node)

@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use crate::common::installer::{
     CONFIG, SERVER_UNIT, TOKEN, add_server, adopt, case, cases, generate_config, install,
-    is_active, kubectl, kubelet_settings, main_pid, original_files, smartup_files, start_unit,
-    wait_for_nodes, wait_for_vip, workstation,
+    is_active, kubectl, kubectl_get, kubelet_settings, main_pid, original_files, smartup_files,
+    start_unit, wait_for_nodes, wait_for_vip, workstation,
 };
 use crate::common::pod_clients::tag_dns_image;
 use crate::common::updating::text;
@@ -167,13 +167,7 @@ fn storage_class_uid(server: &Host) -> Result<String> {
 }
 
 fn node(server: &Host, name: &str) -> Result<Value> {
-    let json = kubectl(server, &format!("get node {name} -o json"))?;
-    Ok(serde_json::from_str(&json)?)
-}
-
-fn dns_deployment(server: &Host) -> Result<Value> {
-    let json = kubectl(server, "get deployment coredns -n kube-system -o json")?;
-    Ok(serde_json::from_str(&json)?)
+    kubectl_get(server, &format!("node {name}"))
 }
 
 /// Returns the arguments that k3s reports for a node. A flag and its value are separate items.
@@ -316,7 +310,8 @@ fn a_dual_stack_server_with_custom_paths_survives_failed_adoptions() -> Result<(
     install(h1, "server", &[], &env, "")?;
     wait_for_nodes(h1, 1)?;
     // `smartup doctor` fails if a system pod cannot pull its image.
-    tag_dns_image(&|| dns_deployment(h1), &[h1])?;
+    let deployment = || kubectl_get(h1, "deployment coredns -n kube-system");
+    tag_dns_image(&deployment, &[h1])?;
     let (arguments, files) = (node_args(h1, "other")?, original_files(h1)?);
 
     let control = workstation(&lab, "h2")?;
